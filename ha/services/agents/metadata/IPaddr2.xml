@@ -1,77 +1,77 @@
 <?xml version="1.0"?>
 <resource-agent name="IPaddr2" version="1.0">
   <version>1.1</version>
-  <shortdesc lang="en">A virtual IPv4 or IPv6 address</shortdesc>
-  <longdesc lang="en">An address that moves with its service. It is announced to its network, and its TCP connections are reset when it leaves. Part of plinthd.</longdesc>
+  <shortdesc lang="en">Virtual IPv4 or IPv6 address</shortdesc>
+  <longdesc lang="en">Manages an address that moves with its service. The address is announced on its network, and its TCP connections are reset when it is removed from a node. Built into plinthd.</longdesc>
   <parameters>
     <parameter name="ip" required="1" unique="1">
-      <shortdesc lang="en">The address</shortdesc>
-      <longdesc lang="en">The address, IPv4 or IPv6.</longdesc>
+      <shortdesc lang="en">IP address</shortdesc>
+      <longdesc lang="en">The IPv4 or IPv6 address.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="nic">
-      <shortdesc lang="en">Its interface</shortdesc>
-      <longdesc lang="en">The interface. Without it, the one that has an address of the same subnet.</longdesc>
+      <shortdesc lang="en">Network interface</shortdesc>
+      <longdesc lang="en">The interface to add the address to. Defaults to the interface that has an address in the same subnet.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="cidr_netmask">
-      <shortdesc lang="en">Its prefix</shortdesc>
-      <longdesc lang="en">The length of the prefix, or a netmask. Without it, that of the interface's subnet.</longdesc>
+      <shortdesc lang="en">Prefix length</shortdesc>
+      <longdesc lang="en">The prefix length or netmask. Defaults to that of the interface's subnet.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="broadcast">
-      <shortdesc lang="en">The broadcast address</shortdesc>
-      <longdesc lang="en">The broadcast address, of IPv4. Without it, or with +, the last one of the subnet.</longdesc>
+      <shortdesc lang="en">Broadcast address</shortdesc>
+      <longdesc lang="en">The IPv4 broadcast address. If omitted or +, the last address of the subnet is used.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="iflabel">
-      <shortdesc lang="en">Its label</shortdesc>
-      <longdesc lang="en">What follows the name of the interface and a colon in the label of an IPv4 address.</longdesc>
+      <shortdesc lang="en">Interface label</shortdesc>
+      <longdesc lang="en">The label of an IPv4 address. It is appended to the interface name, after a colon.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="lease">
-      <shortdesc lang="en">It goes with the daemon</shortdesc>
-      <longdesc lang="en">The kernel takes the address away 3 seconds after plinthd has died, hung or lost its cluster.</longdesc>
+      <shortdesc lang="en">Remove the address if the daemon fails</shortdesc>
+      <longdesc lang="en">If true, the kernel removes the address 3 seconds after plinthd dies, hangs or loses its cluster.</longdesc>
       <content type="boolean" default="false"/>
     </parameter>
     <parameter name="monitor_link">
-      <shortdesc lang="en">A link without carrier is a failure</shortdesc>
-      <longdesc lang="en">Start and monitor fail while the interface has no carrier.</longdesc>
+      <shortdesc lang="en">Fail if the link has no carrier</shortdesc>
+      <longdesc lang="en">If true, start and monitor fail while the interface has no carrier.</longdesc>
       <content type="boolean" default="false"/>
     </parameter>
     <parameter name="unique_clone_address">
-      <shortdesc lang="en">An address for each instance</shortdesc>
-      <longdesc lang="en">Each instance of a globally-unique clone adds its number to the address.</longdesc>
+      <shortdesc lang="en">Separate address for each clone instance</shortdesc>
+      <longdesc lang="en">If true, each instance of a globally-unique clone adds its instance number to the address.</longdesc>
       <content type="boolean" default="false"/>
     </parameter>
     <parameter name="arp_count">
-      <shortdesc lang="en">Announcements at a start</shortdesc>
-      <longdesc lang="en">How many announcements are made at first. More follow after 1 and 5 seconds, and every 30 seconds.</longdesc>
+      <shortdesc lang="en">Number of initial announcements</shortdesc>
+      <longdesc lang="en">The number of announcements to send at start. More follow after 1 and 5 seconds, and then every 30 seconds.</longdesc>
       <content type="integer" default="5"/>
     </parameter>
     <parameter name="arp_interval">
-      <shortdesc lang="en">Milliseconds between them</shortdesc>
-      <longdesc lang="en">Milliseconds between the first announcements; about 250 at least.</longdesc>
+      <shortdesc lang="en">Interval between announcements (ms)</shortdesc>
+      <longdesc lang="en">The interval between the initial announcements, in milliseconds. The effective minimum is about 250.</longdesc>
       <content type="integer" default="200"/>
     </parameter>
     <parameter name="noprefixroute">
-      <shortdesc lang="en">No route to its subnet</shortdesc>
-      <longdesc lang="en">The address brings no route to its subnet.</longdesc>
+      <shortdesc lang="en">Do not add a subnet route</shortdesc>
+      <longdesc lang="en">If true, no route to the address's subnet is added.</longdesc>
       <content type="boolean" default="false"/>
     </parameter>
     <parameter name="preferred_lft">
       <shortdesc lang="en">Preferred lifetime</shortdesc>
-      <longdesc lang="en">With 0, an IPv6 address is not chosen as the source of new connections.</longdesc>
+      <longdesc lang="en">The preferred lifetime. If 0, an IPv6 address is not used as the source address of new connections.</longdesc>
       <content type="string" default="forever"/>
     </parameter>
     <parameter name="nodad">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: duplicates of an IPv6 address are never waited for.</longdesc>
+      <longdesc lang="en">No effect: the agent never waits for IPv6 duplicate address detection.</longdesc>
       <content type="boolean" default="true"/>
     </parameter>
     <parameter name="arp_count_refresh">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: announcements are repeated anyway.</longdesc>
+      <longdesc lang="en">No effect: announcements are always repeated.</longdesc>
       <content type="integer"/>
     </parameter>
     <parameter name="arp_bg">
@@ -81,17 +81,17 @@
     </parameter>
     <parameter name="arp_sender">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: plinthd sends them.</longdesc>
+      <longdesc lang="en">No effect: plinthd sends the announcements itself.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="send_arp_opts">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: plinthd sends them.</longdesc>
+      <longdesc lang="en">No effect: plinthd sends the announcements itself.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="flush_routes">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: the kernel forgets the routes of an address that goes.</longdesc>
+      <longdesc lang="en">No effect: the kernel drops an address's routes when the address is removed.</longdesc>
       <content type="boolean"/>
     </parameter>
   </parameters>

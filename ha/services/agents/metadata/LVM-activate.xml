@@ -1,37 +1,37 @@
 <?xml version="1.0"?>
 <resource-agent name="LVM-activate" version="1.0">
   <version>1.1</version>
-  <shortdesc lang="en">The volumes of a group</shortdesc>
-  <longdesc lang="en">Activates the volumes of a group, or one of them, with Plinth's lvm commands. A group with a missing disk is refused, and never repaired. Part of plinthd.</longdesc>
+  <shortdesc lang="en">LVM volume activation</shortdesc>
+  <longdesc lang="en">Activates one or all logical volumes of a volume group with Plinth's lvm commands. A volume group with a missing disk is rejected, and is never repaired. Built into plinthd.</longdesc>
   <parameters>
     <parameter name="vgname" required="1">
-      <shortdesc lang="en">The volume group</shortdesc>
-      <longdesc lang="en">The volume group.</longdesc>
+      <shortdesc lang="en">Volume group name</shortdesc>
+      <longdesc lang="en">The name of the volume group.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="lvname">
-      <shortdesc lang="en">One volume</shortdesc>
-      <longdesc lang="en">One volume of it. Without it, all.</longdesc>
+      <shortdesc lang="en">Logical volume name</shortdesc>
+      <longdesc lang="en">The logical volume to activate. Defaults to all volumes in the volume group.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="vg_access_mode" required="1">
-      <shortdesc lang="en">How other nodes are kept out</shortdesc>
-      <longdesc lang="en">How other nodes are kept out: lvmlockd, clvmd, system_id or tagging. It has to fit the group.</longdesc>
+      <shortdesc lang="en">Volume group access mode</shortdesc>
+      <longdesc lang="en">The mechanism that protects the volume group from other nodes: lvmlockd, clvmd, system_id or tagging. It must match the volume group's configuration.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="activation_mode">
-      <shortdesc lang="en">exclusive or shared</shortdesc>
-      <longdesc lang="en">exclusive, or with lvmlockd and clvmd also shared.</longdesc>
+      <shortdesc lang="en">Activation mode</shortdesc>
+      <longdesc lang="en">Either exclusive or shared. Shared activation requires lvmlockd or clvmd.</longdesc>
       <content type="string" default="exclusive"/>
     </parameter>
     <parameter name="tag">
-      <shortdesc lang="en">The tag</shortdesc>
-      <longdesc lang="en">With tagging: the tag that the group has while it is active.</longdesc>
+      <shortdesc lang="en">Ownership tag</shortdesc>
+      <longdesc lang="en">In tagging mode, the tag that is set on the volume group while it is active.</longdesc>
       <content type="string" default="pacemaker"/>
     </parameter>
     <parameter name="partial_activation">
-      <shortdesc lang="en">Start with missing disks</shortdesc>
-      <longdesc lang="en">Activates what can be used of a group with missing disks.</longdesc>
+      <shortdesc lang="en">Activate despite missing disks</shortdesc>
+      <longdesc lang="en">If true, the usable volumes of a volume group with missing disks are activated.</longdesc>
       <content type="boolean" default="false"/>
     </parameter>
   </parameters>

@@ -1,8 +1,8 @@
 <?xml version="1.0"?>
 <resource-agent name="LVS" version="1.0">
   <version>1.1</version>
-  <shortdesc lang="en">The load balancer is ready</shortdesc>
-  <longdesc lang="en">Stands before the virtual addresses in their group. It starts once the director of its node has services, and the connections of the other directors; it fails where that director forwards nothing. The table itself is there on all nodes, all the time. Part of plinthd.</longdesc>
+  <shortdesc lang="en">Load balancer readiness</shortdesc>
+  <longdesc lang="en">Place this resource before the virtual addresses in their group. It starts once the node's director has virtual services and has received the connections of the other directors. It fails if that director is not forwarding. The table itself is always present on all nodes. Built into plinthd.</longdesc>
   <parameters/>
   <actions>
     <action name="start" timeout="40s"/>

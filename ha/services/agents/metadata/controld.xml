@@ -1,8 +1,8 @@
 <?xml version="1.0"?>
 <resource-agent name="controld" version="1.0">
   <version>1.1</version>
-  <shortdesc lang="en">The lock manager, which is part of plinthd</shortdesc>
-  <longdesc lang="en">Does nothing: the lock manager runs wherever plinthd is in its cluster. Configurations that order file systems and volumes after it keep working.</longdesc>
+  <shortdesc lang="en">Lock manager (built into plinthd)</shortdesc>
+  <longdesc lang="en">Does nothing, because the lock manager runs on every node whose plinthd is a cluster member. It exists so that configurations that order file systems and volumes after it keep working.</longdesc>
   <parameters/>
   <actions>
     <action name="start" timeout="90s"/>

@@ -1,62 +1,62 @@
 <?xml version="1.0"?>
 <resource-agent name="iSCSITarget" version="1.0">
   <version>1.1</version>
-  <shortdesc lang="en">An iSCSI target</shortdesc>
-  <longdesc lang="en">A target of plinthd that moves with its service. Initiators log in once all of its iSCSILogicalUnit resources run. Part of plinthd.</longdesc>
+  <shortdesc lang="en">iSCSI target</shortdesc>
+  <longdesc lang="en">Manages a plinthd target that moves with its service. Initiators can log in once all of its iSCSILogicalUnit resources are running. Built into plinthd.</longdesc>
   <parameters>
     <parameter name="iqn" required="1" unique="1">
-      <shortdesc lang="en">Its name</shortdesc>
+      <shortdesc lang="en">Target IQN</shortdesc>
       <longdesc lang="en">The iSCSI name of the target.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="portals">
-      <shortdesc lang="en">Where it is reached</shortdesc>
-      <longdesc lang="en">ADDRESS[:PORT][,GROUP], with blanks between them. A discovery names them, and the target is reached at no others. Without it, wherever plinthd listens. A clone needs an address of each of its nodes.</longdesc>
+      <shortdesc lang="en">Portals</shortdesc>
+      <longdesc lang="en">A space-separated list of ADDRESS[:PORT][,GROUP]. Discovery reports these portals, and the target is reachable only through them. Defaults to all addresses on which plinthd listens. A clone needs an address on each of its nodes.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="allowed_initiators">
-      <shortdesc lang="en">Who may log in</shortdesc>
-      <longdesc lang="en">iSCSI names, addresses and networks, with blanks between them. With names and addresses, one of each has to match. Without it, everybody.</longdesc>
+      <shortdesc lang="en">Allowed initiators</shortdesc>
+      <longdesc lang="en">A space-separated list of iSCSI names, addresses and networks. If it contains both names and addresses, an initiator must match one of each. By default, all initiators may log in.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="incoming_username">
-      <shortdesc lang="en">An account for CHAP</shortdesc>
-      <longdesc lang="en">The name by which initiators prove who they are.</longdesc>
+      <shortdesc lang="en">Incoming CHAP user name</shortdesc>
+      <longdesc lang="en">The user name with which initiators authenticate.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="incoming_password">
-      <shortdesc lang="en">Its password</shortdesc>
-      <longdesc lang="en">The password of incoming_username.</longdesc>
+      <shortdesc lang="en">Incoming CHAP password</shortdesc>
+      <longdesc lang="en">The password for incoming_username.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="incoming_accounts">
-      <shortdesc lang="en">More accounts</shortdesc>
-      <longdesc lang="en">USER=PASSWORD, with blanks between them.</longdesc>
+      <shortdesc lang="en">Additional CHAP accounts</shortdesc>
+      <longdesc lang="en">A space-separated list of USER=PASSWORD.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="outgoing_username">
-      <shortdesc lang="en">The account of the target</shortdesc>
-      <longdesc lang="en">The name by which the target proves who it is, for mutual CHAP.</longdesc>
+      <shortdesc lang="en">Outgoing CHAP user name</shortdesc>
+      <longdesc lang="en">The user name with which the target authenticates, for mutual CHAP.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="outgoing_password">
-      <shortdesc lang="en">Its password</shortdesc>
-      <longdesc lang="en">The password of outgoing_username.</longdesc>
+      <shortdesc lang="en">Outgoing CHAP password</shortdesc>
+      <longdesc lang="en">The password for outgoing_username.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="additional_parameters">
-      <shortdesc lang="en">iSCSI keys</shortdesc>
-      <longdesc lang="en">NAME=VALUE as tgtadm takes them for a target, with blanks between them.</longdesc>
+      <shortdesc lang="en">Additional iSCSI parameters</shortdesc>
+      <longdesc lang="en">A space-separated list of the NAME=VALUE parameters that tgtadm accepts for a target.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="tid" unique="1">
-      <shortdesc lang="en">Its id</shortdesc>
-      <longdesc lang="en">The number by which tgtadm shows it. Without it, a free one from 100001 on.</longdesc>
+      <shortdesc lang="en">Target ID</shortdesc>
+      <longdesc lang="en">The target ID that tgtadm shows. Defaults to a free ID of 100001 or higher.</longdesc>
       <content type="integer"/>
     </parameter>
     <parameter name="implementation">
       <shortdesc lang="en">No effect</shortdesc>
-      <longdesc lang="en">No effect: the target is that of plinthd.</longdesc>
+      <longdesc lang="en">No effect: plinthd's own target is always used.</longdesc>
       <content type="string"/>
     </parameter>
   </parameters>

@@ -38,25 +38,25 @@ pub enum DescribeError {
     #[error("{}", scripts::not_there(.0, .1))]
     NotInstalled(String, PathBuf),
     /// The agent is built into rgmanager's model, and has no metadata.
-    #[error("{0} is an element of rgmanager's; `rg_test test` checks its attributes")]
+    #[error("{0} is an rgmanager element and has no metadata; `rg_test test` checks its attributes")]
     RgmanagerElement(String),
     /// The agent is a unit, but systemd is not running.
     #[error(transparent)]
     Systemd(#[from] systemd::SystemdUnavailable),
     /// The unit has this load state.
-    #[error("{0} is {1}")]
+    #[error("unit {0} is {1}")]
     UnitNotLoaded(String, String),
     /// This program could not be run or read.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
     /// The agent failed, with this last line on standard error.
-    #[error("{0} does not describe itself ({1}): {2}")]
+    #[error("cannot get the metadata of {0} ({1}): {2}")]
     Failed(String, ExitStatus, String),
     /// The agent did not exit in time.
-    #[error("{0} does not describe itself within {seconds} s", seconds = METADATA_TIMEOUT.as_secs())]
+    #[error("cannot get the metadata of {0}: timed out after {seconds} s", seconds = METADATA_TIMEOUT.as_secs())]
     Timeout(String),
-    /// The agent output_of invalid metadata.
-    #[error("the meta-data of {0}: {1}")]
+    /// The agent printed invalid metadata.
+    #[error("invalid metadata from {0}: {1}")]
     Metadata(String, MetadataError),
 }
 
@@ -65,9 +65,9 @@ pub fn standards() -> &'static [&'static str] {
     &["lsb", "ocf", "service", "systemd"]
 }
 
-fn entries(folder: &Path, counts: fn(&Path) -> bool) -> impl Iterator<Item = String> + use<> {
+fn entries(directory: &Path, matches: fn(&Path) -> bool) -> impl Iterator<Item = String> + use<> {
     let all =
-        std::fs::read_dir(folder).into_iter().flatten().flatten().filter(move |entry| counts(&entry.path()));
+        std::fs::read_dir(directory).into_iter().flatten().flatten().filter(move |entry| matches(&entry.path()));
     all.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_name(name))
 }
 
@@ -101,7 +101,7 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
         all.extend(entries(&root.join(INIT_SCRIPT_DIR), is_program));
     }
     if matches!(standard, "systemd" | "service") {
-        let units = systemd::UNIT_DIRS.iter().flat_map(|folder| entries(&root.join(folder), Path::is_file));
+        let units = systemd::UNIT_DIRS.iter().flat_map(|directory| entries(&root.join(directory), Path::is_file));
         all.extend(units.filter_map(|unit| match unit.rsplit_once('.')? {
             (name, "service") => Some(name.to_owned()),
             (_, "socket" | "mount" | "timer" | "path") => Some(unit),
@@ -114,7 +114,7 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
 /// Returns the metadata of `agent`, which is named as in a `primitive`.
 pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> {
     let parse =
-        |xml: &str| OcfMetadata::parse(xml).map_err(|why| DescribeError::Metadata(agent.to_owned(), why));
+        |xml: &str| OcfMetadata::parse(xml).map_err(|e| DescribeError::Metadata(agent.to_owned(), e));
     if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
         return parse(xml);
     }
@@ -155,11 +155,11 @@ pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> 
 }
 
 fn output_of(command: &mut Command, agent: &str) -> Result<String, DescribeError> {
-    let ended = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::Look);
-    let ended = ended.map_err(|e| DescribeError::Io(command.get_program().into(), e))?;
-    let last_line = base::text::shown(ended.err.trim_end().lines().last().unwrap_or_default());
-    match ended.status {
-        Some(status) if status.success() => Ok(ended.out),
+    let result = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::Look);
+    let result = result.map_err(|e| DescribeError::Io(command.get_program().into(), e))?;
+    let last_line = base::text::shown(result.err.trim_end().lines().last().unwrap_or_default());
+    match result.status {
+        Some(status) if status.success() => Ok(result.out),
         Some(status) => Err(DescribeError::Failed(agent.to_owned(), status, last_line.to_string())),
         None => Err(DescribeError::Timeout(agent.to_owned())),
     }
@@ -174,8 +174,8 @@ fn from_lsb_header(agent: &str, path: &Path) -> Result<OcfMetadata, DescribeErro
     let field = |name: &str| {
         let mut lines = header.lines();
         let first = lines.find_map(|line| line.strip_prefix("# ")?.strip_prefix(name))?;
-        let more = lines.map_while(|line| line.strip_prefix("#  ").or(line.strip_prefix("#\t")));
-        Some([first].into_iter().chain(more).map(str::trim).collect::<Vec<_>>().join(" "))
+        let continuation = lines.map_while(|line| line.strip_prefix("#  ").or(line.strip_prefix("#\t")));
+        Some([first].into_iter().chain(continuation).map(str::trim).collect::<Vec<_>>().join(" "))
     };
     let short = field("Short-Description:").unwrap_or_else(|| path.display().to_string());
     Ok(plain(agent, &short, &field("Description:").unwrap_or_else(|| short.clone()), "15s"))

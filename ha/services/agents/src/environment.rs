@@ -67,10 +67,10 @@ impl AgentEnvironment {
         if *is_prepared {
             return Ok(());
         }
-        let program = self.program.as_ref().map_err(|e| error(format!("the daemon's own file: {e}")))?;
+        let program = self.program.as_ref().map_err(|e| error(format!("cannot determine the path of the daemon's executable: {e}")))?;
         let failed = |path: &Path, e: io::Error| error(format!("{}: {e}", path.display()));
-        for folder in [SHIM_DIR, SCRATCH_DIR].map(|folder| self.root.join(folder)) {
-            fs::create_dir_all(&folder).map_err(|e| failed(&folder, e))?;
+        for directory in [SHIM_DIR, SCRATCH_DIR].map(|directory| self.root.join(directory)) {
+            fs::create_dir_all(&directory).map_err(|e| failed(&directory, e))?;
         }
         for link in SHIM_COMMANDS.iter().map(|name| self.root.join(SHIM_DIR).join(name)) {
             // If the old link cannot be removed, creating the new one reports the error.
@@ -83,10 +83,10 @@ impl AgentEnvironment {
 
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
-        let is_own = |name: &OsString| {
+        let is_daemon_only = |name: &OsString| {
             DAEMON_ENV_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()))
         };
-        for (name, _) in env::vars_os().filter(|(name, _)| is_own(name)) {
+        for (name, _) in env::vars_os().filter(|(name, _)| is_daemon_only(name)) {
             command.env_remove(name);
         }
         let mut path = self.root.join(SHIM_DIR).into_os_string();
@@ -107,9 +107,9 @@ impl AgentEnvironment {
 
     /// Sets the variables that an OCF agent always receives, even for `meta-data`.
     pub fn set_ocf_variables(&self, command: &mut Command, agent: &str) {
-        let mut words = agent.rsplit(':');
-        command.env("OCF_RESOURCE_TYPE", words.next().unwrap_or_default());
-        command.envs(words.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
+        let mut components = agent.rsplit(':');
+        command.env("OCF_RESOURCE_TYPE", components.next().unwrap_or_default());
+        command.envs(components.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
         command.env("OCF_ROOT", self.root.join(OCF_ROOT));
         command.envs([("OCF_RA_VERSION_MAJOR", "1"), ("OCF_RA_VERSION_MINOR", "1")]);
         command.envs([
@@ -117,8 +117,8 @@ impl AgentEnvironment {
             ("OCF_RESKEY_crm_feature_set", FEATURE_SET),
         ]);
         command.envs([("HA_cluster_type", "corosync"), ("HA_quorum_type", "corosync")]);
-        for (name, folder) in [("HA_SBIN_DIR", SHIM_DIR), ("HA_RSCTMP", SCRATCH_DIR), ("HA_VARRUN", "/run")] {
-            command.env(name, self.root.join(folder));
+        for (name, directory) in [("HA_SBIN_DIR", SHIM_DIR), ("HA_RSCTMP", SCRATCH_DIR), ("HA_VARRUN", "/run")] {
+            command.env(name, self.root.join(directory));
         }
     }
 
@@ -144,8 +144,8 @@ impl AgentEnvironment {
 
 /// Runs a program for `call`.
 pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
-    let work = if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
-    let ProcessResult { status, out, err } = process::run(command, until, work).map_err(|e| {
+    let effect = if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
+    let ProcessResult { status, out, err } = process::run(command, until, effect).map_err(|e| {
         let code = match e.kind() {
             io::ErrorKind::NotFound => OcfCode::NotInstalled,
             io::ErrorKind::PermissionDenied => OcfCode::NoPermission,
@@ -154,15 +154,15 @@ pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> S
         AgentOutcome::because(code, &format!("{}: {e}", command.get_program().display()))
     })?;
     let exit = ProgramExit { code: status.and_then(|status| status.code()).unwrap_or(-1), out, err };
-    let early = match status.map(|status| status.signal()) {
+    let outcome = match status.map(|status| status.signal()) {
         Some(None) => return Ok(exit),
         Some(Some(signal)) => {
-            AgentOutcome::because(OcfCode::Killed, &format!("signal {signal} has ended its agent"))
+            AgentOutcome::because(OcfCode::Killed, &format!("the agent was killed by signal {signal}"))
         }
         None => AgentOutcome::because(OcfCode::Late, exit.reason().unwrap_or_default()),
     };
     exit.log(call, true);
-    Err(early)
+    Err(outcome)
 }
 
 impl ProgramExit {

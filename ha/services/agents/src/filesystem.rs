@@ -39,21 +39,21 @@ fn translated(call: &AgentCall) -> Vec<(String, String)> {
 }
 
 pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
-    let mut told = call.clone();
+    let mut agent_call = call.clone();
     if !call.agent.contains(':') {
-        told.parameters = translated(call);
+        agent_call.parameters = translated(call);
     }
     // Like rgmanager, leave it mounted on stop: other services, or fstab, may mount it on all nodes.
-    let is_everywhere = call.agent == "clusterfs" && is_on(call, "force_unmount") != Some(true);
-    if is_everywhere {
+    let is_cluster_wide = call.agent == "clusterfs" && is_on(call, "force_unmount") != Some(true);
+    if is_cluster_wide {
         // This makes the agent reject a file system without cluster locking.
-        told.meta.push(("clone_max".into(), "2".into()));
+        agent_call.meta.push(("clone_max".into(), "2".into()));
     }
     let mut command = around.own(COMMAND);
-    around.tell(command.arg(call.operation.word()), &told);
+    around.tell(command.arg(call.operation.word()), &agent_call);
     let mut work =
         || run_to_exit(&mut command, call, until).map(|exit| exit.outcome(call, OcfCode::of(exit.code)));
-    if !is_everywhere && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
+    if !is_cluster_wide && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
         return work();
     }
     // The file system stays mounted, so the mount does not show where the service runs.

@@ -37,7 +37,7 @@ pub fn is_name(word: &str) -> bool {
 
 /// An agent's name has no known form.
 #[derive(Debug, thiserror::Error)]
-#[error("'{0}' is no agent; ocf:PROVIDER:NAME, lsb:NAME, systemd:UNIT or service:NAME is right")]
+#[error("invalid agent name '{0}': expected ocf:PROVIDER:NAME, lsb:NAME, systemd:UNIT or service:NAME")]
 pub struct InvalidAgentName(String);
 
 impl AgentKind {

@@ -116,33 +116,33 @@ impl Agents {
 
     fn run_agent(&self, call: &AgentCall) -> AgentOutcome {
         let timeout = Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX);
-        let began = Instant::now();
-        let Some(turn) = self.turns.take(parameters::instance(call), timeout) else {
-            return AgentOutcome::because(OcfCode::Late, "an earlier call of its agent has not ended");
+        let started = Instant::now();
+        let Some(guard) = self.turns.take(parameters::instance(call), timeout) else {
+            return AgentOutcome::because(OcfCode::Late, "an earlier call of the agent is still running");
         };
-        while call.operation == Operation::Start && began.elapsed() < timeout / 2 && (self.is_early)(call) {
+        while call.operation == Operation::Start && started.elapsed() < timeout / 2 && (self.is_early)(call) {
             std::thread::sleep(PREREQUISITE_POLL_INTERVAL);
         }
         // Round down, so that a brief wait does not change the timeout that agents see.
-        let waited_ms = began.elapsed().as_millis() as u64 / 100 * 100;
+        let waited_ms = started.elapsed().as_millis() as u64 / 100 * 100;
         let call = AgentCall { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
-        let (all, until, (tell, told)) = (self.all.clone(), began + timeout, sync_channel(1));
+        let (all, until, (sender, receiver)) = (self.all.clone(), started + timeout, sync_channel(1));
         let work = move || {
             let outcome = all.run(&call, until);
-            drop(turn);
+            drop(guard);
             // The receiver is gone if the call has timed out.
-            let _ = tell.send(outcome);
+            let _ = sender.send(outcome);
         };
         if let Err(e) = task::detach("agent", work) {
-            return AgentOutcome::because(OcfCode::Error, &format!("no thread for its agent: {e}"));
+            return AgentOutcome::because(OcfCode::Error, &format!("cannot start a thread for the agent: {e}"));
         }
-        match told.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(began.elapsed())) {
+        match receiver.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(started.elapsed())) {
             Ok(outcome) => outcome,
             Err(RecvTimeoutError::Timeout) => {
-                AgentOutcome::because(OcfCode::Late, "its agent is still at work")
+                AgentOutcome::because(OcfCode::Late, "the agent is still running")
             }
             Err(RecvTimeoutError::Disconnected) => {
-                AgentOutcome::because(OcfCode::Error, "its agent has panicked")
+                AgentOutcome::because(OcfCode::Error, "the agent panicked")
             }
         }
     }
@@ -165,16 +165,16 @@ impl AgentBackends {
             return agent.run(call);
         }
         let around = &self.agent_environment;
-        let done = match AgentKind::of(&around.root, &call.agent) {
-            Err(why) => scripts::missing(around, call, &why.to_string()),
+        let result = match AgentKind::of(&around.root, &call.agent) {
+            Err(e) => scripts::missing(around, call, &e.to_string()),
             Ok(AgentKind::Address) => self.addresses.run(call),
             Ok(AgentKind::Filesystem) => filesystem::run(around, call, until),
             Ok(AgentKind::Volumes) => volumes::run(around, call, until),
             Ok(AgentKind::Service) => scripts::service(around, call),
             Ok(AgentKind::Script) => scripts::script(around, call, until),
-            Ok(AgentKind::Program(dialect, path)) => scripts::run(around, dialect, &path, call, until),
+            Ok(AgentKind::Program(convention, path)) => scripts::run(around, convention, &path, call, until),
             Ok(AgentKind::Unit(unit)) => systemd::run(around, &unit, call, until),
         };
-        done.unwrap_or_else(|early| early)
+        result.unwrap_or_else(|outcome| outcome)
     }
 }

@@ -58,16 +58,16 @@ pub struct OcfAction {
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
     /// The document could exhaust the parser's memory or stack.
-    #[error("it has entities, or more than {DEPTH_MAX} elements in each other")]
+    #[error("the XML declares entities, or is nested more than {DEPTH_MAX} levels deep")]
     TooComplex,
     /// The document is not well-formed.
     #[error(transparent)]
     Xml(#[from] roxmltree::Error),
     /// The root element has this tag.
-    #[error("it is a <{0}>; <resource-agent> is right")]
+    #[error("the root element is <{0}>, expected <resource-agent>")]
     WrongRoot(String),
     /// An element with this tag has no `name` attribute.
-    #[error("a <{0}> has no name")]
+    #[error("a <{0}> element has no name attribute")]
     Unnamed(String),
 }
 
@@ -96,7 +96,7 @@ impl OcfMetadata {
 
 /// An upper bound on the nesting depth that the XML parser will reach. The parser uses stack space for each level.
 fn depth(xml: &str) -> usize {
-    let (mut rest, mut open, mut most) = (xml, 0usize, 0);
+    let (mut rest, mut open, mut max_depth) = (xml, 0usize, 0);
     while let Some((_, tag)) = rest.split_once('<') {
         let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>"), ("!", "")];
         if let Some((begin, end)) = skipped.into_iter().find(|(begin, _)| tag.starts_with(begin)) {
@@ -118,9 +118,9 @@ fn depth(xml: &str) -> usize {
         } else {
             open + usize::from(!inside.ends_with('/'))
         };
-        (rest, most) = (after, most.max(open));
+        (rest, max_depth) = (after, max_depth.max(open));
     }
-    most
+    max_depth
 }
 
 fn children<'a, 'x>(of: Node<'a, 'x>, name: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
@@ -144,7 +144,7 @@ fn description(of: Node<'_, '_>, element: &'static str) -> String {
 }
 
 fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
-    let is = |name| of.attribute(name).and_then(base::switch) == Some(true);
+    let is_set = |name| of.attribute(name).and_then(base::switch) == Some(true);
     let content = |name| children(of, "content").find_map(|content| attribute(content, name));
     Ok(OcfParameter {
         name: name(of)?,
@@ -152,9 +152,9 @@ fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
         long: description(of, "longdesc"),
         kind: content("type").unwrap_or_else(|| "string".into()),
         default: content("default").filter(|default| !default.is_empty()),
-        required: is("required"),
-        unique: is("unique") || of.has_attribute("unique-group"),
-        deprecated: is("deprecated") || children(of, "deprecated").next().is_some(),
+        required: is_set("required"),
+        unique: is_set("unique") || of.has_attribute("unique-group"),
+        deprecated: is_set("deprecated") || children(of, "deprecated").next().is_some(),
     })
 }
 

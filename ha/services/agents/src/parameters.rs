@@ -9,13 +9,13 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 /// The result of a step. `Err` holds an outcome that ends the call early.
 pub type StepResult<T = AgentOutcome> = Result<T, AgentOutcome>;
 
-pub fn error(why: impl Display) -> AgentOutcome {
-    AgentOutcome::because(OcfCode::Error, &why.to_string())
+pub fn error(reason: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Error, &reason.to_string())
 }
 
 /// A configuration error, which applies to all nodes.
-pub fn wrong(why: impl Display) -> AgentOutcome {
-    AgentOutcome::because(OcfCode::NotConfigured, &why.to_string())
+pub fn wrong(reason: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::NotConfigured, &reason.to_string())
 }
 
 pub fn roles_unsupported(call: &AgentCall) -> AgentOutcome {
@@ -40,17 +40,17 @@ pub fn meta<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
 }
 
 pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
-    given(call, name).ok_or_else(|| wrong(format!("{name} is not given")))
+    given(call, name).ok_or_else(|| wrong(format!("missing required parameter {name}")))
 }
 
 pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
     let read =
-        |word| base::switch(word).ok_or_else(|| wrong(format!("{name} is '{word}'; true or false is right")));
+        |word| base::switch(word).ok_or_else(|| wrong(format!("invalid {name} '{word}': expected true or false")));
     given(call, name).map_or(Ok(default), read)
 }
 
 pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
-    let read = |word: &str| word.parse().map_err(|_| wrong(format!("{name} is '{word}'; a number is right")));
+    let read = |word: &str| word.parse().map_err(|_| wrong(format!("invalid {name} '{word}': expected a number")));
     given(call, name).map_or(Ok(default), read)
 }
 

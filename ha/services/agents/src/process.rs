@@ -101,7 +101,7 @@ impl OutputCapture {
             });
             match reader {
                 Ok(reader) => service::program::leave(reader),
-                Err(e) => tracing::warn!("nobody reads what the children of an agent print: cat: {e}"),
+                Err(e) => tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes"),
             }
         }
         String::from_utf8_lossy(&self.said).into_owned()
@@ -109,11 +109,11 @@ impl OutputCapture {
 }
 
 /// Runs `command` in its own process group. Kills the group if its leader is still running at `until`.
-pub fn run(command: &mut Command, until: Instant, work: ProcessEffect) -> io::Result<ProcessResult> {
+pub fn run(command: &mut Command, until: Instant, effect: ProcessEffect) -> io::Result<ProcessResult> {
     command.process_group(0).current_dir("/");
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pid = Pid::from_child(&child);
-    let guard = (work == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
+    let guard = (effect == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
     reset_child_limits(pid);
     let watched = guard.and_then(|_guard| watch(&mut child, until));
     let status = if matches!(watched, Ok((true, _))) {
@@ -121,7 +121,7 @@ pub fn run(command: &mut Command, until: Instant, work: ProcessEffect) -> io::Re
     } else {
         // The leader has not been reaped yet, so its PID still identifies the group.
         let _ = kill_process_group(pid, Signal::KILL);
-        if work == ProcessEffect::Change {
+        if effect == ProcessEffect::Change {
             child.wait()?;
         }
         None
@@ -159,16 +159,16 @@ fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture;
 
 fn ends(end: &OwnedFd, outputs: &mut [OutputCapture; 2], until: Instant) -> io::Result<bool> {
     loop {
-        let left = until.saturating_duration_since(Instant::now());
+        let remaining = until.saturating_duration_since(Instant::now());
         let pipes = outputs.iter().filter_map(|output| output.pipe.as_ref());
         let mut all = vec![PollFd::new(end, PollFlags::IN)];
         all.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::IN)));
-        match poll(&mut all, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
+        match poll(&mut all, Some(&Timespec::try_from(remaining).map_err(io::Error::other)?)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
         let has_ended = !all[0].revents().is_empty();
-        if has_ended || left.is_zero() {
+        if has_ended || remaining.is_zero() {
             return Ok(has_ended);
         }
         outputs.iter_mut().for_each(OutputCapture::read);

@@ -12,23 +12,23 @@ use crate::parameters::{StepResult, given, is_probe, roles_unsupported};
 use crate::start_marker::StartMarker;
 
 /// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
-pub fn missing(around: &AgentEnvironment, call: &AgentCall, why: &str) -> StepResult {
+pub fn missing(around: &AgentEnvironment, call: &AgentCall, reason: &str) -> StepResult {
     if call.operation == Operation::Stop && !StartMarker::of(&around.root, call).is() {
         return Ok(AgentOutcome::of(OcfCode::Ok));
     }
-    Ok(AgentOutcome::because(OcfCode::NotInstalled, why))
+    Ok(AgentOutcome::because(OcfCode::NotInstalled, reason))
 }
 
 pub fn not_there(agent: &str, path: &Path) -> String {
-    let ours = match agent.strip_prefix("ocf:heartbeat:") {
+    let hint = match agent.strip_prefix("ocf:heartbeat:") {
         Some(name @ ("IPaddr2" | "Filesystem" | "LVM-activate" | "iSCSITarget" | "iSCSILogicalUnit")) => {
-            format!("; ocf:plinth:{name} is built in, and takes its parameters")
+            format!("; ocf:plinth:{name} is built in and accepts the same parameters")
         }
         Some("LVM") => "; ocf:plinth:LVM-activate is built in".into(),
-        Some("portblock") => "; beside ocf:plinth:iSCSITarget it is not needed".into(),
+        Some("portblock") => "; it is not needed with ocf:plinth:iSCSITarget".into(),
         _ => String::new(),
     };
-    format!("the agent {agent} is not installed: there is no {}{ours}", path.display())
+    format!("agent {agent} is not installed: {} does not exist{hint}", path.display())
 }
 
 /// Runs `work`, and records whether the instance may be running afterwards.
@@ -37,32 +37,32 @@ pub fn run_and_record_state(
     call: &AgentCall,
     work: impl FnOnce() -> StepResult,
 ) -> StepResult {
-    let started = StartMarker::of(&around.root, call);
+    let marker = StartMarker::of(&around.root, call);
     if call.operation == Operation::Start {
-        started.set(true)?;
+        marker.set(true)?;
     }
     let outcome = work()?;
-    let noted = match (call.operation, outcome.code) {
-        (Operation::Stop, OcfCode::Ok) => started.set(false),
+    let recorded = match (call.operation, outcome.code) {
+        (Operation::Stop, OcfCode::Ok) => marker.set(false),
         (
             Operation::Monitor,
             OcfCode::Ok | OcfCode::Promoted | OcfCode::Degraded | OcfCode::PromotedDegraded,
-        ) => started.set(true),
+        ) => marker.set(true),
         _ => Ok(()),
     };
-    if let Err(failed) = noted {
-        tracing::warn!("{}: {}", call.resource, failed.reason);
+    if let Err(failed) = recorded {
+        tracing::warn!(resource = %call.resource, error = %failed.reason, "cannot update the start marker");
     }
     Ok(outcome)
 }
 
 /// The agent for the root of a tree. It does nothing, and counts as running between a start and a stop.
 pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
-    let started = StartMarker::of(&around.root, call);
+    let marker = StartMarker::of(&around.root, call);
     match call.operation {
-        Operation::Start => started.set(true)?,
-        Operation::Stop => started.set(false)?,
-        Operation::Monitor if started.is() => {}
+        Operation::Start => marker.set(true)?,
+        Operation::Stop => marker.set(false)?,
+        Operation::Monitor if marker.is() => {}
         Operation::Monitor => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
         Operation::Promote | Operation::Demote => return Ok(roles_unsupported(call)),
     }
@@ -72,7 +72,7 @@ pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
 pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
     let file = Path::new(given(call, "file").unwrap_or_default());
     if !file.is_absolute() {
-        return missing(around, call, &format!("file is '{}'; a whole path is right", file.display()));
+        return missing(around, call, &format!("invalid file '{}': expected an absolute path", file.display()));
     }
     // The script may be on a file system that its own service mounts.
     if is_probe(call) && !file.exists() && !StartMarker::of(&around.root, call).is() {
@@ -83,12 +83,12 @@ pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> St
 
 pub fn run(
     around: &AgentEnvironment,
-    dialect: CallingConvention,
+    convention: CallingConvention,
     path: &Path,
     call: &AgentCall,
     until: Instant,
 ) -> StepResult {
-    let action = match (call.operation, dialect) {
+    let action = match (call.operation, convention) {
         (operation, CallingConvention::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => {
             operation.word()
         }
@@ -100,14 +100,14 @@ pub fn run(
         return missing(around, call, &if path.exists() { unusable() } else { not_there(&call.agent, path) });
     }
     around.prepare()?;
-    if call.operation == Operation::Start && dialect == CallingConvention::Ocf {
+    if call.operation == Operation::Start && convention == CallingConvention::Ocf {
         attach(around, call, until)?;
     }
     let mut command = around.command(path);
     around.tell(command.arg(action), call);
     run_and_record_state(around, call, || {
         let exit = run_to_exit(&mut command, call, until)?;
-        let code = match (dialect, OcfCode::of(exit.code)) {
+        let code = match (convention, OcfCode::of(exit.code)) {
             (CallingConvention::Lsb, _) => map_lsb_exit_code(call.operation, exit.code),
             // rgmanager has no probes, and its agents use the same exit code for "not running" and "failed".
             (CallingConvention::Rgmanager, OcfCode::Error)
@@ -128,7 +128,7 @@ fn attach(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepRe
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
         let exit = run_to_exit(around.own("attach").arg(device), call, until)?;
         if exit.code != 0 {
-            tracing::warn!("{}: {}", call.resource, exit.output_tail());
+            tracing::warn!(resource = %call.resource, device, error = exit.output_tail(), "cannot attach the device");
         }
     }
     Ok(())

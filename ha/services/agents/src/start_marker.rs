@@ -20,17 +20,17 @@ pub struct StartMarker(PathBuf);
 impl StartMarker {
     /// The marker for the instance that `call` addresses.
     pub fn of(root: &Root, call: &AgentCall) -> StartMarker {
-        let (mut path, mut piece) = (root.join(MARKER_DIR), String::new());
+        let (mut path, mut component) = (root.join(MARKER_DIR), String::new());
         for byte in instance(call).bytes() {
-            if piece.len() > PATH_COMPONENT_BYTES {
-                path.push(std::mem::take(&mut piece) + "+");
+            if component.len() > PATH_COMPONENT_BYTES {
+                path.push(std::mem::take(&mut component) + "+");
             }
             match byte {
-                b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b':' | b'-' | b'_' => piece.push(byte.into()),
-                _ => piece.push_str(&format!("%{byte:02x}")),
+                b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b':' | b'-' | b'_' => component.push(byte.into()),
+                _ => component.push_str(&format!("%{byte:02x}")),
             }
         }
-        StartMarker(path.join(piece))
+        StartMarker(path.join(component))
     }
 
     /// Whether the instance was started and has not been stopped since.
@@ -39,13 +39,13 @@ impl StartMarker {
     }
 
     /// Marks the instance as started or stopped.
-    pub fn set(&self, is: bool) -> StepResult<()> {
-        let done = match (is, self.is()) {
+    pub fn set(&self, is_started: bool) -> StepResult<()> {
+        let result = match (is_started, self.is()) {
             (true, false) => self.make(),
             (false, true) => fs::remove_file(&self.0),
             _ => Ok(()),
         };
-        done.map_err(|e| error(format!("{}: {e}", self.0.display())))
+        result.map_err(|e| error(format!("{}: {e}", self.0.display())))
     }
 
     fn make(&self) -> io::Result<()> {

@@ -21,7 +21,7 @@ pub const SHOW_ARGS: [&str; 2] =
 
 /// The node was not booted with systemd, or has no `systemctl`.
 #[derive(Debug, thiserror::Error)]
-#[error("systemd does not run on this node")]
+#[error("systemd is not running on this node")]
 pub struct SystemdUnavailable;
 
 pub fn systemctl(root: &Root) -> Result<PathBuf, SystemdUnavailable> {
@@ -63,7 +63,7 @@ struct SystemdUnit<'a> {
 pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Instant) -> StepResult {
     let systemctl = match systemctl(&around.root) {
         Ok(program) => program,
-        Err(why) => return missing(around, call, &why.to_string()),
+        Err(reason) => return missing(around, call, &reason.to_string()),
     };
     let unit = SystemdUnit { around, systemctl: &systemctl, name, call, until };
     run_and_record_state(around, call, || match call.operation {
@@ -75,9 +75,9 @@ pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Insta
 }
 
 impl SystemdUnit<'_> {
-    fn ask(&self, words: &[&str]) -> StepResult<ProgramExit> {
+    fn ask(&self, arguments: &[&str]) -> StepResult<ProgramExit> {
         let mut command = self.around.command(self.systemctl);
-        run_to_exit(command.args(words).args(["--", self.name]), self.call, self.until)
+        run_to_exit(command.args(arguments).args(["--", self.name]), self.call, self.until)
     }
 
     /// Waits until the unit is not in a transition, and returns its state.
@@ -86,7 +86,7 @@ impl SystemdUnit<'_> {
             let exit = self.ask(&SHOW_ARGS)?;
             let state = UnitState(exit.out.clone());
             if exit.code != 0 || state.get("ActiveState").is_empty() {
-                return Err(error(format!("systemctl show {}: {}", self.name, exit.output_tail())));
+                return Err(error(format!("systemctl show {} failed: {}", self.name, exit.output_tail())));
             }
             // A unit that is waiting to be restarted has failed.
             if state.runs() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
@@ -122,17 +122,17 @@ impl SystemdUnit<'_> {
         let state = self.settled()?;
         if state.runs() {
             let is_enabled = is_probe(self.call) && state.get("UnitFileState").starts_with("enabled");
-            let why = format!(
-                "{0} is also enabled in systemd, which starts it at boot: systemctl disable {0}",
+            let reason = format!(
+                "{0} is also enabled in systemd, which starts it at boot; run `systemctl disable {0}`",
                 self.name
             );
-            return Ok(AgentOutcome::because(OcfCode::Ok, if is_enabled { &why } else { "" }));
+            return Ok(AgentOutcome::because(OcfCode::Ok, if is_enabled { &reason } else { "" }));
         }
-        let why = format!("{} is {}", self.name, state.words());
+        let reason = format!("{} is {}", self.name, state.words());
         Ok(match state.get("ActiveState") {
             "inactive" => self.unusable(&state).unwrap_or(AgentOutcome::of(OcfCode::NotRunning)),
-            "failed" => AgentOutcome::because(OcfCode::NotRunning, &why),
-            _ => error(why),
+            "failed" => AgentOutcome::because(OcfCode::NotRunning, &reason),
+            _ => error(reason),
         })
     }
 }

@@ -54,7 +54,7 @@ struct LvmAgent<'a> {
 /// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
 fn name<'n>(what: &str, name: &'n str) -> StepResult<&'n str> {
     if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
-        return Err(wrong(format!("{what} is '{name}'; letters, digits and +_.- are right")));
+        return Err(wrong(format!("invalid {what} '{name}': only letters, digits and +_.- are allowed")));
     }
     Ok(name)
 }
@@ -81,7 +81,7 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
         (Operation::Promote | Operation::Demote, _) => return Ok(roles_unsupported(call)),
         // A resource without a valid name can never have been started.
         (Operation::Stop, Err(_)) => {}
-        (_, Err(why)) => return Err(why),
+        (_, Err(reason)) => return Err(reason),
         (Operation::Start, Ok(volumes)) => volumes.start()?,
         (Operation::Stop, Ok(volumes)) => volumes.stop()?,
         (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {}
@@ -106,8 +106,8 @@ impl LvmAgent<'_> {
         if exit.code == 0 {
             return Ok(exit);
         }
-        let said = exit.err.lines().map(str::trim).filter(|line| !line.starts_with("WARNING"));
-        Err(error(format!("{command}: {}", said.collect::<Vec<_>>().join(" "))))
+        let output = exit.err.lines().map(str::trim).filter(|line| !line.starts_with("WARNING"));
+        Err(error(format!("{command}: {}", output.collect::<Vec<_>>().join(" "))))
     }
 
     /// Reads no disk, because the disks of a group that is active elsewhere may not respond.
@@ -135,7 +135,7 @@ impl LvmAgent<'_> {
         let exit =
             self.lvm("vgs", &["--foreign", "--noheadings", "--separator", "|", "-o", fields, self.group])?;
         let [attributes, locks, owner, tags] = exit.out.trim().split('|').collect::<Vec<_>>()[..] else {
-            return Err(error(format!("vgs says of {}: {}", self.group, exit.out)));
+            return Err(error(format!("unexpected output from vgs for {}: {}", self.group, exit.out)));
         };
         let access = match (attributes.ends_with('c'), locks, owner) {
             (true, ..) => VgAccessMode::Clvmd,
@@ -160,11 +160,11 @@ impl LvmAgent<'_> {
             return Ok(());
         }
         let word = required(self.call, "vg_access_mode")?;
-        let fitting =
+        let expected =
             ACCESS_MODES.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
-        if word != fitting {
+        if word != expected {
             return Err(wrong(format!(
-                "vg_access_mode is '{word}'; for {} as it is, {fitting} is right",
+                "vg_access_mode is '{word}', but volume group {} requires {expected}",
                 self.group
             )));
         }
@@ -175,8 +175,8 @@ impl LvmAgent<'_> {
     fn tag(&self) -> StepResult<&str> {
         match self.is_rgmanager_agent {
             true => name(
-                "the node",
-                meta(self.call, "on_node").ok_or_else(|| error("the node's name is not known"))?,
+                "node name",
+                meta(self.call, "on_node").ok_or_else(|| error("the node's name is unknown"))?,
             ),
             false => name("tag", given(self.call, "tag").unwrap_or("pacemaker")),
         }
@@ -207,16 +207,16 @@ impl LvmAgent<'_> {
     }
 
     fn acquire_system_id(&self, group: &VgProperties) -> StepResult<()> {
-        let said = self.lvm("lvm", &["systemid"])?.out;
-        let own = said.split_once(':').map_or("", |(_, id)| id.trim());
+        let output = self.lvm("lvm", &["systemid"])?.out;
+        let own = output.split_once(':').map_or("", |(_, id)| id.trim());
         if own.is_empty() {
-            let why = "this node has no system ID; global/system_id_source of lvm.conf gives it one";
-            return Err(AgentOutcome::because(OcfCode::InvalidParameter, why));
+            let reason = "this node has no system ID; set global/system_id_source in lvm.conf";
+            return Err(AgentOutcome::because(OcfCode::InvalidParameter, reason));
         }
         if own == group.owner {
             return Ok(());
         }
-        let config = format!("local/extra_system_ids=[\"{}\"]", name("the group's system ID", &group.owner)?);
+        let config = format!("local/extra_system_ids=[\"{}\"]", name("volume group system ID", &group.owner)?);
         let partial: &[&str] = if group.is_partial { &["--majoritypvs"] } else { &[] };
         self.lvm("vgchange", &[&["-y", "--config", &config, "--systemid", own, self.group], partial].concat())
             .map(drop)
@@ -227,21 +227,21 @@ impl LvmAgent<'_> {
             None | Some("exclusive") => false,
             Some("shared") => true,
             Some(other) => {
-                return Err(wrong(format!("activation_mode is '{other}'; exclusive or shared is right")));
+                return Err(wrong(format!("invalid activation_mode '{other}': expected exclusive or shared")));
             }
         };
         let (may_be_partial, group) = (flag(self.call, "partial_activation", false)?, self.look()?);
         self.check_access(&group)?;
         if group.is_partial && !may_be_partial {
             return Err(error(format!(
-                "a disk of {} is missing on this node: {}",
+                "a physical volume of {} is missing on this node: {}",
                 self.group, group.warnings
             )));
         }
         let has_locks = matches!(group.access, VgAccessMode::Lvmlockd | VgAccessMode::Clvmd);
-        let is_clone = meta(self.call, "clone_max").is_some_and(|most| !["0", "1"].contains(&most));
+        let is_clone = meta(self.call, "clone_max").is_some_and(|max| !["0", "1"].contains(&max));
         if !has_locks && (is_shared || is_clone) {
-            return Err(wrong(format!("{} has no locks, and cannot be active on several nodes", self.group)));
+            return Err(wrong(format!("{} cannot be active on several nodes because it does not use cluster locking", self.group)));
         }
         let (path, list) = (self.path(), format!("activation{{volume_list=[\"@{}\"]}}", self.tag()?));
         let mut change = match (group.access, is_shared) {
@@ -263,7 +263,7 @@ impl LvmAgent<'_> {
         if self.is_active()? {
             Ok(())
         } else {
-            Err(error(format!("nothing of {path} is active. {}", exit.output_tail())))
+            Err(error(format!("no volume of {path} is active. {}", exit.output_tail())))
         }
     }
 
@@ -271,14 +271,14 @@ impl LvmAgent<'_> {
         if !self.is_active()? {
             return Ok(());
         }
-        let done =
+        let result =
             self.lvm(if self.volume.is_some() { "lvchange" } else { "vgchange" }, &["-aln", &self.path()]);
         if self.is_active()? {
-            return Err(done.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
+            return Err(result.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
         }
         // Only warn: the next start takes over a leftover tag, and lost disks must not get the node fenced.
         if let Err(failed) = self.release_tag() {
-            tracing::warn!("{} may have kept its tag: {}", self.path(), failed.reason);
+            tracing::warn!(path = %self.path(), error = %failed.reason, "cannot release the ownership tag; it may still be set");
         }
         Ok(())
     }

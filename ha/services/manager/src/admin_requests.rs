@@ -29,10 +29,10 @@ impl Catalog {
     pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, RefusedRequest> {
         let direct = self.resource(name).map(|at| at..at + 1);
         self.rm.named(name).or(direct).ok_or_else(|| {
-            let why = self.mistake.iter().map(|mistake| format!("; cluster.conf has a mistake: {mistake}"));
+            let hint = self.mistake.iter().map(|mistake| format!("; cluster.conf has an error: {mistake}"));
             RefusedRequest {
                 refusal: AdminRefusal::UnknownService,
-                words: unknown_service_message(&self.rm, name) + &why.collect::<String>(),
+                words: unknown_service_message(&self.rm, name) + &hint.collect::<String>(),
             }
         })
     }
@@ -52,9 +52,9 @@ impl Catalog {
 
 impl RequestValidator<'_> {
     /// Validates a request, and returns the change and the service that it affects.
-    pub fn change(&self, wish: &AdminRequest) -> Result<(AdminChange, Option<usize>), RefusedRequest> {
+    pub fn change(&self, request: &AdminRequest) -> Result<(AdminChange, Option<usize>), RefusedRequest> {
         let catalog = self.catalog;
-        let name = match wish {
+        let name = match request {
             AdminRequest::Enable { service, .. }
             | AdminRequest::Disable { service }
             | AdminRequest::Stop { service }
@@ -72,10 +72,10 @@ impl RequestValidator<'_> {
                 ));
             }
             AdminRequest::Lock | AdminRequest::Unlock => {
-                return Ok((AdminChange::Lock(*wish == AdminRequest::Lock), None));
+                return Ok((AdminChange::Lock(*request == AdminRequest::Lock), None));
             }
             AdminRequest::Halt | AdminRequest::Resume => {
-                return Ok((AdminChange::Halt(*wish == AdminRequest::Halt), None));
+                return Ok((AdminChange::Halt(*request == AdminRequest::Halt), None));
             }
             AdminRequest::Release { node: name } => {
                 let node = catalog.node_named(name)?;
@@ -86,65 +86,65 @@ impl RequestValidator<'_> {
             }
         };
         let index = catalog.service_named(name)?;
-        Ok((self.of_service(wish, index)?, Some(index)))
+        Ok((self.of_service(request, index)?, Some(index)))
     }
 
     fn names(&self, resources: std::ops::Range<usize>) -> Vec<String> {
         self.catalog.rm.resources[resources].iter().map(|resource| resource.name.clone()).collect()
     }
 
-    fn of_service(&self, wish: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
+    fn of_service(&self, request: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
         let (kept, of) = (&self.agreed.kept, &self.catalog.rm.services[index]);
         let (service, resources) = (of.name.clone(), self.names(of.resources.clone()));
         let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
         let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
         if is_new && bytes > BATCH_BYTES_MAX {
             let words =
-                "too many services are enabled, disabled or frozen by hand: use autostart or target-role";
+                "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
             return no(AdminRefusal::Impossible, words.into());
         }
-        if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = wish {
+        if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = request {
             return Ok(AdminChange::Freeze {
                 service,
-                is_frozen: matches!(wish, AdminRequest::Freeze { .. }),
+                is_frozen: matches!(request, AdminRequest::Freeze { .. }),
             });
         }
         if kept.frozen.contains(&service) {
-            return no(AdminRefusal::Frozen, format!("{service} is frozen; `clusvcadm -U` ends that"));
+            return no(AdminRefusal::Frozen, format!("{service} is frozen; unfreeze it with `clusvcadm -U`"));
         }
-        match wish {
+        match request {
             AdminRequest::Disable { .. } => return Ok(AdminChange::Disable { service }),
             AdminRequest::Stop { .. } => return Ok(AdminChange::Stop { service }),
             _ if kept.locked => {
-                return no(AdminRefusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
+                return no(AdminRefusal::Locked, "services are locked; unlock them with `clusvcadm -u`".into());
             }
             _ if self.agreed.members.iter().all(|member| member.is_halted) => {
                 return no(
                     AdminRefusal::Locked,
-                    "services are halted; `plinth service resume` ends that".into(),
+                    "services are halted; resume them with `plinth service resume`".into(),
                 );
             }
             _ => {}
         }
-        let view = PlannerInput::of(self.agreed, self.catalog, self.signs, self.at);
-        if let Some((&node, _)) = view.state.nodes.iter().find(|(_, is)| **is == NodePresence::Lost) {
-            return no(AdminRefusal::Pending, format!("{} is not fenced yet", self.catalog.node_name(node)));
+        let input = PlannerInput::of(self.agreed, self.catalog, self.signs, self.at);
+        if let Some((&node, _)) = input.state.nodes.iter().find(|(_, is)| **is == NodePresence::Lost) {
+            return no(AdminRefusal::Pending, format!("{} has not been fenced yet", self.catalog.node_name(node)));
         }
-        let owners = self.owners(of, &view.state);
-        match wish {
+        let owners = self.owners(of, &input.state);
+        match request {
             AdminRequest::Enable { node, .. } => {
-                let is_off =
-                    kept.enabled.get(&service) == Some(&false) || view.state.stopped.contains(&service);
-                let is_whole = resources.iter().all(|name| {
-                    view.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
+                let is_stopped =
+                    kept.enabled.get(&service) == Some(&false) || input.state.stopped.contains(&service);
+                let is_fully_running = resources.iter().all(|name| {
+                    input.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
                 });
-                if is_whole && !is_off {
+                if is_fully_running && !is_stopped {
                     return no(AdminRefusal::Running, format!("{service} is already running"));
                 }
                 Ok(AdminChange::Enable { service, resources, to: self.member(node.as_deref())? })
             }
             AdminRequest::Move { node, .. } => {
-                self.validate_move(index, &owners, self.member(node.as_deref())?, &view.state)
+                self.validate_move(index, &owners, self.member(node.as_deref())?, &input.state)
             }
             AdminRequest::Restart { resource } if !owners.is_empty() => {
                 let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
@@ -153,10 +153,10 @@ impl RequestValidator<'_> {
                         && (self.catalog.is_unmanaged(&resource, one.node)
                             || self.agreed.member(one.node).is_none())
                 };
-                if view.state.running.keys().any(is_held) {
+                if input.state.running.keys().any(is_held) {
                     return no(
                         AdminRefusal::Impossible,
-                        format!("{resource} is unmanaged, in maintenance, or on a node that is detached"),
+                        format!("cannot restart {resource}: it is unmanaged, in maintenance, or on a detached node"),
                     );
                 }
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
@@ -171,7 +171,7 @@ impl RequestValidator<'_> {
         let node = self.catalog.node_named(name)?;
         match self.agreed.member(node) {
             Some(_) => Ok(Some(node)),
-            None => no(AdminRefusal::UnknownNode, format!("{name} is not in the cluster")),
+            None => no(AdminRefusal::UnknownNode, format!("{name} is not a cluster member")),
         }
     }
 
@@ -212,7 +212,7 @@ impl RequestValidator<'_> {
         if owners.len() > 1 {
             return no(
                 AdminRefusal::Impossible,
-                format!("{name} is on {} nodes: ban it from the one that it is to leave", owners.len()),
+                format!("cannot move {name}: it is running on {} nodes; ban it from the node that it should leave", owners.len()),
             );
         }
         let change = AdminChange::Move {
@@ -221,7 +221,7 @@ impl RequestValidator<'_> {
         };
         let after = with(self.agreed, &change);
         let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.signs, self.at);
-        let told = explain(&rm, &state, index);
+        let explanation = explain(&rm, &state, index);
         state.carry_out(&plan(&rm, &state));
         let reached = self.owners(service, &state);
         if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
@@ -229,27 +229,28 @@ impl RequestValidator<'_> {
             state.carry_out(&plan(&rm, &state));
             if service.tree.is_none() && self.owners(service, &state) == *owners {
                 let words = format!(
-                    "{name} would come back at once, by its scores (`plinth service explain {name}`): ban it, or give it more stickiness"
+                    "cannot move {name}: its scores would move it back immediately (see `plinth service explain {name}`); ban it from \
+                     its current node, or increase its stickiness"
                 );
                 return no(AdminRefusal::Impossible, words);
             }
             return Ok(change);
         }
-        let is_meant = |node: &str| match to {
+        let is_destination = |node: &str| match to {
             Some(to) => catalog.node_name(to) == node,
             None => owners.iter().all(|&owner| catalog.node_name(owner) != node),
         };
-        let promoting = told.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
+        let promoting = explanation.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
         let candidates =
-            told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
-        let why = |one: &Candidate| {
-            let against = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
-            format!("; {}: {}", one.node, against.map_or(&one.verdict, |term| &term.why))
+            explanation.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&explanation.promotion);
+        let describe = |one: &Candidate| {
+            let negative = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
+            format!("; {}: {}", one.node, negative.map_or(&one.verdict, |term| &term.why))
         };
-        let whys = candidates.filter(|one| is_meant(&one.node)).map(why);
+        let reasons = candidates.filter(|one| is_destination(&one.node)).map(describe);
         no(
             AdminRefusal::Impossible,
-            format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()),
+            format!("cannot move {name}, so it stays where it is{}", reasons.collect::<String>()),
         )
     }
 }

@@ -117,14 +117,14 @@ impl AdminRefusal {
 /// Formats the error message for an unknown service.
 pub fn unknown_service_message(rm: &Rm, name: &str) -> String {
     let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
-    let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
-    format!("there is no service {name:?}{hint}")
+    let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; did you mean {near}?"));
+    format!("unknown service {name:?}{hint}")
 }
 
 /// Formats the error message for an unknown node.
 pub fn unknown_node_message(rm: &Rm, name: &str) -> String {
     let all: Vec<&str> = rm.hosts.iter().map(|host| host.name.as_str()).collect();
-    format!("there is no node {name:?}; there are {}", all.join(", "))
+    format!("unknown node {name:?}; the configured nodes are {}", all.join(", "))
 }
 
 /// The request for `services.wait`.

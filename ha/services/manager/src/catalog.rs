@@ -190,13 +190,13 @@ impl Catalog {
         let resource = &self.rm.resources[self.resource(&key.resource).filter(|_| self.has(key))?];
         let service = &self.rm.services[resource.service];
         let ops = |operation| resource.ops.iter().filter(move |op| op.operation == operation);
-        let usual_ms = |operation| match (service.tree, operation) {
+        let default_ms = |operation| match (service.tree, operation) {
             (None, _) => TIMEOUT_MS,
             (Some(_), Operation::Monitor) => STATUS_TIMEOUT_MS,
             (Some(_), _) => TREE_TIMEOUT_MS,
         };
         let timeout =
-            |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms(operation));
+            |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(default_ms(operation));
         // The monitor of a promoted replica is what detects that it has lost its data, so it runs even without its own `op`.
         let inherits_monitor = ["ocf:plinth:drbd", "ocf:linbit:drbd"].contains(&resource.agent.as_str())
             && ops(Operation::Monitor).all(|op| op.role != Role::Promoted);
@@ -281,16 +281,16 @@ fn digest(resource: &Resource) -> u32 {
         .filter(|(name, _)| !(is_root && PLACING.contains(&name.as_str())))
         .collect();
     parameters.sort();
-    let words = parameters.into_iter().flat_map(|(name, value)| [name, value]);
+    let strings = parameters.into_iter().flat_map(|(name, value)| [name, value]);
     let add = |sum, word: &String| crc32c::crc32c_append(crc32c::crc32c_append(sum, word.as_bytes()), &[0]);
-    words.fold(add(0, &resource.agent), add)
+    strings.fold(add(0, &resource.agent), add)
 }
 
 fn families(rm: &Rm) -> Vec<usize> {
-    fn head(heads: &mut [usize], mut at: usize) -> usize {
-        while heads[at] != at {
-            heads[at] = heads[heads[at]];
-            at = heads[at];
+    fn head(parents: &mut [usize], mut at: usize) -> usize {
+        while parents[at] != at {
+            parents[at] = parents[parents[at]];
+            at = parents[at];
         }
         at
     }
@@ -298,13 +298,13 @@ fn families(rm: &Rm) -> Vec<usize> {
     if rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive)) {
         return vec![0; rm.services.len()];
     }
-    let mut heads: Vec<usize> = (0..rm.services.len()).collect();
+    let mut parents: Vec<usize> = (0..rm.services.len()).collect();
     let colocations = rm.colocations.iter().map(|c| (c.resource, c.with));
     for (one, other) in colocations.chain(rm.orders.iter().map(|order| (order.needed, order.then.start))) {
-        let [one, other] = [one, other].map(|resource| head(&mut heads, rm.resources[resource].service));
-        heads[one.max(other)] = one.min(other);
+        let [one, other] = [one, other].map(|resource| head(&mut parents, rm.resources[resource].service));
+        parents[one.max(other)] = one.min(other);
     }
-    (0..heads.len()).map(|service| head(&mut heads, service)).collect()
+    (0..parents.len()).map(|service| head(&mut parents, service)).collect()
 }
 
 /// Returns the grace period without quorum. It covers the time that surviving nodes usually need to regain quorum, so that they

@@ -45,9 +45,9 @@ impl Coordinator {
     }
 
     /// Reports that the coordinator's own message has been delivered.
-    pub fn own_message_delivered(&mut self, counts: bool) {
+    pub fn own_message_delivered(&mut self, is_applied: bool) {
         self.awaits = false;
-        if !counts {
+        if !is_applied {
             self.course = None;
         }
     }
@@ -106,8 +106,8 @@ impl Coordinator {
             return Some(message);
         }
         let mut until = outlook.until;
-        let is_there = |node| agreed.member(node).is_some_and(|member| member.has_reported);
-        self.fences.retain(|node, asked| is_there(*node) && at.mono < *asked + FENCE_RETRY_DELAY);
+        let has_reported = |node| agreed.member(node).is_some_and(|member| member.has_reported);
+        self.fences.retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
         for step in &outlook.plan.steps {
             // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
             let is_current =
@@ -115,16 +115,16 @@ impl Coordinator {
             if let Action::Fence(node) = step.action
                 && is_current(node)
             {
-                let asked = *self.fences.entry(node).or_insert_with(|| {
+                let requested_at = *self.fences.entry(node).or_insert_with(|| {
                     let line = format!(
-                        "Cluster node {} will be fenced: a resource has failed there",
+                        "Cluster node {} will be fenced: a resource failed on it",
                         catalog.node_name(node)
                     );
                     out.tell(ManagerEvent::Line(Level::Warning, line));
                     out.acts.push(ManagerAction::Fence(node));
                     at.mono
                 });
-                until = until.min(asked + FENCE_RETRY_DELAY);
+                until = until.min(requested_at + FENCE_RETRY_DELAY);
             }
         }
         self.log(agreed, catalog, &outlook, out);
@@ -147,8 +147,8 @@ impl Coordinator {
             .map(|step| &step.action)
             .filter(|action| matches!(action, Action::Agent(..)));
         let actions: Vec<&Action> = actions.collect();
-        let is_known = !outlook.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
-        if !is_known {
+        let is_probed = !outlook.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
+        if !is_probed {
             return;
         }
         if actions.iter().any(|action| !self.logged.contains(action)) {
@@ -177,12 +177,12 @@ fn relocation(agreed: &ReplicatedState, catalog: &Catalog, action: &Action) -> O
     let service = catalog.rm.service_of(resource);
     let resources = &catalog.rm.resources[service.resources.clone()];
     let is_root = service.tree.is_some() && resource == service.resources.start;
-    let has_it = |node| {
+    let runs_on = |node| {
         node != instance.node && agreed.state.running.contains_key(&Instance { node, ..instance.clone() })
     };
     let is_free_choice = is_root
-        && agreed.members.iter().any(|member| !member.is_leaving && !member.is_halted && has_it(member.node))
-        && agreed.state.moves.get(&service.name).is_none_or(|wish| wish.from.is_empty())
+        && agreed.members.iter().any(|member| !member.is_leaving && !member.is_halted && runs_on(member.node))
+        && agreed.state.moves.get(&service.name).is_none_or(|target| target.from.is_empty())
         && !agreed.is_recovering(resources);
     is_free_choice
         .then(|| format!("Relocating {} to better node {}", service.name, catalog.node_name(instance.node)))
@@ -193,9 +193,9 @@ pub(crate) fn moving_services<'a>(
     agreed: &'a ReplicatedState,
     catalog: &'a Catalog,
 ) -> impl Iterator<Item = usize> {
-    agreed.state.moves.iter().filter_map(|(name, wish)| {
+    agreed.state.moves.iter().filter_map(|(name, target)| {
         let service = catalog.service(name)?;
-        (catalog.rm.services[service].tree.is_none() || !wish.from.is_empty()).then_some(service)
+        (catalog.rm.services[service].tree.is_none() || !target.from.is_empty()).then_some(service)
     })
 }
 
@@ -220,13 +220,13 @@ fn prune_unconfigured(
     if catalog.mistake.is_some() || !outlook.is_settled(None) {
         return None;
     }
-    let gone: BTreeSet<&String> =
+    let unconfigured: BTreeSet<&String> =
         agreed.names().filter(|name| catalog.resource(name).or(catalog.service(name)).is_none()).collect();
     let mut bytes = 0;
     let fits = |name: &&String| {
         bytes += name.len() + ORDER_BYTES;
         bytes < BATCH_BYTES_MAX
     };
-    let names: Vec<String> = gone.into_iter().take_while(fits).cloned().collect();
+    let names: Vec<String> = unconfigured.into_iter().take_while(fits).cloned().collect();
     (!names.is_empty()).then_some(ManagerMessage::Forget { turn: agreed.turn, names })
 }

@@ -51,11 +51,11 @@ impl LocalStop {
         &mut self,
         reason: LocalStopReason,
         at: (NodeId, Mono),
-        sides: (&Catalog, &BTreeSet<String>),
+        config: (&Catalog, &BTreeSet<String>),
         worker: &mut Worker,
         out: &mut ManagerOutbox,
     ) -> bool {
-        let ((me, now), (catalog, frozen)) = (at, sides);
+        let ((me, now), (catalog, frozen)) = (at, config);
         worker.decline(out);
         if self.course.is_over() {
             if now < self.backoff_until {

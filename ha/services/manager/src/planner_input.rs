@@ -33,11 +33,11 @@ pub enum NodeCondition {
 pub(crate) struct NodeConditions(BTreeMap<NodeId, (NodeCondition, Mono)>);
 
 impl NodeConditions {
-    /// Replaces the signs, and returns whether they have changed.
+    /// Replaces the conditions, and returns whether they have changed.
     pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
         let since =
-            |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
-        let new = signs.iter().map(|(&node, &sign)| (node, (sign, since(node, sign)))).collect();
+            |node, condition| self.0.get(&node).filter(|(old, _)| *old == condition).map_or(now, |(_, since)| *since);
+        let new = signs.iter().map(|(&node, &condition)| (node, (condition, since(node, condition)))).collect();
         std::mem::replace(&mut self.0, new) != self.0
     }
 
@@ -48,7 +48,7 @@ impl NodeConditions {
     /// Returns the deadline for waiting for cluster members that do not have the state yet.
     pub fn awaited(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
         let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
-        let new = self.0.iter().filter(|(node, (sign, _))| *sign == NodeCondition::Member && is_new(**node));
+        let new = self.0.iter().filter(|(node, (condition, _))| *condition == NodeCondition::Member && is_new(**node));
         new.map(|(_, (_, since))| *since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now).max()
     }
 }
@@ -88,7 +88,7 @@ impl<'a> PlannerInput<'a> {
             locked: kept.locked,
             ..agreed.state.clone()
         };
-        let mut view =
+        let mut input =
             PlannerInput { rm: Cow::Borrowed(&catalog.rm), state, vacant: Vec::new(), until: Mono::NEVER };
         for member in &agreed.members {
             let presence = match member {
@@ -96,28 +96,28 @@ impl<'a> PlannerInput<'a> {
                 _ if member.is_leaving || member.is_halted => NodePresence::Leaving,
                 _ => NodePresence::Online,
             };
-            view.state.nodes.insert(member.node, presence);
+            input.state.nodes.insert(member.node, presence);
         }
         let others: BTreeSet<&NodeId> = agreed.absent.keys().chain(signs.0.keys()).collect();
         for &node in others.into_iter().filter(|node| agreed.member(**node).is_none()) {
-            view.add_non_member(agreed, node, signs.0.get(&node).copied(), at.mono);
+            input.add_non_member(agreed, node, signs.0.get(&node).copied(), at.mono);
         }
-        view.add_instance_faults(agreed, catalog);
-        view.expire(at);
-        view
+        input.add_instance_faults(agreed, catalog);
+        input.expire(at);
+        input
     }
 
     fn add_non_member(
         &mut self,
         agreed: &ReplicatedState,
         node: NodeId,
-        sign: Option<(NodeCondition, Mono)>,
+        condition: Option<(NodeCondition, Mono)>,
         now: Mono,
     ) {
-        let ends = sign.map(|(_, since)| since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now);
+        let ends = condition.map(|(_, since)| since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now);
         self.until = self.until.min(ends.unwrap_or(Mono::NEVER));
         let (is_awaited, has_running_instances) = (ends.is_some(), agreed.has_running_instances(node));
-        let presence = match (agreed.absent.get(&node), sign.map(|(sign, _)| sign)) {
+        let presence = match (agreed.absent.get(&node), condition.map(|(condition, _)| condition)) {
             (None, _) if agreed.excused.contains(&node) => return,
             (Some(Absence::Lost), _) | (_, Some(NodeCondition::Victim)) => NodePresence::Lost,
             (Some(Absence::Detached { is_known: false }), _) => NodePresence::Joining,
@@ -140,20 +140,20 @@ impl<'a> PlannerInput<'a> {
     fn add_instance_faults(&mut self, agreed: &ReplicatedState, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
             // A failed probe is no reason to restart a resource that runs well elsewhere.
-            let is_doubtful =
+            let is_suspect =
                 |run: &RunningInstance| run.flaw == Some(StopReason::LeftOver) || run.failed.is_some();
-            if is_doubtful(run) {
+            if is_suspect(run) {
                 let on = |node| Instance { node: NodeId(node), ..instance.clone() };
                 let mut all = agreed.state.running.range(on(0)..=on(u32::MAX));
                 let has_other = catalog.is_single(&instance.resource)
-                    && all.any(|(other, run)| !is_doubtful(run) && agreed.member(other.node).is_some());
+                    && all.any(|(other, run)| !is_suspect(run) && agreed.member(other.node).is_some());
                 run.flaw = if has_other {
                     Some(StopReason::LeftOver)
                 } else {
                     run.flaw.filter(|&flaw| flaw != StopReason::LeftOver)
                 };
             }
-            let digest = agreed.notes.get(instance).map(|note| note.digest);
+            let digest = agreed.notes.get(instance).map(|info| info.digest);
             if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {
                 run.flaw = Some(StopReason::Outdated);
             }
@@ -161,11 +161,11 @@ impl<'a> PlannerInput<'a> {
     }
 
     fn expire(&mut self, at: ClockReadings) {
-        let left_ms = |unix: u64| unix.saturating_mul(1000).saturating_sub(at.unix_ms);
+        let remaining_ms = |unix: u64| unix.saturating_mul(1000).saturating_sub(at.unix_ms);
         let ends: Vec<u64> =
-            self.rm.locations.iter().filter_map(|one| one.expires_unix).map(left_ms).collect();
+            self.rm.locations.iter().filter_map(|one| one.expires_unix).map(remaining_ms).collect();
         if ends.contains(&0) {
-            self.rm.to_mut().locations.retain(|one| one.expires_unix.is_none_or(|unix| left_ms(unix) > 0));
+            self.rm.to_mut().locations.retain(|one| one.expires_unix.is_none_or(|unix| remaining_ms(unix) > 0));
         }
         if let Some(ms) = ends.into_iter().filter(|&ms| ms > 0).min() {
             self.until = self.until.min(after(at.mono, ms));
@@ -202,18 +202,18 @@ impl PlanSnapshot {
     ) -> PlanSnapshot {
         let PlannerInput { rm, mut state, vacant, until } = PlannerInput::of(agreed, catalog, signs, at);
         // All steps wait for the operations that belong to no constraint group.
-        let family = |state: &PlannerState, instance: &Instance| {
-            let is_stale_link =
+        let constraint_group = |state: &PlannerState, instance: &Instance| {
+            let is_leftover =
                 state.running.get(instance).is_some_and(|run| run.flaw == Some(StopReason::LeftOver));
-            catalog.constraint_group_of(&instance.resource).filter(|_| !is_stale_link)
+            catalog.constraint_group_of(&instance.resource).filter(|_| !is_leftover)
         };
-        let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| family(&state, instance)).collect();
+        let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| constraint_group(&state, instance)).collect();
         for (instance, operation) in &agreed.under_way {
             state.done(&Action::Agent(*operation, instance.clone()));
         }
         let plan = plan(&rm, &state);
         let steps = plan.steps.iter().filter_map(|step| match &step.action {
-            Action::Agent(_, instance) => Some(family(&state, instance)),
+            Action::Agent(_, instance) => Some(constraint_group(&state, instance)),
             Action::Probe(_) | Action::Fence(_) => Some(None),
             Action::Barrier => None,
         });
@@ -230,23 +230,23 @@ impl PlanSnapshot {
     }
 
     /// Whether nothing is left to do for a constraint group or, with `None`, for any.
-    pub fn is_settled(&self, family: Option<usize>) -> bool {
-        match family {
-            Some(_) => !self.unsettled_groups.contains(&None) && !self.unsettled_groups.contains(&family),
+    pub fn is_settled(&self, constraint_group: Option<usize>) -> bool {
+        match constraint_group {
+            Some(_) => !self.unsettled_groups.contains(&None) && !self.unsettled_groups.contains(&constraint_group),
             None => self.unsettled_groups.is_empty(),
         }
     }
 
     /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
-    pub fn has_ready_step(&self, catalog: &Catalog, family: Option<usize>) -> bool {
+    pub fn has_ready_step(&self, catalog: &Catalog, constraint_group: Option<usize>) -> bool {
         let mut course = PlanProgress::new(&self.plan, |_, _| true);
         std::iter::from_fn(|| course.next())
-            .any(|(_, one)| family.is_none() || catalog.constraint_group_of(&one.resource) == family)
+            .any(|(_, one)| constraint_group.is_none() || catalog.constraint_group_of(&one.resource) == constraint_group)
     }
 
     pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
-        let family = catalog.constraint_group_of(&instance.resource);
+        let constraint_group = catalog.constraint_group_of(&instance.resource);
         // Stopping a resource that is no longer configured may affect anything.
-        !self.busy.contains(&None) && family.map_or(self.busy.is_empty(), |_| !self.busy.contains(&family))
+        !self.busy.contains(&None) && constraint_group.map_or(self.busy.is_empty(), |_| !self.busy.contains(&constraint_group))
     }
 }

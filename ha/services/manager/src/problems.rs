@@ -79,7 +79,7 @@ impl StatusBuilder<'_> {
                 _ if operation == Operation::Stop || on_fail == OnFail::Block => {
                     format!("fix the cause, then run `pcs resource cleanup {name}`")
                 }
-                _ => format!("`plinth service explain {name}` shows its recovery"),
+                _ => format!("`plinth service explain {name}` shows how it will be recovered"),
             };
             let failure = self.last_failure([&resource.name].into_iter(), Some(instance.node))?;
             Some(format!("service {name} has failed: {failure}; {advice}"))

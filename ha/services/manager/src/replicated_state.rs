@@ -122,7 +122,7 @@ impl ReplicatedState {
         self.place = members.place;
         self.turn = self.turn.wrapping_add(1);
         self.state.stopped.clear();
-        self.state.moves.retain(|_, wish| !wish.from.is_empty());
+        self.state.moves.retain(|_, target| !target.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
                 // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
@@ -132,7 +132,7 @@ impl ReplicatedState {
                 self.parted.insert(node);
             }
         }
-        for node in members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node)) {
+        for node in members.feared.iter().map(|incarnation| incarnation.node).filter(|node| !members.all.contains(node)) {
             self.parted.remove(&node);
             self.absent.insert(node, Absence::Lost);
         }
@@ -175,10 +175,10 @@ impl ReplicatedState {
         }
     }
 
-    fn clear_node_instances(&mut self, node: NodeId, end: StopCause) {
+    fn clear_node_instances(&mut self, node: NodeId, cause: StopCause) {
         for instance in self.state.running.keys().filter(|instance| instance.node == node) {
-            let past = self.pasts.entry(instance.resource.clone()).or_default();
-            (past.at_ms, past.before) = (self.state.now_ms, Some((node, end)));
+            let transition = self.pasts.entry(instance.resource.clone()).or_default();
+            (transition.at_ms, transition.before) = (self.state.now_ms, Some((node, cause)));
         }
         self.state.harmless(node);
         self.notes.retain(|instance, _| instance.node != node);
@@ -204,9 +204,9 @@ impl ReplicatedState {
 
     /// Applies a message, and returns whether it took effect.
     pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &ManagerMessage) -> bool {
-        let may_speak =
+        let may_send =
             |member: &Member| member.is_informed || matches!(message, ManagerMessage::Parting { .. });
-        let Some(at) = self.members.iter().position(|member| member.node == from && may_speak(member)) else {
+        let Some(at) = self.members.iter().position(|member| member.node == from && may_send(member)) else {
             return false;
         };
         let sizes =
@@ -279,15 +279,15 @@ impl ReplicatedState {
                 && self.member(instance.node).is_some()
                 && !self.under_way.contains_key(instance)
         };
-        let is_taken = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
-        if is_taken {
+        let is_accepted = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
+        if is_accepted {
             self.under_way.extend(orders.iter().map(|(operation, instance)| (instance.clone(), *operation)));
         }
-        is_taken
+        is_accepted
     }
 
     /// Records a completed operation. Returns whether it had been ordered, in which case the plan remains valid.
-    fn done(&mut self, instance: &Instance, operation: Operation, note: InstanceInfo) -> bool {
+    fn done(&mut self, instance: &Instance, operation: Operation, info: InstanceInfo) -> bool {
         let is_ordered = self.under_way.get(instance) == Some(&operation);
         if is_ordered {
             self.under_way.remove(instance);
@@ -297,14 +297,14 @@ impl ReplicatedState {
         self.state.done(&Action::Agent(operation, instance.clone()));
         let at_ms = self.state.now_ms;
         if self.state.running.contains_key(instance) {
-            self.notes.insert(instance.clone(), note);
+            self.notes.insert(instance.clone(), info);
             if operation == Operation::Start {
-                let past = self.pasts.entry(instance.resource.clone()).or_default();
-                (past.at_ms, past.started_ms) = (at_ms, at_ms);
+                let transition = self.pasts.entry(instance.resource.clone()).or_default();
+                (transition.at_ms, transition.started_ms) = (at_ms, at_ms);
             }
         } else if self.notes.remove(instance).is_some() {
-            let past = self.pasts.entry(instance.resource.clone()).or_default();
-            (past.at_ms, past.before) = (at_ms, Some((instance.node, StopCause::Stopped)));
+            let transition = self.pasts.entry(instance.resource.clone()).or_default();
+            (transition.at_ms, transition.before) = (at_ms, Some((instance.node, StopCause::Stopped)));
         }
         is_ordered
     }
@@ -335,13 +335,13 @@ impl ReplicatedState {
             self.notes.remove(&instance);
             return;
         };
-        let was_taken_over = |past: &LastTransition| past.before == Some((instance.node, StopCause::Fenced));
-        let is_stale_link = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
+        let was_taken_over = |transition: &LastTransition| transition.before == Some((instance.node, StopCause::Fenced));
+        let is_leftover = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
         let new = RunningInstance {
             role: sight.role,
             failed: None,
             serial: sight.serial,
-            flaw: is_stale_link.then_some(StopReason::LeftOver),
+            flaw: is_leftover.then_some(StopReason::LeftOver),
         };
         let run = self.state.running.entry(instance.clone()).or_insert(new);
         (run.role, run.failed) = (sight.role, None);
@@ -388,9 +388,9 @@ impl ReplicatedState {
         };
     }
 
-    fn forgive(&mut self, is_meant: impl Fn(&String, NodeId) -> bool) {
-        self.state.failures.retain(|(resource, node), _| !is_meant(resource, *node));
-        self.troubles.retain(|(resource, node), _| !is_meant(resource, *node));
+    fn forgive(&mut self, matches: impl Fn(&String, NodeId) -> bool) {
+        self.state.failures.retain(|(resource, node), _| !matches(resource, *node));
+        self.troubles.retain(|(resource, node), _| !matches(resource, *node));
     }
 
     fn request_reprobe(&mut self) {
@@ -412,9 +412,9 @@ impl ReplicatedState {
                 self.pin(service, None);
             }
             AdminChange::Stop { service } => drop(self.state.stopped.insert(service.clone())),
-            AdminChange::Move { service, wish } => {
+            AdminChange::Move { service, wish: target } => {
                 self.state.stopped.remove(service);
-                self.state.moves.insert(service.clone(), wish.clone());
+                self.state.moves.insert(service.clone(), target.clone());
             }
             AdminChange::Restart { service, resource, stays } => {
                 let all =
@@ -453,11 +453,11 @@ impl ReplicatedState {
 
     /// Whether one of `resources` has failed since the last start of the first one.
     pub fn is_recovering(&self, resources: &[Resource]) -> bool {
-        let past = resources.first().and_then(|root| self.pasts.get(&root.name));
+        let transition = resources.first().and_then(|root| self.pasts.get(&root.name));
         let of =
             |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
         let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
-        troubles.any(|(_, (_, at_ms))| past.is_none_or(|past| *at_ms > past.started_ms))
+        troubles.any(|(_, (_, at_ms))| transition.is_none_or(|transition| *at_ms > transition.started_ms))
     }
 
     /// Returns the names of all services and resources that have any recorded state.

@@ -150,22 +150,22 @@ impl Manager {
     /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
     /// look the view up again and pass it here before [`Manager::poll`].
     pub fn see(&mut self, now: TimeAndLease, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
-        let is_news = self.signs.set(now.mono, signs);
-        if is_news {
+        let has_changed = self.signs.set(now.mono, signs);
+        if has_changed {
             self.coordinator.invalidate_plan();
         }
-        is_news
+        has_changed
     }
 
     /// Reports an agent's result. `is_strained` means that the host is so overloaded that anything may time out.
     pub fn answered(&mut self, now: TimeAndLease, ticket: Ticket, outcome: &AgentOutcome, is_strained: bool) {
-        let around = WorkerContext {
+        let context = WorkerContext {
             now: now.mono,
             may_act: now.may_act,
             frozen: &self.kept.frozen,
             catalog: &self.catalog,
         };
-        self.worker.answered(ticket, outcome, is_strained, &around, &mut self.out);
+        self.worker.answered(ticket, outcome, is_strained, &context, &mut self.out);
         if self.out.messages.iter().any(|message| matches!(message, ManagerMessage::Probing)) {
             self.probed = None;
         }
@@ -188,19 +188,19 @@ impl Manager {
     }
 
     /// Handles a group event.
-    pub fn hear(&mut self, now: TimeAndLease, news: &GroupEvent) {
-        match news {
+    pub fn hear(&mut self, now: TimeAndLease, event: &GroupEvent) {
+        match event {
             GroupEvent::Members(members) => self.regroup(members),
             GroupEvent::Message { from, bytes } => match wire::decode(bytes) {
                 Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
-                Err(why) => self.line(
+                Err(reason) => self.line(
                     Level::Error,
-                    format!("A message of {} is not understood: {why}", self.catalog.node_name(*from)),
+                    format!("cannot decode a message from {}: {reason}", self.catalog.node_name(*from)),
                 ),
             },
-            GroupEvent::Harmless(life) => match &mut self.seat {
-                JoinState::In(agreed) => agreed.harmless(life.node),
-                JoinState::New(newcomer) => newcomer.harmless(life.node),
+            GroupEvent::Harmless(incarnation) => match &mut self.seat {
+                JoinState::In(agreed) => agreed.harmless(incarnation.node),
+                JoinState::New(transfer) => transfer.harmless(incarnation.node),
                 JoinState::Out | JoinState::Evicted => {}
             },
             GroupEvent::Active { .. } => {
@@ -208,8 +208,8 @@ impl Manager {
                 self.out.acts.push(ManagerAction::Announce);
             }
             GroupEvent::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
-            GroupEvent::Evicted { why } => {
-                self.line(Level::Warning, format!("This node is evicted ({why}): it stops its services"));
+            GroupEvent::Evicted { why: reason } => {
+                self.line(Level::Warning, format!("this node was evicted ({reason}); stopping its services"));
                 (self.seat, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
                 self.coordinator = Coordinator::default();
                 self.wishes.clear();
@@ -224,14 +224,14 @@ impl Manager {
     }
 
     fn regroup(&mut self, members: &GroupMembers) {
-        let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
+        let joined: Vec<NodeId> = members.joined.iter().map(|incarnation| incarnation.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
             nodes.iter().for_each(|&id| {
                 self.out.tell(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
             });
         }
         self.out.acts.push(ManagerAction::Announce);
-        let lost = members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node));
+        let lost = members.feared.iter().map(|incarnation| incarnation.node).filter(|node| !members.all.contains(node));
         self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
         match &mut self.seat {
             JoinState::In(agreed) => {
@@ -253,18 +253,18 @@ impl Manager {
     fn message(&mut self, now: TimeAndLease, from: NodeId, at_ms: u64, message: ManagerMessage) {
         let agreed = match &mut self.seat {
             JoinState::In(agreed) => agreed,
-            JoinState::New(newcomer) => {
-                match newcomer.hear(from, at_ms, message) {
+            JoinState::New(transfer) => {
+                match transfer.hear(from, at_ms, message) {
                     Ok(Some(agreed)) => {
-                        let has_founded = newcomer.has_founded();
+                        let has_founded = transfer.has_founded();
                         self.complete_group_join(now, agreed, has_founded);
                     }
                     Ok(None) => {}
-                    Err(why) => {
+                    Err(reason) => {
                         self.seat = JoinState::Out;
                         self.line(
                             Level::Error,
-                            format!("The state of the services is not understood: {why}"),
+                            format!("cannot receive the service state from the other nodes: {reason}"),
                         );
                     }
                 }
@@ -272,7 +272,7 @@ impl Manager {
             }
             JoinState::Out | JoinState::Evicted => return,
         };
-        let counts = agreed.hear(from, at_ms, &message);
+        let is_applied = agreed.hear(from, at_ms, &message);
         if matches!(message, ManagerMessage::Piece { place, is_last: true, .. } if place == agreed.place) {
             agreed.inform();
         }
@@ -285,18 +285,18 @@ impl Manager {
         {
             *last = now.mono;
         }
-        self.follow(from, &message, counts);
+        self.follow(from, &message, is_applied);
     }
 
-    fn follow(&mut self, from: NodeId, message: &ManagerMessage, counts: bool) {
+    fn follow(&mut self, from: NodeId, message: &ManagerMessage, is_applied: bool) {
         use ManagerMessage::{Arrived, Forget, Orders, Vacant};
         if from == self.me
             && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. })
         {
-            self.coordinator.own_message_delivered(counts);
+            self.coordinator.own_message_delivered(is_applied);
         }
         match message {
-            Orders { version, orders, .. } if counts => {
+            Orders { version, orders, .. } if is_applied => {
                 for (operation, instance) in orders.iter().filter(|(_, instance)| instance.node == self.me) {
                     let order = PendingOrder { operation: *operation, version: Some(*version) };
                     // Actions that the node has started on its own may invalidate the plan's assumptions.
@@ -306,15 +306,15 @@ impl Manager {
                     }
                 }
             }
-            ManagerMessage::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
-            ManagerMessage::Found { key, sight: Some(_) } if counts => self.log_if_multiple_active(key),
-            ManagerMessage::Wish { ticket, change } if counts => {
+            ManagerMessage::Done { key, .. } if is_applied => self.coordinator.done(&key.on(from)),
+            ManagerMessage::Found { key, sight: Some(_) } if is_applied => self.log_if_multiple_active(key),
+            ManagerMessage::Wish { ticket, change } if is_applied => {
                 if from == self.me {
                     self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
                 }
                 self.request_reprobe(change);
             }
-            ManagerMessage::Leaving if counts => {
+            ManagerMessage::Leaving if is_applied => {
                 self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
             }
             _ => {}
@@ -389,31 +389,31 @@ impl Manager {
         }
         self.process_finished_orders(now);
         let reason = self.local_stop_reason(now);
-        let has_retreated = self.go_back(now, reason);
+        let has_stopped = self.go_back(now, reason);
         if self.way == ShutdownState::Detaches {
             self.worker.decline(&mut self.out);
         }
         let frozen: &BTreeSet<String> = &self.kept.frozen;
-        let around = WorkerContext { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
-        self.worker.turn(&around, &mut self.out);
+        let context = WorkerContext { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
+        self.worker.turn(&context, &mut self.out);
         self.deadline = self.deadline.min(self.worker.deadline);
         self.log_started_operations();
         if reason.is_none() {
             self.take_part(now);
         }
-        let end = self.end(now, has_retreated);
+        let end = self.end(now, has_stopped);
         let at_ms = self.moment(now).cluster_time_ms;
         let is_in = matches!(self.seat, JoinState::In(_));
         let is_heard = |message: &ManagerMessage| {
             is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Parting { .. })
         };
-        let said = self
+        let sends = self
             .out
             .messages
             .drain(..)
             .filter(is_heard)
             .map(|message| ManagerAction::Say(wire::encode(at_ms, &message)));
-        self.out.acts.drain(..).chain(said).chain(end).collect()
+        self.out.acts.drain(..).chain(sends).chain(end).collect()
     }
 
     fn process_finished_orders(&mut self, now: TimeAndLease) {
@@ -429,17 +429,17 @@ impl Manager {
     }
 
     fn local_stop_reason(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
-        let is_alone = self.inactive.is_some_and(|until| until <= now.mono);
-        self.deadline = self.deadline.min(self.inactive.filter(|_| !is_alone).unwrap_or(Mono::NEVER));
+        let has_lost_quorum = self.inactive.is_some_and(|until| until <= now.mono);
+        self.deadline = self.deadline.min(self.inactive.filter(|_| !has_lost_quorum).unwrap_or(Mono::NEVER));
         if let ShutdownState::Leaves(last) = self.way {
             let is_waiting = matches!(&self.seat, JoinState::In(agreed) if !agreed.under_way.is_empty());
             let is_over = last + LEAVE_STALL_TIMEOUT <= now.mono;
-            let is_given_up =
+            let is_grace_expired =
                 self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
             if self.inactive.is_some() {
                 self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
             }
-            if is_given_up || matches!(self.seat, JoinState::Out) || is_over && !is_waiting {
+            if is_grace_expired || matches!(self.seat, JoinState::Out) || is_over && !is_waiting {
                 self.way = ShutdownState::Ends;
             } else if !is_over {
                 self.deadline = self.deadline.min(last + LEAVE_STALL_TIMEOUT);
@@ -449,7 +449,7 @@ impl Manager {
             _ if matches!(self.seat, JoinState::Evicted) => Some(LocalStopReason::Evicted),
             ShutdownState::Ends => Some(LocalStopReason::Ends),
             ShutdownState::Detaches | ShutdownState::Abandons => None,
-            _ => is_alone.then_some(LocalStopReason::NoQuorum),
+            _ => has_lost_quorum.then_some(LocalStopReason::NoQuorum),
         }
     }
 
@@ -461,14 +461,14 @@ impl Manager {
             return false;
         };
         self.announce_probing();
-        let sides = (&self.catalog, &self.kept.frozen);
+        let config = (&self.catalog, &self.kept.frozen);
         let is_over =
-            self.local_stop_state.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
+            self.local_stop_state.turn(reason, (self.me, now.mono), config, &mut self.worker, &mut self.out);
         if reason == LocalStopReason::NoQuorum
             && !is_over
             && !std::mem::replace(&mut self.telling.is_stopping_locally, true)
         {
-            self.line(Level::Warning, "#1: Quorum Dissolved: this node gives its services up".into());
+            self.line(Level::Warning, "#1: Quorum Dissolved: releasing this node's services".into());
         }
         if self.local_stop_state.backoff_until > now.mono {
             self.deadline = self.deadline.min(self.local_stop_state.backoff_until);
@@ -495,9 +495,9 @@ impl Manager {
     }
 
     /// Returns the final actions of this group membership, if they are due.
-    fn end(&mut self, now: TimeAndLease, has_retreated: bool) -> Vec<ManagerAction> {
+    fn end(&mut self, now: TimeAndLease, has_stopped: bool) -> Vec<ManagerAction> {
         let mut acts = Vec::new();
-        if matches!(self.seat, JoinState::Evicted) && has_retreated {
+        if matches!(self.seat, JoinState::Evicted) && has_stopped {
             self.seat = JoinState::Out;
             self.out.messages.clear();
             acts.push(ManagerAction::Release);
@@ -506,7 +506,7 @@ impl Manager {
         let is_steady_state = self.worker.is_idle() && self.worker.is_fully_probed();
         let is_ready = match self.way {
             ShutdownState::Stays | ShutdownState::Gone => false,
-            ShutdownState::Ends => has_retreated,
+            ShutdownState::Ends => has_stopped,
             ShutdownState::Abandons => true,
             ShutdownState::Detaches => is_steady_state && !matches!(self.seat, JoinState::Evicted),
             ShutdownState::Leaves(_) => is_steady_state && (runs_nothing || self.is_held(now)),

@@ -17,9 +17,9 @@ const BACKLOG_MAX: usize = 64 * 1024;
 /// The reason why a joining node did not get the replicated state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateTransferError {
-    #[error("it has more than {STATE_BYTES_MAX} bytes")]
+    #[error("the state is larger than {STATE_BYTES_MAX} bytes")]
     TooLarge,
-    #[error("too much has happened while it was on its way")]
+    #[error("too many events arrived during the state transfer")]
     BacklogFull,
     #[error(transparent)]
     Malformed(#[from] postcard::Error),
@@ -83,10 +83,10 @@ impl StateTransfer {
     ) -> Result<Option<ReplicatedState>, StateTransferError> {
         let mut agreed = match message {
             ManagerMessage::Nothing { place } if place == self.members.place => {
-                let (who, latest_ms) = &mut self.members_without_state;
-                who.insert(from);
+                let (nodes, latest_ms) = &mut self.members_without_state;
+                nodes.insert(from);
                 *latest_ms = at_ms.max(*latest_ms);
-                if !self.members.all.iter().all(|node| who.contains(node)) {
+                if !self.members.all.iter().all(|node| nodes.contains(node)) {
                     return Ok(None);
                 }
                 ReplicatedState::initial_group_state(&self.members, *latest_ms)

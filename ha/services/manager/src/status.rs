@@ -83,14 +83,14 @@ impl StatusBuilder<'_> {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
         };
         for (instance, run) in &self.agreed.state.running {
-            let Some(doings) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
-            doings.owners.insert(instance.node);
-            doings.failed.extend(run.failed.map(|(operation, _)| operation));
+            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            activity.owners.insert(instance.node);
+            activity.failed.extend(run.failed.map(|(operation, _)| operation));
         }
         for (instance, operation) in &self.agreed.under_way {
-            let Some(doings) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
-            doings.owners.insert(instance.node);
-            doings.begun.insert(*operation);
+            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            activity.owners.insert(instance.node);
+            activity.begun.insert(*operation);
         }
         for step in &self.outlook.plan.steps {
             if let Action::Agent(operation, instance) = &step.action {
@@ -104,44 +104,44 @@ impl StatusBuilder<'_> {
 
     fn services(&self) -> Vec<ServiceStatus> {
         let (agreed, rm) = (self.agreed, &self.catalog.rm);
-        let (mut doings, off) = (self.doings(), disabled_by_failures(rm, &agreed.state));
+        let (mut activity, off) = (self.doings(), disabled_by_failures(rm, &agreed.state));
         let one = |(index, service): (usize, &Service)| {
-            let (doings, resources) =
-                (doings.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
-            let past = agreed.pasts.get(&resources[0].name);
-            let places =
-                resources.iter().flat_map(|one| doings.owners.iter().map(|&node| (one.name.clone(), node)));
-            let failures = places.filter_map(|place| agreed.state.failures.get(&place)).flatten();
+            let (activity, resources) =
+                (activity.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
+            let transition = agreed.pasts.get(&resources[0].name);
+            let locations =
+                resources.iter().flat_map(|one| activity.owners.iter().map(|&node| (one.name.clone(), node)));
+            let failures = locations.filter_map(|key| agreed.state.failures.get(&key)).flatten();
             ServiceStatus {
                 name: service.name.clone(),
-                state: self.state(service, &doings, off.contains(&service.resources.start)),
-                owners: doings.owners.iter().map(|&node| self.catalog.node_name(node)).collect(),
-                last_owner: past.and_then(|past| past.before).map(|(node, _)| self.catalog.node_name(node)),
+                state: self.state(service, &activity, off.contains(&service.resources.start)),
+                owners: activity.owners.iter().map(|&node| self.catalog.node_name(node)).collect(),
+                last_owner: transition.and_then(|transition| transition.before).map(|(node, _)| self.catalog.node_name(node)),
                 frozen: agreed.kept.frozen.contains(&service.name),
                 restarts: failures.filter(|failure| !failure.forgiven).count(),
-                changed_unix: past.map_or(0, |past| self.unix(past.at_ms)),
+                changed_unix: transition.map_or(0, |transition| self.unix(transition.at_ms)),
             }
         };
         rm.services.iter().enumerate().map(one).collect()
     }
 
-    fn state(&self, service: &Service, doings: &ServiceActivity, is_switched_off: bool) -> ServiceState {
+    fn state(&self, service: &Service, activity: &ServiceActivity, is_switched_off: bool) -> ServiceState {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
         let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&NodePresence::Lost);
-        let runs = !doings.owners.is_empty();
-        let is_state_change_pending = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
+        let runs = !activity.owners.is_empty();
+        let is_state_change_pending = !activity.begun.is_empty() || runs && !activity.planned.is_empty();
         let enabled = self.agreed.kept.enabled.get(&service.name).copied();
         let is_disabled =
             !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
         let has = |operation| {
-            doings.begun.contains(&operation)
-                || doings.begun.is_empty() && doings.planned.contains(&operation)
+            activity.begun.contains(&operation)
+                || activity.begun.is_empty() && activity.planned.contains(&operation)
         };
         match () {
-            () if doings.failed.contains(&Operation::Stop) => ServiceState::Failed,
-            () if runs && doings.owners.iter().all(is_lost) => ServiceState::Recoverable,
+            () if activity.failed.contains(&Operation::Stop) => ServiceState::Failed,
+            () if runs && activity.owners.iter().all(is_lost) => ServiceState::Recoverable,
             () if is_state_change_pending
-                && (!doings.failed.is_empty()
+                && (!activity.failed.is_empty()
                     || has(Operation::Start) && self.agreed.is_recovering(resources)) =>
             {
                 ServiceState::Recovering
@@ -166,7 +166,7 @@ impl StatusBuilder<'_> {
                 role: run.map(|run| run.role),
                 under_way: agreed.under_way.get(instance).copied(),
                 failed: run.and_then(|run| run.failed).map(|(operation, _)| operation),
-                took_ms: agreed.notes.get(instance).map_or(0, |note| note.took_ms),
+                took_ms: agreed.notes.get(instance).map_or(0, |info| info.took_ms),
             }
         };
         all.into_iter().map(one).collect()
@@ -174,12 +174,12 @@ impl StatusBuilder<'_> {
 
     fn failures(&self) -> Vec<FailureStatus> {
         let mut all = Vec::new();
-        for (place @ (resource, node), (trouble, at_ms)) in &self.agreed.troubles {
+        for (key @ (resource, node), (trouble, at_ms)) in &self.agreed.troubles {
             let timeout_ms = self
                 .catalog
                 .resource(resource)
                 .and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
-            let failures = self.agreed.state.failures.get(place).into_iter().flatten();
+            let failures = self.agreed.state.failures.get(key).into_iter().flatten();
             let count = failures.filter(|failure| !failure.forgiven).count();
             if count > 0 && timeout_ms.is_none_or(|ms| self.at.cluster_time_ms < at_ms.saturating_add(ms)) {
                 all.push(FailureStatus {
@@ -203,19 +203,20 @@ impl StatusBuilder<'_> {
         let (agreed, catalog) = (self.agreed, self.catalog);
         let mut all = Vec::new();
         all.extend(catalog.rm.foreign.iter().map(|(element, line)| {
-            format!("<{element}> in line {line} of cluster.conf is not run: move it into a <service>, or remove it")
+            format!("<{element}> on line {line} of cluster.conf is ignored: move it into a <service>, or remove it")
         }));
         for NodeStatus { id, name, state } in nodes {
             let is_fenced = self.outlook.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
             all.extend(match state {
-                NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (`plinth cluster explain {name}`)")),
+                NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `plinth cluster explain {name}`)")),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
-                NodeState::Pending => Some(format!("nothing starts or stops until {name} has said what runs on it")),
+                NodeState::Pending => Some(format!("nothing starts or stops until {name} has reported its running resources")),
                 NodeState::Detached if agreed.absent.get(id) == Some(&Absence::Detached { is_known: false }) => Some(format!(
-                    "{name} may have left with services running: nothing starts until it is back, or `plinth service release {name}`"
+                    "{name} may have left with services running: nothing starts until it rejoins or you run `plinth service release {name}`"
                 )),
                 NodeState::Detached => Some(format!(
-                    "{name} has left with services running, which nobody watches; if it is switched off: `plinth service release {name}`"
+                    "{name} left with services running, and they are not monitored; if it is powered off, run `plinth service release \
+                     {name}`"
                 )),
                 _ => None,
             });
@@ -224,27 +225,27 @@ impl StatusBuilder<'_> {
             nodes.iter().filter(|node| agreed.member(node.id).is_some_and(|member| member.is_halted));
         let halted: Vec<&str> = halted.map(|node| node.name.as_str()).collect();
         if !halted.is_empty() {
-            all.push(format!("services are halted on {} until `plinth service resume`", halted.join(", ")));
+            all.push(format!("services are halted on {} until you run `plinth service resume`", halted.join(", ")));
         }
         let frozen = agreed.kept.frozen.iter();
         all.extend(frozen.map(|name| {
-            format!("{name} is frozen: it is neither watched nor taken over until `clusvcadm -U {name}`")
+            format!("{name} is frozen: it is neither monitored nor failed over until you run `clusvcadm -U {name}`")
         }));
         all.extend(
             agreed
                 .kept
                 .locked
-                .then(|| "services are locked: nothing is taken over until `clusvcadm -u`".to_owned()),
+                .then(|| "services are locked: nothing fails over until you run `clusvcadm -u`".to_owned()),
         );
-        let mut places: BTreeMap<(&String, usize), Vec<String>> = BTreeMap::new();
+        let mut locations: BTreeMap<(&String, usize), Vec<String>> = BTreeMap::new();
         for instance in agreed.state.running.keys().filter(|instance| agreed.member(instance.node).is_some())
         {
-            places
+            locations
                 .entry((&instance.resource, instance.number))
                 .or_default()
                 .push(catalog.node_name(instance.node));
         }
-        for ((resource, _), nodes) in places.into_iter().filter(|(_, nodes)| nodes.len() > 1) {
+        for ((resource, _), nodes) in locations.into_iter().filter(|(_, nodes)| nodes.len() > 1) {
             if catalog.is_single(resource) {
                 all.push(format!("{resource} is active on {} nodes: {}", nodes.len(), nodes.join(", ")));
             }

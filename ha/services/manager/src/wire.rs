@@ -158,9 +158,9 @@ pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
 /// The reason why a peer's message cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("it is empty")]
+    #[error("the message is empty")]
     Empty,
-    #[error("it is of version {0}, and this node knows {VERSION}")]
+    #[error("unsupported message version {0}; this node supports version {VERSION}")]
     Version(u8),
     #[error(transparent)]
     Malformed(#[from] postcard::Error),

@@ -95,7 +95,7 @@ impl InstanceSlot {
 impl Worker {
     pub fn new(me: NodeId, ledger: Ledger) -> Worker {
         let slot = |entry: LedgerEntry| {
-            let reason = "the daemon has ended before its agent succeeded".into();
+            let reason = "the daemon exited before the agent succeeded".into();
             let trouble = AgentFailure {
                 operation: Operation::Monitor,
                 code: OcfCode::Killed,
@@ -182,13 +182,13 @@ impl Worker {
                 _ => slot.forget(),
             }
         }
-        let is_gone = |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
-        self.scores.retain(|service, _| !is_gone(service));
+        let is_unconfigured = |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
+        self.scores.retain(|service, _| !is_unconfigured(service));
     }
 
     /// Schedules the matching resources to be probed again.
-    pub fn forget(&mut self, is_meant: impl Fn(&String) -> bool) {
-        self.slots.iter_mut().filter(|(key, _)| is_meant(&key.resource)).for_each(|(_, slot)| slot.forget());
+    pub fn forget(&mut self, matches: impl Fn(&String) -> bool) {
+        self.slots.iter_mut().filter(|(key, _)| matches(&key.resource)).for_each(|(_, slot)| slot.forget());
     }
 
     /// Reports the complete local state to a group that knows nothing about this node.
@@ -240,8 +240,8 @@ impl Worker {
     }
 
     /// Starts all agents that are ready to run.
-    pub fn turn(&mut self, around: &WorkerContext, out: &mut ManagerOutbox) {
-        let catalog = around.catalog;
+    pub fn turn(&mut self, context: &WorkerContext, out: &mut ManagerOutbox) {
+        let catalog = context.catalog;
         self.slots.retain(|key, slot| {
             slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.has(key)
         });
@@ -250,7 +250,7 @@ impl Worker {
             .values()
             .filter(|slot| slot.run.as_ref().is_some_and(|run| run.order.is_some()))
             .count();
-        let mut room = [
+        let mut capacity = [
             CONCURRENT_CHANGES_MAX.saturating_sub(changes),
             CONCURRENT_MONITORS_MAX.saturating_sub(self.tickets.len() - changes),
         ];
@@ -264,11 +264,11 @@ impl Worker {
         let mut calls = Vec::new();
         self.deadline = Mono::NEVER;
         for key in free {
-            let is_look = self.slots[&key].order.is_none();
-            if room[usize::from(is_look)] == 0 {
+            let is_monitor = self.slots[&key].order.is_none();
+            if capacity[usize::from(is_monitor)] == 0 {
                 continue;
             }
-            let run = if is_look { self.look(&key, around) } else { self.change(&key, around, out) };
+            let run = if is_monitor { self.look(&key, context) } else { self.change(&key, context, out) };
             if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
                 let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
                 self.next_ticket += 1;
@@ -278,7 +278,7 @@ impl Worker {
                 ));
                 slot.run = Some(run);
                 self.tickets.insert(Ticket(self.next_ticket), key);
-                room[usize::from(is_look)] -= 1;
+                capacity[usize::from(is_monitor)] -= 1;
             }
         }
         if std::mem::take(&mut self.is_changed) {
@@ -288,24 +288,24 @@ impl Worker {
         out.acts.extend(calls);
     }
 
-    fn look(&mut self, key: &InstanceKey, around: &WorkerContext) -> Option<RunningAgent> {
+    fn look(&mut self, key: &InstanceKey, context: &WorkerContext) -> Option<RunningAgent> {
         let slot = &self.slots[key];
         let running = |job, interval_ms| RunningAgent {
             job,
-            since: around.now,
+            since: context.now,
             order: None,
             interval_ms,
             is_void: false,
         };
         if slot.known.is_none() {
             let job = slot.entry.as_ref().map(|entry| entry.job.clone());
-            return Some(running(job.or_else(|| around.catalog.job(key, self.me))?, 0));
+            return Some(running(job.or_else(|| context.catalog.job(key, self.me))?, 0));
         }
         let entry = slot.entry.as_ref().filter(|entry| !entry.is_torn)?;
-        let is_watched =
-            !around.frozen.contains(&entry.job.service) && !around.catalog.is_in_maintenance(self.me);
-        let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_watched)?;
-        if slot.due > around.now {
+        let is_monitored =
+            !context.frozen.contains(&entry.job.service) && !context.catalog.is_in_maintenance(self.me);
+        let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_monitored)?;
+        if slot.due > context.now {
             self.deadline = self.deadline.min(slot.due);
             return None;
         }
@@ -315,14 +315,14 @@ impl Worker {
     fn change(
         &mut self,
         key: &InstanceKey,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) -> Option<RunningAgent> {
-        let (catalog, slot) = (around.catalog, &self.slots[key]);
+        let (catalog, slot) = (context.catalog, &self.slots[key]);
         let order = slot.order?;
-        let rises = matches!(order.operation, Operation::Start | Operation::Promote);
-        if rises && !around.may_act {
-            self.deadline = self.deadline.min(around.now + LEASE_POLL_INTERVAL);
+        let needs_lease = matches!(order.operation, Operation::Start | Operation::Promote);
+        if needs_lease && !context.may_act {
+            self.deadline = self.deadline.min(context.now + LEASE_POLL_INTERVAL);
             return None;
         }
         let job = slot.entry.as_ref().map(|entry| entry.job.clone());
@@ -332,7 +332,7 @@ impl Worker {
         if sharers.iter().any(|other| other.run.as_ref().is_some_and(|run| run.order.is_some())) {
             return None;
         }
-        let is_needed = order.operation == Operation::Stop && !sharers.is_empty();
+        let is_still_shared = order.operation == Operation::Stop && !sharers.is_empty();
         let serial =
             self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let slot = self.slots.get_mut(key)?;
@@ -342,7 +342,7 @@ impl Worker {
                 out.say(ManagerMessage::Declined(key.clone()));
             }
             self.ended.push((key.clone(), order, order.version.is_none()));
-            self.deadline = around.now;
+            self.deadline = context.now;
             return None;
         };
         let new = LedgerEntry { job: job.clone(), role: Role::Started, is_ours: true, is_torn: true, serial };
@@ -353,16 +353,16 @@ impl Worker {
         }
         self.is_changed = true;
         self.begun.push((key.clone(), order.operation));
-        let run = RunningAgent { job, since: around.now, order: Some(order), interval_ms: 0, is_void: false };
-        if is_needed {
+        let run = RunningAgent { job, since: context.now, order: Some(order), interval_ms: 0, is_void: false };
+        if is_still_shared {
             self.changed(
                 key,
                 &run,
-                &AgentOutcome::because(OcfCode::Ok, "another service still has it"),
-                around,
+                &AgentOutcome::because(OcfCode::Ok, "still in use by another service"),
+                context,
                 out,
             );
-            self.deadline = around.now;
+            self.deadline = context.now;
             return None;
         }
         Some(run)
@@ -385,13 +385,13 @@ impl Worker {
     pub fn attribute(&mut self, out: &mut ManagerOutbox) {
         let has_root =
             |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.job.root.clone(), number: 0 });
-        let is_anothers = |(key, entry): &(&InstanceKey, &LedgerEntry)| {
+        let belongs_to_other_service = |(key, entry): &(&InstanceKey, &LedgerEntry)| {
             !entry.is_ours
                 && !has_root(entry)
                 && self.slots[*key].is_idle()
                 && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
         };
-        let keys: Vec<InstanceKey> = self.entries().filter(is_anothers).map(|(key, _)| key.clone()).collect();
+        let keys: Vec<InstanceKey> = self.entries().filter(belongs_to_other_service).map(|(key, _)| key.clone()).collect();
         for key in keys {
             self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.trouble) = (None, None));
             self.is_changed = true;

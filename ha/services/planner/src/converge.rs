@@ -28,7 +28,7 @@ pub(crate) struct PlacementDecision {
 pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementDecision {
     let now = marked(facts, facts.now.clone());
     let mut rounds = vec![round(facts, &now, watch)];
-    let lasting = loop {
+    let stable = loop {
         let (last, earlier) = (&rounds[rounds.len() - 1].0, &rounds[..rounds.len() - 1]);
         if let Some(first) = earlier.iter().position(|(other, _)| has_same_instances(other, last)) {
             break first;
@@ -41,8 +41,8 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
     // The stable placement may be unreachable, because it can rely on a resource that an intermediate round started after a
     // dependency that has since stopped.
     let is_reachable =
-        lasting == 0 || settle(facts, &now, &mut rounds[lasting].0, &mut NodeExclusions::none(facts.rm));
-    let chosen = if is_reachable { lasting } else { 0 };
+        stable == 0 || settle(facts, &now, &mut rounds[stable].0, &mut NodeExclusions::none(facts.rm));
+    let chosen = if is_reachable { stable } else { 0 };
     let (next, trace) = rounds.swap_remove(chosen);
     PlacementDecision { now, next, trace, is_from_later_round: chosen > 0 }
 }
@@ -51,8 +51,8 @@ fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Plac
     gathered(facts, now, |pins| settled(facts, now, pins, watch))
 }
 
-/// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either bars a resource
-/// from a node or lifts an order's bar, which happens only once per order.
+/// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either excludes a resource
+/// from a node or lifts an order's exclusion, which happens only once per order.
 fn settled(
     facts: &PlacementFacts,
     now: &Placement,

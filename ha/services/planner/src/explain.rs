@@ -72,24 +72,24 @@ pub struct ScoreTerm {
 pub fn explain(rm: &Rm, state: &PlannerState, service: usize) -> Explanation {
     let facts = PlacementFacts::of(rm, state);
     let decision = decide(&facts, Some(service));
-    let view =
+    let context =
         ExplainContext { facts: &facts, decision: &decision, index: service, service: &rm.services[service] };
-    let leader = view.service.resources.start;
-    let spot = |seat: &PlacedInstance| InstanceLocation {
-        node: rm.hosts[seat.node].name.clone(),
-        promoted: seat.role == Role::Promoted,
+    let leader = context.service.resources.start;
+    let location = |instance: &PlacedInstance| InstanceLocation {
+        node: rm.hosts[instance.node].name.clone(),
+        promoted: instance.role == Role::Promoted,
     };
     let running = nodes(&decision.next[leader], Role::Started, |_| true);
     let promotable = (0..rm.hosts.len()).filter(|&node| has(running, node) && decision.trace.sums.len() > 1);
     Explanation {
-        service: view.service.name.clone(),
-        now: decision.now[leader].iter().map(spot).collect(),
-        planned: decision.next[leader].iter().map(spot).collect(),
+        service: context.service.name.clone(),
+        now: decision.now[leader].iter().map(location).collect(),
+        planned: decision.next[leader].iter().map(location).collect(),
         turn: decision.trace.turn + 1,
-        nodes: (0..rm.hosts.len()).map(|node| view.candidate(node, Role::Started)).collect(),
-        promotion: promotable.map(|node| view.candidate(node, Role::Promoted)).collect(),
-        remarks: view.remarks(),
-        steps: view.steps(&graph(&facts, &decision)),
+        nodes: (0..rm.hosts.len()).map(|node| context.candidate(node, Role::Started)).collect(),
+        promotion: promotable.map(|node| context.candidate(node, Role::Promoted)).collect(),
+        remarks: context.remarks(),
+        steps: context.steps(&graph(&facts, &decision)),
     }
 }
 
@@ -108,14 +108,14 @@ impl ExplainContext<'_> {
             trace.parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
         {
             // Report a problem with the node only once. What a later group member lacks goes into the remarks.
-            let is_said = resource != leader && (!counted || self.facts.closed[node] == Some(part.why));
-            if part.score != Score::ZERO && !is_said {
-                let whose = if resource == leader {
+            let is_reported = resource != leader && (!counted || self.facts.closed[node] == Some(part.why));
+            if part.score != Score::ZERO && !is_reported {
+                let prefix = if resource == leader {
                     String::new()
                 } else {
                     format!("{}: ", rm.resources[resource].name)
                 };
-                terms.push(ScoreTerm { score: part.score, why: whose + &part.why.text(rm), counted });
+                terms.push(ScoreTerm { score: part.score, why: prefix + &part.why.text(rm), counted });
             }
         }
         let chosen = has(nodes(&self.decision.next[leader], role, |_| true), node);
@@ -133,12 +133,12 @@ impl ExplainContext<'_> {
     fn verdict(&self, node: usize, role: Role) -> String {
         let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
         let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
-        let (seats, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
+        let (instances, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
         let shunned = |node: usize| self.facts.verdicts.shunned.get(&(self.index, node));
-        if let Some(why) = seats.iter().filter(|seat| seat.node == node).find_map(|seat| seat.held) {
-            return format!("left as it is: {}", why.text(rm));
+        if let Some(reason) = instances.iter().filter(|instance| instance.node == node).find_map(|instance| instance.held) {
+            return format!("left unchanged: {}", reason.text(rm));
         }
-        let chosen = nodes(seats, role, |_| true);
+        let chosen = nodes(instances, role, |_| true);
         if has(chosen, node) {
             return "chosen".into();
         }
@@ -152,29 +152,29 @@ impl ExplainContext<'_> {
         }
         let winners = (0..rm.hosts.len()).filter(|&other| has(chosen & open, other));
         let Some(winner) = winners.min_by_key(|&other| sum.0[other]) else {
-            return "no instance is left for it".into();
+            return "no instances are left to place".into();
         };
-        let was_there =
+        let is_on_winner =
             has(nodes(&self.decision.now[leader], role, PlacedInstance::counts_for_stickiness), winner);
         let (load, other) = (trace.load, name(winner));
         match () {
             () if role == Role::Started && shunned(node) > shunned(winner) => {
-                "it has failed there, and is relocated".into()
+                "the service failed there and is being relocated".into()
             }
             () if sum.0[node] < sum.0[winner] => format!("{other} has a higher score"),
-            () if sum.0[node] > sum.0[winner] => format!("it must not be moved from {other}"),
-            () if was_there
+            () if sum.0[node] > sum.0[winner] => format!("the service must not be moved from {other}"),
+            () if is_on_winner
                 && (role == Role::Promoted
                     || self.facts.state.stays_put
                     || sum.0[node] > Score::ZERO
                     || load[winner] == load[node]) =>
             {
-                format!("as good as {other}, where it is already")
+                format!("tied with {other}, where the service already runs")
             }
             () if role == Role::Started && load[winner] < load[node] => {
-                format!("as good as {other}, which had less to do ({} against {})", load[winner], load[node])
+                format!("tied with {other}, which had fewer resources ({} compared with {})", load[winner], load[node])
             }
-            () => format!("as good as {other}, which comes first"),
+            () => format!("tied with {other}, which is listed first"),
         }
     }
 
@@ -183,33 +183,33 @@ impl ExplainContext<'_> {
         let (leader, mut remarks) = (self.service.resources.start, Vec::new());
         for resource in self.service.resources.clone() {
             let (name, on) =
-                (&rm.resources[resource].name, |seat: &PlacedInstance| &rm.hosts[seat.node].name);
-            for seat in &next[resource] {
-                let verb = if seat.kept.is_some() { "is promoted anew" } else { "restarts" };
+                (&rm.resources[resource].name, |instance: &PlacedInstance| &rm.hosts[instance.node].name);
+            for instance in &next[resource] {
+                let verb = if instance.kept.is_some() { "is promoted again" } else { "restarts" };
                 let own =
-                    seat.replacement_reason.filter(|why| !matches!(why, PlacementReason::RestartsWith(_)));
-                remarks.extend(own.map(|why| format!("{name} {verb} on {}: {}", on(seat), why.text(rm))));
-                let own = seat.held.filter(|_| {
-                    resource != leader && beside(&next[leader], seat).is_none_or(|s| s.held != seat.held)
+                    instance.replacement_reason.filter(|reason| !matches!(reason, PlacementReason::RestartsWith(_)));
+                remarks.extend(own.map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))));
+                let own = instance.held.filter(|_| {
+                    resource != leader && beside(&next[leader], instance).is_none_or(|s| s.held != instance.held)
                 });
                 remarks.extend(
-                    own.map(|why| format!("{name} is left as it is on {}: {}", on(seat), why.text(rm))),
+                    own.map(|reason| format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))),
                 );
             }
-            for seat in now[resource].iter().filter(|seat| {
-                seat.fault == Some(InstanceFault::Twice) && beside(&next[resource], seat).is_none()
+            for instance in now[resource].iter().filter(|instance| {
+                instance.fault == Some(InstanceFault::Twice) && beside(&next[resource], instance).is_none()
             }) {
-                remarks.push(format!("{name} stops on {}: {}", on(seat), PlacementReason::Twice.text(rm)));
+                remarks.push(format!("{name} stops on {}: {}", on(instance), PlacementReason::Twice.text(rm)));
             }
             let offered = rm.resources[resource].needs.map_or(&[][..], |needs| &next[needs]);
-            for seat in offered.iter().filter(|seat| beside(&next[resource], seat).is_none()) {
+            for instance in offered.iter().filter(|instance| beside(&next[resource], instance).is_none()) {
                 let mut parts =
                     trace.parts.iter().filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
                 let ban =
-                    parts.find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, seat.node));
-                let why =
-                    ban.map_or("it is left as it is elsewhere".into(), |(_, _, part, _)| part.why.text(rm));
-                remarks.push(format!("{name} does not run on {}, nor does what needs it: {why}", on(seat)));
+                    parts.find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, instance.node));
+                let reason =
+                    ban.map_or("it is left unchanged on another node".into(), |(_, _, part, _)| part.why.text(rm));
+                remarks.push(format!("{name} and its dependents do not run on {}: {reason}", on(instance)));
             }
         }
         let needed = rm.colocations.iter().filter(|c| c.score == Score::ALWAYS && next[leader].is_empty());
@@ -217,8 +217,8 @@ impl ExplainContext<'_> {
             let primary = rm.service_of(c.with);
             if nodes(&next[primary.resources.start], c.with_role, |_| true) == 0 {
                 let (name, state) =
-                    (&primary.name, if c.with_role == Role::Promoted { "is promoted" } else { "runs" });
-                remarks.push(format!("{name} {state} nowhere: `plinth service explain {name}` says why"));
+                    (&primary.name, if c.with_role == Role::Promoted { "is not promoted" } else { "does not run" });
+                remarks.push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
             }
         }
         let is_sticky = self
@@ -227,11 +227,11 @@ impl ExplainContext<'_> {
             .clone()
             .any(|resource| rm.resources[resource].meta.stickiness > Score::ZERO);
         if !is_sticky && !next[leader].is_empty() {
-            remarks.push("resource-stickiness is 0: it is stopped and moved whenever another node is better, or has less to do".into());
+            remarks.push("resource-stickiness is 0: the service is stopped and moved whenever another node has a higher score or fewer resources".into());
         }
         if self.decision.is_from_later_round {
             remarks.push(
-                "the scores are those after a first placement of all services, which would not have lasted"
+                "these scores apply after a first placement of all services, which would not have been stable"
                     .into(),
             );
         }
@@ -247,15 +247,15 @@ impl ExplainContext<'_> {
             _ => false,
         };
         let mut waiting: Vec<usize> = (0..plan.steps.len()).filter(is_own).collect();
-        let mut is_told = vec![false; plan.steps.len()];
+        let mut is_listed = vec![false; plan.steps.len()];
         while let Some(step) = waiting.pop() {
-            if !std::mem::replace(&mut is_told[step], true) {
+            if !std::mem::replace(&mut is_listed[step], true) {
                 waiting.extend(&plan.steps[step].after);
             }
         }
         let texts = |wave: Vec<usize>| -> Vec<String> {
             wave.into_iter()
-                .filter(|&step| is_told[step])
+                .filter(|&step| is_listed[step])
                 .map(|step| plan.steps[step].action.text(rm))
                 .collect()
         };
@@ -270,10 +270,10 @@ impl Explanation {
     }
 }
 
-fn location_text(spots: &[InstanceLocation]) -> String {
-    let all: Vec<String> = spots
+fn location_text(locations: &[InstanceLocation]) -> String {
+    let all: Vec<String> = locations
         .iter()
-        .map(|spot| format!("{}{}", spot.node, if spot.promoted { " (promoted)" } else { "" }))
+        .map(|location| format!("{}{}", location.node, if location.promoted { " (promoted)" } else { "" }))
         .collect();
     if all.is_empty() { "nowhere".into() } else { format!("on {}", all.join(", ")) }
 }
@@ -282,7 +282,7 @@ impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} would run {}", self.service, self.location_text())?;
         if !self.now.is_empty() {
-            write!(f, "; before, it ran {}", location_text(&self.now))?;
+            write!(f, "; before that, it ran {}", location_text(&self.now))?;
         }
         writeln!(f, ".")?;
         for (title, candidates) in [("Nodes", &self.nodes), ("Promotion", &self.promotion)] {
@@ -291,11 +291,11 @@ impl fmt::Display for Explanation {
             }
             for Candidate { node, score, verdict, terms, .. } in candidates {
                 writeln!(f, "  {node}, score {score}: {verdict}")?;
-                for ScoreTerm { score, why, counted } in terms {
+                for ScoreTerm { score, why: reason, counted } in terms {
                     writeln!(
                         f,
-                        "    {score:>9}  {why}{}",
-                        if *counted { "" } else { "; not counted, as no node would be left" }
+                        "    {score:>9}  {reason}{}",
+                        if *counted { "" } else { "; not counted, because it would exclude every node" }
                     )?;
                 }
             }
@@ -305,7 +305,7 @@ impl fmt::Display for Explanation {
         }
         self.remarks.iter().try_for_each(|remark| writeln!(f, "  {remark}"))?;
         if !self.steps.is_empty() {
-            writeln!(f, "\nSteps (those of one number go at once):")?;
+            writeln!(f, "\nSteps (steps with the same number run concurrently):")?;
         }
         for (number, wave) in (1..).zip(&self.steps) {
             wave.iter().try_for_each(|step| writeln!(f, "  {number:>2}  {step}"))?;

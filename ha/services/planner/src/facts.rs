@@ -90,12 +90,12 @@ impl<'a> PlacementFacts<'a> {
             (0..rm.resources.len()).map(|resource| facts.unmanaged_reason(Some(resource))).collect();
         let known = |(instance, run): (&'a Instance, &'a RunningInstance)| {
             let resource = index.get(instance.resource.as_str()).copied();
-            let is_touched = |&resource: &usize| {
+            let is_managed = |&resource: &usize| {
                 !facts.is_unmanaged_on_node(Some(resource), instance.node)
                     && facts.answer(Some(resource), run) != Some(OnFail::Block)
             };
             (
-                resource.filter(|resource| run.flaw != Some(StopReason::LeftOver) || !is_touched(resource)),
+                resource.filter(|resource| run.flaw != Some(StopReason::LeftOver) || !is_managed(resource)),
                 instance,
                 run,
             )
@@ -105,12 +105,12 @@ impl<'a> PlacementFacts<'a> {
         facts.closed = (0..rm.hosts.len()).map(|node| facts.node_unavailable_reason(node)).collect();
         facts.find_bans();
         running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
-        facts.now.iter_mut().for_each(|seats| seats.sort_by_key(PlacedInstance::place));
+        facts.now.iter_mut().for_each(|instances| instances.sort_by_key(PlacedInstance::place));
         facts.propagate_failures();
         if state.locked {
-            for (bans, seats) in facts.bans.iter_mut().zip(&facts.now) {
+            for (bans, instances) in facts.bans.iter_mut().zip(&facts.now) {
                 bans.push((
-                    ALL_NODES & !nodes(seats, Role::Started, PlacedInstance::counts_for_stickiness),
+                    ALL_NODES & !nodes(instances, Role::Started, PlacedInstance::counts_for_stickiness),
                     PlacementReason::Locked,
                 ));
             }
@@ -134,7 +134,7 @@ impl<'a> PlacementFacts<'a> {
             ),
         ]
         .into_iter()
-        .find_map(|(holds, why)| holds.then_some(why))
+        .find_map(|(holds, reason)| holds.then_some(reason))
     }
 
     fn is_unmanaged_on_node(&self, resource: Option<usize>, node: NodeId) -> bool {
@@ -144,8 +144,8 @@ impl<'a> PlacementFacts<'a> {
 
     fn answer(&self, resource: Option<usize>, run: &RunningInstance) -> Option<OnFail> {
         let (operation, role) = run.failed?;
-        let usual = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
-        Some(resource.map_or(usual, |resource| self.rm.resources[resource].on_fail(operation, role)))
+        let default = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
+        Some(resource.map_or(default, |resource| self.rm.resources[resource].on_fail(operation, role)))
     }
 
     fn find_nodes_to_fence(&mut self, running: &[(Option<usize>, &Instance, &RunningInstance)]) {
@@ -175,7 +175,7 @@ impl<'a> PlacementFacts<'a> {
 
     fn node_unavailable_reason(&self, node: usize) -> Option<PlacementReason> {
         let host = &self.rm.hosts[node];
-        let after_failure = self.verdicts.standby.iter().find(|(there, _)| *there == node);
+        let after_failure = self.verdicts.standby.iter().find(|(standby_node, _)| *standby_node == node);
         self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
             None => Some(PlacementReason::Away),
             Some(NodePresence::Lost) => Some(PlacementReason::Lost),
@@ -188,21 +188,21 @@ impl<'a> PlacementFacts<'a> {
 
     fn find_bans(&mut self) {
         let rm = self.rm;
-        for &(resource, nodes, why) in &self.verdicts.bans {
-            self.bans[resource].push((nodes, why));
+        for &(resource, nodes, reason) in &self.verdicts.bans {
+            self.bans[resource].push((nodes, reason));
         }
         for (index, resource) in rm.resources.iter().enumerate() {
             let everywhere =
                 self.untouched[index].or(resource.meta.stopped.then_some(PlacementReason::Stopped));
-            self.bans[index].extend(everywhere.map(|why| (ALL_NODES, why)));
+            self.bans[index].extend(everywhere.map(|reason| (ALL_NODES, reason)));
         }
         for service in &rm.services {
             let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
-            let goes_on = self.may_start
+            let keeps_running = self.may_start
                 || rm.policy.no_quorum == NoQuorum::Freeze
                 || rm.policy.no_quorum == NoQuorum::Demote && is_promotable;
-            let why = match self.state.enabled.get(&service.name) {
-                _ if !goes_on => Some(PlacementReason::NoQuorum),
+            let reason = match self.state.enabled.get(&service.name) {
+                _ if !keeps_running => Some(PlacementReason::NoQuorum),
                 Some(false) => Some(PlacementReason::Disabled),
                 _ if self.state.stopped.contains(&service.name) => Some(PlacementReason::StoppedForNow),
                 None if service.tree.is_some_and(|tree| !tree.autostart) => {
@@ -210,7 +210,7 @@ impl<'a> PlacementFacts<'a> {
                 }
                 _ => None,
             };
-            self.bans[service.resources.start].extend(why.map(|why| (ALL_NODES, why)));
+            self.bans[service.resources.start].extend(reason.map(|reason| (ALL_NODES, reason)));
         }
     }
 
@@ -228,8 +228,8 @@ impl<'a> PlacementFacts<'a> {
         let fault = match self.answer(Some(resource), run) {
             _ if is_fenced => Some(InstanceFault::Lost),
             None | Some(OnFail::Ignore) => {
-                let is_touched = || !self.is_unmanaged_on_node(Some(resource), instance.node);
-                (run.flaw == Some(StopReason::Outdated) && is_touched()).then_some(InstanceFault::Outdated)
+                let is_managed = || !self.is_unmanaged_on_node(Some(resource), instance.node);
+                (run.flaw == Some(StopReason::Outdated) && is_managed()).then_some(InstanceFault::Outdated)
             }
             Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(InstanceFault::Role),
             Some(OnFail::Block) => Some(InstanceFault::Blocked),
@@ -249,13 +249,13 @@ impl<'a> PlacementFacts<'a> {
     fn propagate_failures(&mut self) {
         let rm = self.rm;
         for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {
-            let failed = self.now[resource].iter().filter(|seat| seat.fault == Some(InstanceFault::Failed));
-            for node in failed.map(|seat| seat.node).collect::<Vec<_>>() {
-                let near = scope(rm, resource);
-                let is_escalated = self.verdicts.escalated.contains(&(near, node));
-                let restarted = if is_escalated { rm.service_of(resource).resources.start } else { near };
-                for seat in self.now[restarted].iter_mut().filter(|seat| seat.node == node) {
-                    seat.fault.get_or_insert(InstanceFault::Failed);
+            let failed = self.now[resource].iter().filter(|placed| placed.fault == Some(InstanceFault::Failed));
+            for node in failed.map(|placed| placed.node).collect::<Vec<_>>() {
+                let subtree = scope(rm, resource);
+                let is_escalated = self.verdicts.escalated.contains(&(subtree, node));
+                let restarted = if is_escalated { rm.service_of(resource).resources.start } else { subtree };
+                for placed in self.now[restarted].iter_mut().filter(|placed| placed.node == node) {
+                    placed.fault.get_or_insert(InstanceFault::Failed);
                 }
             }
         }

@@ -63,7 +63,7 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
 pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
-    bans.filter(|(_, _, why)| *why == PlacementReason::SwitchedOff).map(|(resource, ..)| resource).collect()
+    bans.filter(|(_, _, reason)| *reason == PlacementReason::SwitchedOff).map(|(resource, ..)| resource).collect()
 }
 
 /// A resource that its past failures keep from running.
@@ -103,17 +103,17 @@ impl FailureEffects {
                 return;
             }
             self.recheck_ms = Some(self.recheck_ms.map_or(ends_ms, |other| other.min(ends_ms)));
-            let pause =
+            let gap =
                 failures.windows(2).rposition(|pair| pair[1].at_ms.saturating_sub(pair[0].at_ms) >= timeout);
-            failures = &failures[pause.map_or(0, |before| before + 1)..];
+            failures = &failures[gap.map_or(0, |before| before + 1)..];
         }
-        let answer = |failure: &Failure| resource.on_fail(failure.operation, failure.role);
-        if failures.iter().any(|failure| answer(failure) == OnFail::Stop) {
+        let on_fail = |failure: &Failure| resource.on_fail(failure.operation, failure.role);
+        if failures.iter().any(|failure| on_fail(failure) == OnFail::Stop) {
             self.bans.push((index, ALL_NODES, PlacementReason::SwitchedOff));
         }
         let counted =
-            || failures.iter().filter(|failure| !failure.forgiven && answer(failure) != OnFail::Ignore);
-        if counted().any(|failure| answer(failure) == OnFail::Standby) {
+            || failures.iter().filter(|failure| !failure.forgiven && on_fail(failure) != OnFail::Ignore);
+        if counted().any(|failure| on_fail(failure) == OnFail::Standby) {
             self.standby.push((node, index));
         }
         if counted().any(|failure| failure.severity == Severity::Fatal) {
@@ -132,22 +132,22 @@ impl FailureEffects {
     /// Evaluates a subtree's `failures`, and returns those that escalate to the service.
     fn subtree(&mut self, rm: &Rm, resource: usize, node: usize, failures: &[Failure]) -> Vec<Failure> {
         let Some(subtree) = rm.resources[resource].subtree else { return Vec::new() };
-        let is_too_bad = |&at: &usize| {
+        let is_over_limit = |&at: &usize| {
             failures[at].operation == Operation::Start
                 || exceeds_restart_limit(&failures[..=at], subtree.restarts)
                 || !subtree.critical && subtree.restarts.max.is_none()
         };
-        let bad: Vec<usize> = (0..failures.len()).filter(is_too_bad).collect();
+        let over_limit: Vec<usize> = (0..failures.len()).filter(is_over_limit).collect();
         if !subtree.critical {
-            if bad.iter().any(|&at| !failures[at].forgiven) {
+            if over_limit.iter().any(|&at| !failures[at].forgiven) {
                 self.bans.push((resource, only(node), PlacementReason::GivenUp));
             }
             return Vec::new();
         }
-        if bad.last().is_some_and(|at| at + 1 == failures.len()) {
+        if over_limit.last().is_some_and(|at| at + 1 == failures.len()) {
             self.escalated.push((resource, node));
         }
-        bad.into_iter().map(|at| failures[at]).collect()
+        over_limit.into_iter().map(|at| failures[at]).collect()
     }
 
     fn tree(&mut self, rm: &Rm, root: usize, node: usize, failures: &[Failure]) {
@@ -155,17 +155,17 @@ impl FailureEffects {
         if failures.iter().any(|failure| failure.operation == Operation::Start && !failure.forgiven) {
             self.bans.push((root, only(node), PlacementReason::StartFailed));
         }
-        let used_up = exceeds_restart_limit(failures, tree.restarts);
-        let (leaves, ends) = match tree.recovery {
-            Recovery::Restart => (used_up, false),
+        let is_exhausted = exceeds_restart_limit(failures, tree.restarts);
+        let (relocates, disables) = match tree.recovery {
+            Recovery::Restart => (is_exhausted, false),
             Recovery::Relocate => (true, false),
-            Recovery::RestartDisable => (false, used_up),
+            Recovery::RestartDisable => (false, is_exhausted),
             Recovery::Disable => (false, last.operation != Operation::Start),
         };
-        if ends {
+        if disables {
             self.bans.push((root, ALL_NODES, PlacementReason::SwitchedOff));
         }
-        if leaves && !last.forgiven {
+        if relocates && !last.forgiven {
             self.shunned.insert((rm.resources[root].service, node), last.at_ms);
         }
     }

@@ -47,19 +47,19 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
         .state
         .nodes
         .iter()
-        .filter(|(node, is)| **is == NodePresence::Joining && !facts.fences.contains_key(node));
+        .filter(|(node, presence)| **presence == NodePresence::Joining && !facts.fences.contains_key(node));
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
     let first = graph.orphans(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
-        for seat in now {
+        for instance in now {
             let fence =
-                facts.fences.keys().position(|&node| node == rm.hosts[seat.node].id).map(|at| fences[at]);
-            graph.down(resource, seat, beside(next, seat), fence);
+                facts.fences.keys().position(|&node| node == rm.hosts[instance.node].id).map(|at| fences[at]);
+            graph.down(resource, instance, beside(next, instance), fence);
         }
-        for seat in next {
+        for instance in next {
             for (role, operation) in [(Role::Started, Start), (Role::Promoted, Promote)] {
-                if seat.role >= role && !seat.is_kept(role) {
-                    graph.mark(resource, operation, seat, None);
+                if instance.role >= role && !instance.is_kept(role) {
+                    graph.mark(resource, operation, instance, None);
                 }
             }
         }
@@ -93,30 +93,30 @@ impl Graph<'_> {
     }
 
     /// Adds a step. A lost instance ends with its node's `fence`, and keeps its position in all orders as a barrier.
-    fn mark(&mut self, resource: usize, operation: Operation, seat: &PlacedInstance, fence: Option<usize>) {
-        let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[seat.node].id);
+    fn mark(&mut self, resource: usize, operation: Operation, instance: &PlacedInstance, fence: Option<usize>) {
+        let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[instance.node].id);
         let action = match fence {
             Some(_) => Action::Barrier,
-            None => Action::Agent(operation, Instance { resource: name.clone(), number: seat.number, node }),
+            None => Action::Agent(operation, Instance { resource: name.clone(), number: instance.number, node }),
         };
         let step = self.add(action, fence.into_iter().collect());
-        self.marks[resource].push(ResourceStep { operation, place: seat.place(), step });
+        self.marks[resource].push(ResourceStep { operation, place: instance.place(), step });
     }
 
     fn down(
         &mut self,
         resource: usize,
-        seat: &PlacedInstance,
+        instance: &PlacedInstance,
         wanted: Option<&PlacedInstance>,
         fence: Option<usize>,
     ) {
         let is_kept = |role| wanted.is_some_and(|wanted| wanted.is_kept(role));
-        if seat.role == Role::Promoted && !is_kept(Role::Promoted) && seat.fault != Some(InstanceFault::Stuck)
+        if instance.role == Role::Promoted && !is_kept(Role::Promoted) && instance.fault != Some(InstanceFault::Stuck)
         {
-            self.mark(resource, Demote, seat, fence);
+            self.mark(resource, Demote, instance, fence);
         }
         if !is_kept(Role::Started) {
-            self.mark(resource, Stop, seat, fence);
+            self.mark(resource, Stop, instance, fence);
         }
     }
 
@@ -167,19 +167,19 @@ impl Graph<'_> {
             (Promote, &service.start),
         ] {
             let marks = self.marks[all.clone()].iter().flatten().filter(|mark| mark.operation == operation);
-            let (mut places, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.place, mark.step)).unzip();
+            let (mut slots, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.place, mark.step)).unzip();
             if steps.is_empty() {
                 continue;
             }
             self.link(&earlier, &steps);
             earlier = steps;
-            places.sort_unstable_by_key(|&(node, number)| (number, node));
-            places.dedup();
+            slots.sort_unstable_by_key(|&(node, number)| (number, node));
+            slots.dedup();
             if DOWNWARD_OPERATIONS.contains(&operation) {
-                places.reverse();
+                slots.reverse();
             }
             let mut before = Vec::new();
-            for place in places {
+            for place in slots {
                 let ends = self.thread(sequence, operation, place, std::mem::take(&mut before));
                 if service.clone.is_some_and(|clone| clone.ordered) {
                     before = ends;

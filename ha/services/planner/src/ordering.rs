@@ -11,7 +11,7 @@ use crate::reasons::PlacementReason;
 pub(crate) struct NodeExclusions {
     /// For each order, the nodes on which its `then` side lacks its `first` side.
     pub by_order: Vec<NodeMask>,
-    /// For each order, whether its bar has already been lifted once.
+    /// For each order, whether its exclusion has already been lifted once.
     is_lifted: Vec<bool>,
     /// For each resource, the nodes on which it may not start for another reason.
     pub unfit: Vec<Vec<(usize, PlacementReason)>>,
@@ -27,11 +27,11 @@ impl NodeExclusions {
         }
     }
 
-    /// Lifts the bars whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
+    /// Lifts the exclusions whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
     pub fn lift_order_bars(&mut self, rm: &Rm, next: &Placement) -> bool {
         let mut any = false;
         for (index, order) in rm.orders.iter().enumerate() {
-            let open = self.by_order[index] & served(rm, order, next, |seat| seat.fault.is_none());
+            let open = self.by_order[index] & served(rm, order, next, |instance| instance.fault.is_none());
             if open != 0 && !std::mem::replace(&mut self.is_lifted[index], true) {
                 self.by_order[index] &= !open;
                 any = true;
@@ -44,8 +44,8 @@ impl NodeExclusions {
 /// Returns the nodes on which the `then` side of `order` has its `first` side, considering only the instances that satisfy
 /// `counts`.
 fn served(rm: &Rm, order: &Order, next: &Placement, counts: fn(&PlacedInstance) -> bool) -> NodeMask {
-    let there = nodes(&next[order.needed], order.first_role, counts);
-    if there == 0 || rm.is_interleaved(order) { there } else { ALL_NODES }
+    let current = nodes(&next[order.needed], order.first_role, counts);
+    if current == 0 || rm.is_interleaved(order) { current } else { ALL_NODES }
 }
 
 /// Marks the instances in `next` that are kept, and removes those that are impossible. Returns whether all were possible.
@@ -55,9 +55,9 @@ pub(crate) fn settle(
     next: &mut Placement,
     bars: &mut NodeExclusions,
 ) -> bool {
-    let (rm, mut is_whole) = (facts.rm, true);
+    let (rm, mut is_feasible) = (facts.rm, true);
     for &(resource, role) in &rm.events {
-        if next[resource].iter().all(|seat| seat.role < role) {
+        if next[resource].iter().all(|instance| instance.role < role) {
             continue;
         }
         let orders = facts.links.orders[resource].iter().map(|&index| (index, &rm.orders[index]));
@@ -70,95 +70,95 @@ pub(crate) fn settle(
                 (nodes_forced_to_stop(rm, order, now, next), PlacementReason::RestartsAfter(index))
             })
             .collect();
-        let mut seats = std::mem::take(&mut next[resource]);
+        let mut instances = std::mem::take(&mut next[resource]);
         let needs = rm.resources[resource].needs.map(|needs| (needs, next[needs].as_slice()));
-        for seat in seats.iter_mut().filter(|seat| seat.role >= role) {
-            keep(seat, role, &now[resource], needs, &restarts);
+        for instance in instances.iter_mut().filter(|instance| instance.role >= role) {
+            keep(instance, role, &now[resource], needs, &restarts);
         }
-        let is_free = |seat: &PlacedInstance| seat.role >= role && seat.held.is_none();
+        let is_free = |instance: &PlacedInstance| instance.role >= role && instance.held.is_none();
         // The nodes on which the resource could continue without a start.
-        let stays = nodes(&now[resource], role, |seat| seat.fault.is_none())
-            & !nodes(&seats, role, |seat| !seat.is_kept(role));
-        let mut barred = 0;
+        let stays = nodes(&now[resource], role, |instance| instance.fault.is_none())
+            & !nodes(&instances, role, |instance| !instance.is_kept(role));
+        let mut excluded = 0;
         for (index, order) in orders {
             let to_stay = if order.symmetrical { served(rm, order, next, |_| true) } else { ALL_NODES };
             let lacking =
-                ALL_NODES & !(served(rm, order, next, |seat| seat.fault.is_none()) | stays & to_stay);
-            if nodes(&seats, role, is_free) & lacking != 0 {
+                ALL_NODES & !(served(rm, order, next, |instance| instance.fault.is_none()) | stays & to_stay);
+            if nodes(&instances, role, is_free) & lacking != 0 {
                 bars.by_order[index] |= lacking;
-                barred |= lacking;
+                excluded |= lacking;
             }
         }
-        seats.retain_mut(|seat| {
-            if !is_free(seat) {
+        instances.retain_mut(|instance| {
+            if !is_free(instance) {
                 return true;
             }
             let needed =
-                needs.map(|(needs, seats)| (needs, beside(seats, seat).filter(|other| other.role >= role)));
+                needs.map(|(needs, instances)| (needs, beside(instances, instance).filter(|other| other.role >= role)));
             let unfit = match needed {
-                _ if role == Role::Promoted || seat.is_kept(role) => None,
+                _ if role == Role::Promoted || instance.is_kept(role) => None,
                 _ if !facts.may_start => Some(PlacementReason::NoQuorum),
                 Some((needs, Some(other))) if other.fault.is_some() => {
                     Some(PlacementReason::NeedsFailed(needs))
                 }
                 _ => None,
             };
-            bars.unfit[resource].extend(unfit.map(|why| (seat.node, why)));
-            if unfit.is_none() && !has(barred, seat.node) && !matches!(needed, Some((_, None))) {
+            bars.unfit[resource].extend(unfit.map(|reason| (instance.node, reason)));
+            if unfit.is_none() && !has(excluded, instance.node) && !matches!(needed, Some((_, None))) {
                 return true;
             }
-            is_whole = false;
-            seat.role = Role::Started;
+            is_feasible = false;
+            instance.role = Role::Started;
             role == Role::Promoted
         });
-        next[resource] = seats;
+        next[resource] = instances;
     }
-    is_whole
+    is_feasible
 }
 
-/// Records whether `seat` already has `role` and keeps it. `needs` is the resource that it depends on, with that resource's
+/// Records whether `instance` already has `role` and keeps it. `needs` is the resource that it depends on, with that resource's
 /// instances.
 fn keep(
-    seat: &mut PlacedInstance,
+    instance: &mut PlacedInstance,
     role: Role,
     now: &[PlacedInstance],
     needs: Option<(usize, &[PlacedInstance])>,
     restarts: &[(NodeMask, PlacementReason)],
 ) {
-    let there = beside(now, seat).filter(|there| there.role >= role);
+    let current = beside(now, instance).filter(|current| current.role >= role);
     if role == Role::Started {
-        (seat.kept, seat.replacement_reason, seat.held) = (None, None, there.and_then(|there| there.held));
+        (instance.kept, instance.replacement_reason, instance.held) = (None, None, current.and_then(|current| current.held));
     }
-    let Some(there) = there.filter(|_| role == Role::Started || seat.kept.is_some()) else { return };
-    let why = match there.fault {
-        _ if there.held.is_some() => None,
+    let Some(current) = current.filter(|_| role == Role::Started || instance.kept.is_some()) else { return };
+    let reason = match current.fault {
+        _ if current.held.is_some() => None,
         Some(InstanceFault::Twice) => Some(PlacementReason::Twice),
         Some(InstanceFault::Outdated) => Some(PlacementReason::Outdated),
         Some(fault) if fault != InstanceFault::Role || role == Role::Promoted => {
             Some(PlacementReason::Failed)
         }
         _ => needs
-            .filter(|(_, seats)| beside(seats, seat).is_none_or(|needed| !needed.is_kept(role)))
+            .filter(|(_, instances)| beside(instances, instance).is_none_or(|needed| !needed.is_kept(role)))
             .map(|(needs, _)| PlacementReason::RestartsWith(needs))
-            .or_else(|| restarts.iter().find(|(nodes, _)| has(*nodes, seat.node)).map(|(_, why)| *why)),
+            .or_else(|| restarts.iter().find(|(nodes, _)| has(*nodes, instance.node)).map(|(_, reason)| *reason)),
     };
-    match why {
-        None => seat.kept = Some(role),
-        Some(_) => seat.replacement_reason = why,
+    match reason {
+        None => instance.kept = Some(role),
+        Some(_) => instance.replacement_reason = reason,
     }
 }
 
 /// Returns the nodes on which the `then` side of `order` must stop because of changes to its `first` side.
 fn nodes_forced_to_stop(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> NodeMask {
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
-    let steady = nodes(next, role, |seat| seat.is_kept(role));
-    let coming = nodes(next, role, |seat| !seat.is_kept(role));
-    let going = nodes(now, role, |seat| beside(next, seat).is_none_or(|wanted| !wanted.is_kept(role)));
+    let steady = nodes(next, role, |instance| instance.is_kept(role));
+    let starting = nodes(next, role, |instance| !instance.is_kept(role));
+    let stopping = nodes(now, role, |instance| beside(next, instance).is_none_or(|wanted| !wanted.is_kept(role)));
     let is_between_clones =
         rm.service_of(order.needed).clone.is_some() && rm.service_of(order.then.start).clone.is_some();
     match () {
-        () if rm.is_interleaved(order) => going | !steady,
-        () if steady == 0 || is_between_clones && coming | going != 0 => ALL_NODES,
-        () => going,
+        () if rm.is_interleaved(order) => stopping | !steady,
+        () if steady == 0 || is_between_clones && starting | stopping != 0 => ALL_NODES,
+        () => stopping,
     }
 }

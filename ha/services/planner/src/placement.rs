@@ -82,22 +82,22 @@ impl PlacedInstance {
     }
 }
 
-/// Returns the entry in `seats` that has the same node and number as `seat`.
-pub(crate) fn beside<'a>(seats: &'a [PlacedInstance], seat: &PlacedInstance) -> Option<&'a PlacedInstance> {
-    seats.iter().find(|other| other.place() == seat.place())
+/// Returns the entry in `instances` that has the same node and number as `instance`.
+pub(crate) fn beside<'a>(instances: &'a [PlacedInstance], instance: &PlacedInstance) -> Option<&'a PlacedInstance> {
+    instances.iter().find(|other| other.place() == instance.place())
 }
 
-/// Returns the nodes of the `seats` that have `role` and satisfy `counts`.
+/// Returns the nodes of the `instances` that have `role` and satisfy `counts`.
 pub(crate) fn nodes(
-    seats: &[PlacedInstance],
+    instances: &[PlacedInstance],
     role: Role,
     counts: impl Fn(&PlacedInstance) -> bool,
 ) -> NodeMask {
-    seats.iter().filter(|seat| seat.role >= role && counts(seat)).fold(0, |all, seat| all | only(seat.node))
+    instances.iter().filter(|instance| instance.role >= role && counts(instance)).fold(0, |all, instance| all | only(instance.node))
 }
 
 /// Whether both placements have the same instances with the same nodes, roles and faults.
 pub(crate) fn has_same_instances(a: &Placement, b: &Placement) -> bool {
-    let told = |seat: &PlacedInstance| (seat.place(), seat.role, seat.fault);
-    a.iter().zip(b).all(|(a, b)| a.iter().map(told).eq(b.iter().map(told)))
+    let key = |instance: &PlacedInstance| (instance.place(), instance.role, instance.fault);
+    a.iter().zip(b).all(|(a, b)| a.iter().map(key).eq(b.iter().map(key)))
 }

@@ -89,7 +89,7 @@ pub(crate) fn place(
         others.for_each(|(_, score)| *score = Score::NEVER);
     }
     for service in &rm.services {
-        pass.occupied_nodes(service, now).for_each(|(node, sort)| pass.unplaced_running[node][sort] += 1);
+        pass.occupied_nodes(service, now).for_each(|(node, kind)| pass.unplaced_running[node][kind] += 1);
     }
     for (turn, service) in pass.turns().into_iter().enumerate() {
         if watch == Some(service) {
@@ -102,7 +102,7 @@ pub(crate) fn place(
 
 impl PlacementPass<'_> {
     fn held(&self, resource: usize, role: Role) -> NodeMask {
-        nodes(&self.now[resource], role, |seat| seat.held.is_some())
+        nodes(&self.now[resource], role, |instance| instance.held.is_some())
     }
 
     fn home(&self, service: &Service, role: Role) -> NodeMask {
@@ -134,8 +134,8 @@ impl PlacementPass<'_> {
         let on = on.fold(0, |all, resource| {
             all | nodes(&placement[resource], Role::Started, PlacedInstance::counts_for_stickiness)
         });
-        let sort = usize::from(service.tree.is_some_and(|tree| tree.exclusive));
-        (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, sort))
+        let kind = usize::from(service.tree.is_some_and(|tree| tree.exclusive));
+        (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, kind))
     }
 
     /// Returns the placement order: by priority, then by which service has the most to lose. Each service comes after those that
@@ -145,16 +145,16 @@ impl PlacementPass<'_> {
         let mut waiting: Vec<(usize, bool)> =
             (0..rm.services.len()).map(|service| (service, false)).collect();
         waiting.sort_by_cached_key(|&(index, _)| {
-            let (service, wish) = (&rm.services[index], self.wishes[index]);
-            let home = self.home(service, Role::Started);
-            let at_home = (0..NODES_MAX).find(|&node| has(home, node)).map(|node| wish.0[node]);
-            (service.priority, service.tree.is_some_and(|tree| tree.exclusive), at_home, wish, Reverse(index))
+            let (service, preference) = (&rm.services[index], self.wishes[index]);
+            let current_nodes = self.home(service, Role::Started);
+            let current_score = (0..NODES_MAX).find(|&node| has(current_nodes, node)).map(|node| preference.0[node]);
+            (service.priority, service.tree.is_some_and(|tree| tree.exclusive), current_score, preference, Reverse(index))
         });
-        let (mut turns, mut is_met) = (Vec::new(), vec![false; rm.services.len()]);
+        let (mut turns, mut is_visited) = (Vec::new(), vec![false; rm.services.len()]);
         while let Some((service, is_due)) = waiting.pop() {
             if is_due {
                 turns.push(service);
-            } else if !std::mem::replace(&mut is_met[service], true) {
+            } else if !std::mem::replace(&mut is_visited[service], true) {
                 waiting.push((service, true));
                 let colocations =
                     rm.services[service].resources.clone().flat_map(|r| &self.facts.links.colocations[r]);
@@ -179,9 +179,9 @@ impl PlacementPass<'_> {
         for &index in &links.colocations[resource] {
             let c = &rm.colocations[index];
             if c.role == role && c.score.is_infinite() {
-                let there = nodes(&self.next[c.with], c.with_role, |_| true);
+                let existing = nodes(&self.next[c.with], c.with_role, |_| true);
                 parts.push(ScorePart::never(
-                    if c.score == Score::ALWAYS { ALL_NODES & !there } else { there },
+                    if c.score == Score::ALWAYS { ALL_NODES & !existing } else { existing },
                     PlacementReason::Colocation(index),
                 ));
             }
@@ -197,15 +197,15 @@ impl PlacementPass<'_> {
 
     /// Returns the nodes that `exclusive` rules out. A service is never displaced by one that is not already on its node.
     fn exclusion(&mut self, service: &Service) -> Option<ScorePart> {
-        let mut home = 0;
-        for (node, sort) in self.occupied_nodes(service, self.now) {
-            self.unplaced_running[node][sort] -= 1;
-            home |= only(node);
+        let mut current_nodes = 0;
+        for (node, kind) in self.occupied_nodes(service, self.now) {
+            self.unplaced_running[node][kind] -= 1;
+            current_nodes |= only(node);
         }
         let is_exclusive = service.tree.is_some_and(|tree| tree.exclusive);
-        let rivals = |count: [usize; 2]| count[1] + if is_exclusive { count[0] } else { 0 };
+        let conflicts = |count: [usize; 2]| count[1] + if is_exclusive { count[0] } else { 0 };
         let is_taken = |&node: &usize| {
-            rivals(self.placed[node]) > 0 || !has(home, node) && rivals(self.unplaced_running[node]) > 0
+            conflicts(self.placed[node]) > 0 || !has(current_nodes, node) && conflicts(self.unplaced_running[node]) > 0
         };
         let taken = (0..NODES_MAX).filter(is_taken).fold(0, |all, node| all | only(node));
         service.clone.is_none().then(|| {
@@ -221,9 +221,9 @@ impl PlacementPass<'_> {
         for &index in &self.facts.links.colocations[resource] {
             let c = &self.rm.colocations[index];
             if c.role == role && !c.score.is_infinite() {
-                let there = nodes(&self.next[c.with], c.with_role, |_| true);
+                let existing = nodes(&self.next[c.with], c.with_role, |_| true);
                 let part =
-                    [ScorePart { nodes: there, score: c.score, why: PlacementReason::Colocation(index) }];
+                    [ScorePart { nodes: existing, score: c.score, why: PlacementReason::Colocation(index) }];
                 let is_counted = sum.consider(&Scores::zero(NODES_MAX).with(&part));
                 self.note(role, resource, &part, is_counted);
             }
@@ -270,46 +270,46 @@ impl PlacementPass<'_> {
     fn choose(&mut self, service: &Service) {
         let leader = service.resources.start;
         let is_watched = self.watch == Some(self.rm.resources[leader].service);
-        let (mut sheets, mut sum, mut is_heard) = (Vec::new(), self.own[leader], true);
+        let (mut member_scores, mut sum, mut is_counted) = (Vec::new(), self.own[leader], true);
         for resource in service.resources.clone() {
             let mut parts = self.rules(resource, Role::Started);
             if resource == leader {
                 parts.extend(self.exclusion(service));
             }
-            let sheet = self.own[resource].with(&parts);
-            sheets.push(sheet);
+            let scores = self.own[resource].with(&parts);
+            member_scores.push(scores);
             if resource == leader {
-                sum = sheet;
+                sum = scores;
             } else {
                 // A tree does not move for the sake of a subtree that it has abandoned.
-                is_heard = is_heard && service.tree.is_none() && sum.consider(&sheet);
+                is_counted = is_counted && service.tree.is_none() && sum.consider(&scores);
             }
             if is_watched {
                 let mut own = Vec::new();
                 placement_scores(self.facts, self.now, self.bars, resource, &mut own);
-                self.note(Role::Started, resource, &[own, parts].concat(), is_heard);
+                self.note(Role::Started, resource, &[own, parts].concat(), is_counted);
             }
-            if is_heard {
+            if is_counted {
                 self.prefer(&mut sum, resource, Role::Started);
             }
         }
-        let open = sheets[0].open() | sum.open();
+        let open = member_scores[0].open() | sum.open();
         if open != 0 {
             self.listen(&mut sum, leader, Role::Started);
         }
         // Other services' preferences only choose among the eligible nodes, and never make a node eligible.
-        let places = self.places(service, &sum, open);
-        for (resource, sheet) in service.resources.clone().zip(&sheets) {
-            let may = |seat: &&PlacedInstance| {
-                if resource == leader { has(open, seat.node) } else { sheet.0[seat.node] != Score::NEVER }
+        let slots = self.places(service, &sum, open);
+        for (resource, scores) in service.resources.clone().zip(&member_scores) {
+            let is_eligible = |instance: &&PlacedInstance| {
+                if resource == leader { has(open, instance.node) } else { scores.0[instance.node] != Score::NEVER }
             };
-            let offered = self.rm.resources[resource].needs.map_or(&places, |needs| &self.next[needs]);
-            self.next[resource] = self.seats(service, resource, offered.iter().filter(may));
+            let offered = self.rm.resources[resource].needs.map_or(&slots, |needs| &self.next[needs]);
+            self.next[resource] = self.seats(service, resource, offered.iter().filter(is_eligible));
             if resource == leader || service.tree.is_none() {
-                self.next[resource].iter().for_each(|seat| self.load[seat.node] += 1);
+                self.next[resource].iter().for_each(|instance| self.load[instance.node] += 1);
             }
         }
-        self.occupied_nodes(service, &self.next).for_each(|(node, sort)| self.placed[node][sort] += 1);
+        self.occupied_nodes(service, &self.next).for_each(|(node, kind)| self.placed[node][kind] += 1);
         if is_watched {
             self.trace.sums.push((sum, open));
         }
@@ -325,36 +325,36 @@ impl PlacementPass<'_> {
         resource: usize,
         offered: impl Iterator<Item = &'s PlacedInstance>,
     ) -> Vec<PlacedInstance> {
-        let mut seats: Vec<PlacedInstance> =
-            self.now[resource].iter().filter(|seat| seat.held.is_some()).copied().collect();
+        let mut instances: Vec<PlacedInstance> =
+            self.now[resource].iter().filter(|instance| instance.held.is_some()).copied().collect();
         let (max, is_anonymous) = service.clone.map_or((1, false), |clone| (clone.max, !clone.unique));
-        for seat in offered {
+        for instance in offered {
             let is_same = |other: &PlacedInstance| {
-                other.number == seat.number && (!is_anonymous || other.node == seat.node)
+                other.number == instance.number && (!is_anonymous || other.node == instance.node)
             };
-            if seats.len() < max && !seats.iter().any(is_same) {
-                seats.push(PlacedInstance::new(seat.node, seat.number));
+            if instances.len() < max && !instances.iter().any(is_same) {
+                instances.push(PlacedInstance::new(instance.node, instance.number));
             }
         }
-        seats.sort_by_key(PlacedInstance::place);
-        seats
+        instances.sort_by_key(PlacedInstance::place);
+        instances
     }
 
     /// Returns the nodes in `open`, best first.
     fn ranked(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<usize> {
-        let (index, home) =
+        let (index, current_nodes) =
             (self.rm.resources[service.resources.start].service, self.home(service, Role::Started));
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
         ranked.sort_by_cached_key(|&node| {
-            let (score, is_home) = (sum.0[node], has(home, node));
+            let (score, is_current) = (sum.0[node], has(current_nodes, node));
             // As in Pacemaker, a service with no preference at all goes to the least loaded node.
-            let stays = is_home && (score > Score::ZERO || self.facts.state.stays_put);
+            let stays = is_current && (score > Score::ZERO || self.facts.state.stays_put);
             (
                 self.facts.verdicts.shunned.get(&(index, node)),
                 Reverse(score),
                 !stays,
                 self.load[node],
-                !is_home,
+                !is_current,
             )
         });
         ranked
@@ -364,36 +364,36 @@ impl PlacementPass<'_> {
     fn places(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<PlacedInstance> {
         let (max, node_max, is_unique) =
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));
-        let mut places: Vec<PlacedInstance> = Vec::new();
-        for seat in service.resources.clone().flat_map(|resource| &self.now[resource]) {
-            if seat.held.is_some() && beside(&places, seat).is_none() {
-                places.push(*seat);
+        let mut slots: Vec<PlacedInstance> = Vec::new();
+        for instance in service.resources.clone().flat_map(|resource| &self.now[resource]) {
+            if instance.held.is_some() && beside(&slots, instance).is_none() {
+                slots.push(*instance);
             }
         }
-        let there = &self.now[service.resources.start];
+        let existing = &self.now[service.resources.start];
         let on =
-            |seats: &[PlacedInstance], node: usize| seats.iter().filter(|seat| seat.node == node).count();
+            |instances: &[PlacedInstance], node: usize| instances.iter().filter(|instance| instance.node == node).count();
         let (mut ranked, mut wanted) = (self.ranked(service, sum, open), Vec::new());
         // No node gets a second instance while another could get its first.
         for round in 0..node_max {
-            let free = ranked.iter().filter(|&&node| on(&places, node) <= round);
-            wanted.extend(free.take(max.saturating_sub(places.len() + wanted.len())));
-            ranked.sort_by_key(|&node| on(there, node) <= round + 1);
+            let free = ranked.iter().filter(|&&node| on(&slots, node) <= round);
+            wanted.extend(free.take(max.saturating_sub(slots.len() + wanted.len())));
+            ranked.sort_by_key(|&node| on(existing, node) <= round + 1);
         }
         if is_unique {
-            for seat in there.iter().filter(|seat| seat.counts_for_stickiness() && seat.number < max) {
-                let at = wanted.iter().position(|&node| node == seat.node);
-                if let Some(at) = at.filter(|_| places.iter().all(|other| other.number != seat.number)) {
+            for instance in existing.iter().filter(|instance| instance.counts_for_stickiness() && instance.number < max) {
+                let at = wanted.iter().position(|&node| node == instance.node);
+                if let Some(at) = at.filter(|_| slots.iter().all(|other| other.number != instance.number)) {
                     wanted.remove(at);
-                    places.push(*seat);
+                    slots.push(*instance);
                 }
             }
         }
         for node in wanted {
-            let free = (0..).find(|&number| !is_unique || places.iter().all(|other| other.number != number));
-            places.push(PlacedInstance::new(node, free.unwrap_or_default()));
+            let free = (0..).find(|&number| !is_unique || slots.iter().all(|other| other.number != number));
+            slots.push(PlacedInstance::new(node, free.unwrap_or_default()));
         }
-        places
+        slots
     }
 
     fn promote(&mut self, service: &Service, max: usize) {
@@ -423,19 +423,19 @@ impl PlacementPass<'_> {
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
         ranked.sort_by_key(|&node| (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node)));
         for node in ranked.into_iter().take(max.saturating_sub(promoted.count_ones() as usize)) {
-            let was = |seat: &PlacedInstance| {
-                beside(&self.now[leader], seat).is_some_and(|there| there.role == role)
+            let was = |instance: &PlacedInstance| {
+                beside(&self.now[leader], instance).is_some_and(|existing| existing.role == role)
             };
-            if let Some(seat) =
-                self.next[leader].iter_mut().filter(|seat| seat.node == node).min_by_key(|seat| !was(seat))
+            if let Some(instance) =
+                self.next[leader].iter_mut().filter(|instance| instance.node == node).min_by_key(|instance| !was(instance))
             {
-                seat.role = role;
+                instance.role = role;
             }
         }
         for member in service.resources.clone().skip(1) {
             let (before, rest) = self.next.split_at_mut(member);
-            for seat in rest[0].iter_mut().filter(|seat| seat.held.is_none()) {
-                seat.role = beside(&before[member - 1], seat).map_or(Role::Started, |needed| needed.role);
+            for instance in rest[0].iter_mut().filter(|instance| instance.held.is_none()) {
+                instance.role = beside(&before[member - 1], instance).map_or(Role::Started, |needed| needed.role);
             }
         }
         if self.watch == Some(self.rm.resources[leader].service) {

@@ -75,51 +75,51 @@ impl PlacementReason {
         let name = |resource: usize| &rm.resources[resource].name;
         let domain = |domain: usize| &rm.domains[domain].name;
         match self {
-            PlacementReason::Away => "the node is not in the cluster".into(),
-            PlacementReason::Lost => "the node is lost".into(),
-            PlacementReason::Leaving => "the node is leaving, or halted".into(),
+            PlacementReason::Away => "the node is not a cluster member".into(),
+            PlacementReason::Lost => "the node has failed or is unreachable".into(),
+            PlacementReason::Leaving => "the node is leaving or halted".into(),
             PlacementReason::Standby => "the node is in standby".into(),
             PlacementReason::StandbyAfter(resource) => {
-                format!("the node is in standby since {} failed there (on-fail)", name(resource))
+                format!("the node is in standby because {} failed there (on-fail)", name(resource))
             }
             PlacementReason::FencedAfter(operation) => {
-                format!("the node is fenced, as a {} failed there", operation.word())
+                format!("the node is being fenced because a {} operation failed there", operation.word())
             }
             PlacementReason::NodeMaintenance => "the node is in maintenance".into(),
             PlacementReason::Maintenance => "the cluster is in maintenance".into(),
             PlacementReason::NoQuorum => {
                 format!("there is no quorum, and no-quorum-policy is {}", policy(rm.policy.no_quorum))
             }
-            PlacementReason::Unmanaged => "it is not managed".into(),
+            PlacementReason::Unmanaged => "it is unmanaged".into(),
             PlacementReason::Frozen => "it is frozen".into(),
             PlacementReason::Blocked => "it has failed, and on-fail is block".into(),
             PlacementReason::HeldBy(resource) => {
-                format!("{} needs it, and must not be touched", name(resource))
+                format!("{} depends on it and must be left unchanged", name(resource))
             }
             PlacementReason::Stopped => "target-role is Stopped".into(),
             PlacementReason::Unpromoted => "target-role is Unpromoted".into(),
             PlacementReason::Disabled => "it is disabled".into(),
-            PlacementReason::NoAutostart => "autostart is 0, and nobody has enabled it".into(),
-            PlacementReason::StoppedForNow => "it is stopped until a node comes or goes".into(),
+            PlacementReason::NoAutostart => "autostart is 0, and it has not been enabled".into(),
+            PlacementReason::StoppedForNow => "it is stopped until a node joins or leaves".into(),
             PlacementReason::Locked => "services are locked".into(),
-            PlacementReason::MovedTo => "an admin has sent it there".into(),
-            PlacementReason::MovedFrom => "an admin sends it away from there".into(),
-            PlacementReason::Outdated => "its parameters have changed, or an admin has asked for that".into(),
-            PlacementReason::Unfit => "its agent says that it cannot run there".into(),
-            PlacementReason::NotConfigured => "its agent says that it is not configured right".into(),
-            PlacementReason::StartFailed => "its start has failed there".into(),
+            PlacementReason::MovedTo => "an administrator moved it there".into(),
+            PlacementReason::MovedFrom => "an administrator is moving it away from there".into(),
+            PlacementReason::Outdated => "its parameters have changed, or an administrator requested a restart".into(),
+            PlacementReason::Unfit => "its agent reports that it cannot run there".into(),
+            PlacementReason::NotConfigured => "its agent reports a configuration error".into(),
+            PlacementReason::StartFailed => "it failed to start there".into(),
             PlacementReason::Threshold { failures } => {
                 format!("it has failed there {failures} times (migration-threshold)")
             }
             PlacementReason::SwitchedOff => {
-                "it has failed, and is not to be recovered (on-fail, recovery)".into()
+                "it has failed, and its policy rules out recovery (on-fail, recovery)".into()
             }
             PlacementReason::GivenUp => {
-                "it is not critical, and has failed there more often than it may".into()
+                "it is non-critical, and has exceeded its failure limit there".into()
             }
             PlacementReason::Failed => "it has failed".into(),
             PlacementReason::Twice => "it was found running on more than one node".into(),
-            PlacementReason::OptIn => "symmetric-cluster is 0, and no location names the node".into(),
+            PlacementReason::OptIn => "symmetric-cluster is 0, and no location constraint names the node".into(),
             PlacementReason::Location(location) => format!("location (line {})", rm.locations[location].line),
             PlacementReason::Member { domain: d, priority: Some(p) } => {
                 format!("priority {p} in failover domain {}", domain(d))
@@ -128,7 +128,7 @@ impl PlacementReason {
                 format!("member of failover domain {}", domain(d))
             }
             PlacementReason::Restricted(d) => {
-                format!("no member of the restricted failover domain {}", domain(d))
+                format!("not a member of restricted failover domain {}", domain(d))
             }
             PlacementReason::NoFailback(d) => {
                 format!("it runs there, and failover domain {} has nofailback", domain(d))
@@ -141,17 +141,17 @@ impl PlacementReason {
                 self.describe_order(rm, index)
             }
             PlacementReason::RestartsWith(resource) => {
-                format!("it needs {}, which starts anew", name(resource))
+                format!("it depends on {}, which is being started", name(resource))
             }
             PlacementReason::NeedsFailed(resource) => {
-                format!("it needs {}, which has failed", name(resource))
+                format!("it depends on {}, which has failed", name(resource))
             }
-            PlacementReason::Occupied => "it is exclusive, and another service has the node".into(),
-            PlacementReason::Exclusive => "an exclusive service has the node".into(),
+            PlacementReason::Occupied => "it is exclusive, and another service occupies the node".into(),
+            PlacementReason::Exclusive => "an exclusive service occupies the node".into(),
             PlacementReason::Partial => "not all of its members run there".into(),
-            PlacementReason::RoleHeld => "it must not be touched there, and keeps its role".into(),
-            PlacementReason::Fitness => "what its agent says".into(),
-            PlacementReason::NoFitness => "its agent has given no promotion score".into(),
+            PlacementReason::RoleHeld => "it must be left unchanged there, and keeps its role".into(),
+            PlacementReason::Fitness => "promotion score from its agent".into(),
+            PlacementReason::NoFitness => "its agent has not set a promotion score".into(),
         }
     }
 
@@ -161,11 +161,11 @@ impl PlacementReason {
         let state = if c.with_role == Role::Promoted { "is promoted" } else { "runs" };
         let text = match self {
             PlacementReason::Dependent(_) if c.score < Score::ZERO => {
-                format!("what {dependent} wants, which avoids {primary}")
+                format!("preference of {dependent}, which avoids {primary}")
             }
-            PlacementReason::Dependent(_) => format!("what {dependent} wants, which follows {primary}"),
-            PlacementReason::Avoided(_) => format!("{dependent} is there and must not be touched"),
-            _ if c.score == Score::ALWAYS => format!("it has to be where {primary} {state}"),
+            PlacementReason::Dependent(_) => format!("preference of {dependent}, which follows {primary}"),
+            PlacementReason::Avoided(_) => format!("{dependent} runs there and must be left unchanged"),
+            _ if c.score == Score::ALWAYS => format!("it must be placed where {primary} {state}"),
             _ => format!("{primary} {state} there"),
         };
         format!("{text} (colocation, line {})", c.line)
@@ -181,17 +181,17 @@ impl PlacementReason {
         let is_between_clones = service.clone.is_some() && rm.service_of(order.then.start).clone.is_some();
         match (self, rm.is_interleaved(order)) {
             (PlacementReason::Order(_), true) => {
-                format!("it comes after {first}, which would not be {state} there (line {line})")
+                format!("it is ordered after {first}, which would not be {state} there (line {line})")
             }
             (PlacementReason::Order(_), false) => {
-                format!("it comes after {first}, which would not be {state} (line {line})")
+                format!("it is ordered after {first}, which would not be {state} (line {line})")
             }
             (_, false) if is_between_clones => {
                 format!(
-                    "it comes after {first}, of which an instance comes or goes, and lacks interleave=\"1\" (line {line})"
+                    "it is ordered after {first}, which starts or stops an instance, and it lacks interleave=\"1\" (line {line})"
                 )
             }
-            _ => format!("it comes after {first}, which is {state} anew (line {line})"),
+            _ => format!("it is ordered after {first}, which will be {state} again (line {line})"),
         }
     }
 }

@@ -28,8 +28,8 @@ pub(crate) struct ScorePart {
 }
 
 impl ScorePart {
-    pub fn never(nodes: NodeMask, why: PlacementReason) -> ScorePart {
-        ScorePart { nodes, score: Score::NEVER, why }
+    pub fn never(nodes: NodeMask, reason: PlacementReason) -> ScorePart {
+        ScorePart { nodes, score: Score::NEVER, why: reason }
     }
 }
 
@@ -66,8 +66,8 @@ impl Scores {
     /// Scales these preferences for a service that is followed or avoided with `weight`. A dependent's dislike of a node is no
     /// reason for a service that it avoids to go there.
     pub fn weighted(&self, weight: Score) -> Scores {
-        Scores(self.0.map(|wish| {
-            if weight < Score::ZERO && wish < Score::ZERO { Score::ZERO } else { wish.weighted(weight) }
+        Scores(self.0.map(|score| {
+            if weight < Score::ZERO && score < Score::ZERO { Score::ZERO } else { score.weighted(weight) }
         }))
     }
 }
@@ -81,11 +81,11 @@ pub(crate) fn placement_scores(
     parts: &mut Vec<ScorePart>,
 ) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
-    let home = nodes(&now[resource], Role::Started, PlacedInstance::counts_for_stickiness);
+    let current_nodes = nodes(&now[resource], Role::Started, PlacedInstance::counts_for_stickiness);
     parts.extend(
-        facts.closed.iter().enumerate().filter_map(|(node, why)| Some(ScorePart::never(only(node), (*why)?))),
+        facts.closed.iter().enumerate().filter_map(|(node, reason)| Some(ScorePart::never(only(node), (*reason)?))),
     );
-    parts.extend(facts.bans[resource].iter().map(|&(nodes, why)| ScorePart::never(nodes, why)));
+    parts.extend(facts.bans[resource].iter().map(|&(nodes, reason)| ScorePart::never(nodes, reason)));
     constrained(facts, bars, resource, Role::Started, parts);
     if resource == service.resources.start && service.tree.is_none() && rm.policy.opt_in {
         let locations = service.resources.clone().flat_map(|member| &facts.links.locations[member]);
@@ -117,14 +117,14 @@ pub(crate) fn placement_scores(
         }
         if domain.ordered && domain.nofailback {
             parts.push(ScorePart {
-                nodes: home & members,
+                nodes: current_nodes & members,
                 score: Score::new(NO_FAILBACK_SCORE),
                 why: PlacementReason::NoFailback(index),
             });
         }
     }
     parts.push(ScorePart {
-        nodes: home,
+        nodes: current_nodes,
         score: rm.resources[resource].meta.stickiness,
         why: PlacementReason::Stickiness,
     });
@@ -170,24 +170,24 @@ pub(crate) fn located(facts: &PlacementFacts, resource: usize, role: Role, parts
 fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
     let service = facts.rm.service_of(resource);
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
-    let counts = resource == service.resources.start && is_promotable == (role == Role::Promoted);
-    let Some(wish) = facts.state.moves.get(&service.name).filter(|_| counts) else { return };
+    let applies = resource == service.resources.start && is_promotable == (role == Role::Promoted);
+    let Some(target) = facts.state.moves.get(&service.name).filter(|_| applies) else { return };
     // If the service has failed on the destination, moving straight back is better than going through a third node.
-    let goal = facts.rm.hosts.iter().position(|host| wish.to == Some(host.id));
+    let destination = facts.rm.hosts.iter().position(|host| target.to == Some(host.id));
     let mut bans = facts.bans[service.resources.clone()].iter().flatten();
-    let has_failed = |why| {
+    let has_failed = |reason| {
         matches!(
-            why,
+            reason,
             PlacementReason::StartFailed | PlacementReason::Unfit | PlacementReason::Threshold { .. }
         )
     };
-    if goal.is_some_and(|goal| bans.any(|&(nodes, why)| has(nodes, goal) && has_failed(why))) {
+    if destination.is_some_and(|destination| bans.any(|&(nodes, reason)| has(nodes, destination) && has_failed(reason))) {
         return;
     }
     for (node, host) in facts.rm.hosts.iter().enumerate() {
-        if wish.from.contains(&host.id) {
+        if target.from.contains(&host.id) {
             parts.push(ScorePart::never(only(node), PlacementReason::MovedFrom));
-        } else if wish.to == Some(host.id) {
+        } else if target.to == Some(host.id) {
             parts.push(ScorePart { nodes: only(node), score: Score::ALWAYS, why: PlacementReason::MovedTo });
         }
     }
@@ -208,6 +208,6 @@ fn constrained(
         parts.push(ScorePart::never(bars.by_order[index], PlacementReason::Order(index)));
     }
     if role == Role::Started {
-        parts.extend(bars.unfit[resource].iter().map(|&(node, why)| ScorePart::never(only(node), why)));
+        parts.extend(bars.unfit[resource].iter().map(|&(node, reason)| ScorePart::never(only(node), reason)));
     }
 }

@@ -201,8 +201,8 @@ impl PlannerState {
     /// Records that `node` has joined or rejoined.
     pub fn joined(&mut self, node: NodeId) {
         self.nodes.insert(node, NodePresence::Joining);
-        let there = self.failures.iter_mut().filter(|((_, on), _)| *on == node);
-        there.flat_map(|(_, failures)| failures).for_each(|failure| failure.forgiven = true);
+        let on_node = self.failures.iter_mut().filter(|((_, on), _)| *on == node);
+        on_node.flat_map(|(_, failures)| failures).for_each(|failure| failure.forgiven = true);
     }
 
     /// Records that exactly these resources run on `node`, each with its instance number and role.

@@ -12,39 +12,39 @@ use crate::reasons::PlacementReason;
 pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
     let rm = facts.rm;
     let mut held: Vec<(usize, usize)> = Vec::new();
-    for (resource, seats) in now.iter_mut().enumerate() {
-        for seat in seats.iter_mut().filter(|seat| seat.fault != Some(InstanceFault::Lost)) {
-            seat.held = facts.untouched[resource]
-                .or(rm.hosts[seat.node].maintenance.then_some(PlacementReason::NodeMaintenance))
-                .or((seat.fault == Some(InstanceFault::Blocked)).then_some(PlacementReason::Blocked));
-            held.extend(seat.held.map(|_| (resource, seat.node)));
+    for (resource, instances) in now.iter_mut().enumerate() {
+        for instance in instances.iter_mut().filter(|instance| instance.fault != Some(InstanceFault::Lost)) {
+            instance.held = facts.untouched[resource]
+                .or(rm.hosts[instance.node].maintenance.then_some(PlacementReason::NodeMaintenance))
+                .or((instance.fault == Some(InstanceFault::Blocked)).then_some(PlacementReason::Blocked));
+            held.extend(instance.held.map(|_| (resource, instance.node)));
         }
     }
     while let Some((resource, node)) = held.pop() {
         for (needed, is_local) in needs(facts, resource) {
             for other in needed {
                 // Of a clone, the instance on the same node is enough.
-                let is_local = is_local || now[other].iter().any(|seat| seat.node == node);
+                let is_local = is_local || now[other].iter().any(|instance| instance.node == node);
                 let free = now[other]
                     .iter_mut()
-                    .filter(|seat| seat.held.is_none() && seat.fault != Some(InstanceFault::Lost));
-                for seat in free.filter(|seat| !is_local || seat.node == node) {
-                    seat.held = Some(PlacementReason::HeldBy(resource));
-                    held.push((other, seat.node));
+                    .filter(|instance| instance.held.is_none() && instance.fault != Some(InstanceFault::Lost));
+                for instance in free.filter(|instance| !is_local || instance.node == node) {
+                    instance.held = Some(PlacementReason::HeldBy(resource));
+                    held.push((other, instance.node));
                 }
             }
         }
     }
-    for (resource, seats) in now.iter_mut().enumerate() {
-        if seats.len() < 2 || rm.service_of(resource).clone.is_some_and(|clone| !clone.unique) {
+    for (resource, instances) in now.iter_mut().enumerate() {
+        if instances.len() < 2 || rm.service_of(resource).clone.is_some_and(|clone| !clone.unique) {
             continue;
         }
         let alive: Vec<usize> =
-            seats.iter().filter(|s| s.fault != Some(InstanceFault::Lost)).map(|seat| seat.number).collect();
-        for seat in seats.iter_mut().filter(|seat| seat.held.is_none()) {
-            let is_twice = alive.iter().filter(|number| **number == seat.number).count() > 1;
-            if is_twice && !matches!(seat.fault, Some(InstanceFault::Lost | InstanceFault::Stuck)) {
-                seat.fault = Some(InstanceFault::Twice);
+            instances.iter().filter(|s| s.fault != Some(InstanceFault::Lost)).map(|instance| instance.number).collect();
+        for instance in instances.iter_mut().filter(|instance| instance.held.is_none()) {
+            let is_duplicate = alive.iter().filter(|number| **number == instance.number).count() > 1;
+            if is_duplicate && !matches!(instance.fault, Some(InstanceFault::Lost | InstanceFault::Stuck)) {
+                instance.fault = Some(InstanceFault::Twice);
             }
         }
     }

@@ -25,11 +25,11 @@ pub(crate) struct Alerts {
 
 impl Alerts {
     pub fn start(root: &Root) -> Result<Alerts, crate::SpawnError> {
-        let ((queue, waiting), folder) =
+        let ((queue, receiver), directory) =
             (sync_channel::<Variables>(QUEUED_EVENTS_MAX), root.join(ALERTS_DIR));
         crate::spawn("services-alert", move || {
-            for variables in waiting {
-                programs(&folder).iter().for_each(|path| run(path, &variables));
+            for variables in receiver {
+                programs(&directory).iter().for_each(|path| run(path, &variables));
             }
         })?;
         Ok(Alerts { queue, is_full: false })
@@ -61,20 +61,20 @@ impl Alerts {
         variables.push(("CRM_alert_timestamp_epoch", (crate::unix_ms() / 1000).to_string()));
         let is_full = matches!(self.queue.try_send(variables), Err(TrySendError::Full(_)));
         if !std::mem::replace(&mut self.is_full, is_full) && is_full {
-            tracing::warn!("the programs in {ALERTS_DIR} are too slow: they miss events");
+            tracing::warn!(directory = ALERTS_DIR, "dropping alert events because the alert programs are too slow");
         }
     }
 }
 
 /// Returns the programs sorted by name. Like run-parts, it skips files that editors and package managers leave behind.
-fn programs(folder: &Path) -> Vec<PathBuf> {
+fn programs(directory: &Path) -> Vec<PathBuf> {
     let is_program = |path: &PathBuf| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or(".");
-        let is_litter = name.starts_with('.') || name.ends_with('~') || name.contains(".dpkg-");
-        !is_litter
+        let is_leftover = name.starts_with('.') || name.ends_with('~') || name.contains(".dpkg-");
+        !is_leftover
             && path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut all: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
     all.sort();
     all
@@ -92,8 +92,8 @@ fn run(path: &Path, variables: &Variables) {
         output_bytes_max: OUTPUT_BYTES_MAX,
     };
     match program.run() {
-        Ok(ended) if ended.status.success() => {}
-        Ok(ended) => tracing::warn!("alert {}: {}: {}", path.display(), ended.status, ended.last(200)),
-        Err(e) => tracing::warn!("alert {e}"),
+        Ok(exit) if exit.status.success() => {}
+        Ok(exit) => tracing::warn!(path = %path.display(), status = %exit.status, output = %exit.last(200), "alert program failed"),
+        Err(e) => tracing::warn!(error = %e, "alert program failed"),
     }
 }

@@ -29,17 +29,17 @@ pub(crate) struct ClusterSnapshot {
 
 impl ClusterSnapshot {
     /// Queries the cluster thread. Returns `None` if it does not respond.
-    pub fn of(engine: &Engine, known: u64) -> Option<ClusterSnapshot> {
-        let look = move |node: &mut ha_node::Node,
+    pub fn of(engine: &Engine, known_version: u64) -> Option<ClusterSnapshot> {
+        let query = move |node: &mut ha_node::Node,
                          report: &ha_node::StatusReporter,
                          cx: &mut ha_node::Cx<'_>| {
-            let sign = |one: &ha_node::api::NodeStatus| match one.standing {
+            let condition = |one: &ha_node::api::NodeStatus| match one.standing {
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Away => None,
             };
             let cluster = report.cluster(node);
-            let mut signs: BTreeMap<NodeId, NodeCondition> = cluster.nodes.iter().filter_map(sign).collect();
+            let mut signs: BTreeMap<NodeId, NodeCondition> = cluster.nodes.iter().filter_map(condition).collect();
             signs.extend(
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );
@@ -50,13 +50,13 @@ impl ClusterSnapshot {
             ClusterSnapshot {
                 me: node.me(),
                 version,
-                text: (version != known).then(|| node.text().to_owned()),
+                text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
                 signs,
                 fenced_at_startup,
             }
         };
-        engine.ask(CLUSTER_QUERY_TIMEOUT, look).ok()
+        engine.ask(CLUSTER_QUERY_TIMEOUT, query).ok()
     }
 }
 

@@ -80,7 +80,7 @@ fn unix_ms() -> u64 {
 
 /// The thread with this name could not be started.
 #[derive(Debug, thiserror::Error)]
-#[error("no thread for {0}: {1}")]
+#[error("cannot start thread {0}: {1}")]
 pub struct SpawnError(String, std::io::Error);
 
 /// The node cannot release these services, because a stop has failed.
@@ -115,20 +115,20 @@ impl Runner {
     }
 
     fn watch(&self) {
-        let mut seen = 0;
+        let mut seen_version = 0;
         while !lock(&self.standing).is_ending {
             let is_wanted = lock(&self.standing).pending_leaves == 0;
             let engine = (self.cluster)().filter(|_| is_wanted);
-            let sight = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen));
+            let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
             let mut pause = IDLE_POLL_INTERVAL;
-            if let Some((engine, sight)) = engine.zip(sight).filter(|(_, sight)| sight.text.is_some()) {
-                let version = sight.version;
-                let result = self.serve(engine, &sight);
-                seen = if matches!(result, Ok(false)) { version } else { 0 };
+            if let Some((engine, snapshot)) = engine.zip(snapshot).filter(|(_, snapshot)| snapshot.text.is_some()) {
+                let version = snapshot.version;
+                let result = self.serve(engine, &snapshot);
+                seen_version = if matches!(result, Ok(false)) { version } else { 0 };
                 let mut standing = lock(&self.standing);
                 let problem = result.as_ref().err().map(ToString::to_string);
-                if let Some(why) = problem.as_ref().filter(|_| standing.problem != problem) {
-                    tracing::error!("services are not run: {why}");
+                if let Some(e) = problem.as_ref().filter(|_| standing.problem != problem) {
+                    tracing::error!(error = %e, "cannot start the service manager");
                 }
                 pause = match result {
                     Ok(_) | Err(SessionStartError::RejoinBlocked) => IDLE_POLL_INTERVAL,
@@ -145,16 +145,16 @@ impl Runner {
     }
 
     /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
-    fn serve(&self, engine: Arc<Engine>, sight: &ClusterSnapshot) -> Result<bool, SessionStartError> {
-        let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default())?;
-        let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
+    fn serve(&self, engine: Arc<Engine>, snapshot: &ClusterSnapshot) -> Result<bool, SessionStartError> {
+        let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default())?;
+        let Some(session) = Session::begin(self, engine, snapshot.me, catalog)? else { return Ok(false) };
         let mut standing = lock(&self.standing);
         (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
         if standing.is_ending || standing.pending_leaves > 0 {
             session.shared.leave(standing.is_detach_requested);
         }
         drop(standing);
-        self.note_configuration(sight.version);
+        self.note_configuration(snapshot.version);
         session.run();
         Ok(true)
     }
@@ -175,11 +175,11 @@ impl Runner {
     /// Releases the services because the daemon is stopping. Calls `waits` once a second with the services that remain.
     pub fn hand_over(&self, waits: impl Fn(&[String])) {
         lock(&self.standing).is_ending = true;
-        if let Err(why) = self.step_down(waits) {
+        if let Err(e) = self.step_down(waits) {
             let standing = lock(&self.standing);
             standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.manager.abandon()));
             drop(self.changed.wait_timeout_while(standing, FAILED_STOP_GRACE, |now| now.session.is_some()));
-            tracing::error!("the daemon ends though {why}; no other node takes them over");
+            tracing::error!(error = %e, "exiting with services still running; no other node will take them over");
         }
     }
 
@@ -196,7 +196,7 @@ impl Runner {
         self.changed.notify_all();
         let Some(shared) = standing.session.clone() else { return Ok(()) };
         shared.leave(standing.is_detach_requested);
-        let mut hopeless: Option<Instant> = None;
+        let mut stuck_since: Option<Instant> = None;
         loop {
             let waited = self
                 .changed
@@ -205,7 +205,7 @@ impl Runner {
                 return Ok(());
             }
             let (services, is_stuck) = shared.remaining_services();
-            if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
+            if is_stuck && stuck_since.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
                 return Err(StopFailed(services));
             }
             waits(&services);

@@ -68,7 +68,7 @@ impl Runner {
             WaitUntilSettled::NAME => request.serve::<WaitUntilSettled>(|wait, request| {
                 self.wait(wait, &mut |status| request.tell(status)).map_err(refused)
             }),
-            Explain::NAME => request.serve::<Explain>(|about, _| self.explain(&about).map_err(refused)),
+            Explain::NAME => request.serve::<Explain>(|query, _| self.explain(&query).map_err(refused)),
             Preview::NAME => request.serve::<Preview>(|preview, _| self.preview(&preview).map_err(refused)),
             Score::NAME => request.serve::<Score>(|score, _| self.score(score).map_err(refused)),
             Detach::NAME => request.serve::<Detach>(|detach, _| {

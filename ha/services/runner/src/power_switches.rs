@@ -18,16 +18,15 @@ impl PowerSwitchCache {
         if let Some(is_switch) = known.get(agent) {
             return *is_switch;
         }
-        let (answers, name) = (Arc::clone(&self.0), agent.to_owned());
-        let ask = move || match ha_engine::check_power_switch(&name) {
-            Ok(()) => drop(lock(&answers).insert(name, true)),
-            Err(why) => tracing::warn!(
-                "{why}; if a detached node is off, release its services with `plinth service release NODE`"
-            ),
+        let (cache, name) = (Arc::clone(&self.0), agent.to_owned());
+        let query = move || match ha_engine::check_power_switch(&name) {
+            Ok(()) => drop(lock(&cache).insert(name, true)),
+            Err(e) => tracing::warn!(agent = %name, error = %e, "cannot confirm that the fence agent is a power switch; if a detached node is powered off, release its services with \
+                 `plinth service release NODE`"),
         };
-        match crate::spawn("services-switch", ask) {
+        match crate::spawn("services-switch", query) {
             Ok(_) => drop(known.insert(agent.to_owned(), false)),
-            Err(why) => tracing::error!("cannot read the metadata of {agent}: {why}"),
+            Err(e) => tracing::error!(agent, error = %e, "cannot read the fence agent's metadata"),
         }
         false
     }
@@ -52,8 +51,8 @@ mod tests {
             (agent("fence_port", port), agent("fence_pdu", &format!("{port}<action name='reboot'/>")));
         let switches = PowerSwitchCache::default();
         assert!(!switches.is_confirmed(&fabric) && !switches.is_confirmed(&power));
-        let have_answered = || Ok((Arc::strong_count(&switches.0) == 1).then_some(()));
-        testkit::wait::until(Duration::from_secs(60), "both agents have answered", have_answered).unwrap();
+        let have_replied = || Ok((Arc::strong_count(&switches.0) == 1).then_some(()));
+        testkit::wait::until(Duration::from_secs(60), "both agents have replied", have_replied).unwrap();
         assert!(!switches.is_confirmed(&fabric) && switches.is_confirmed(&power));
     }
 }

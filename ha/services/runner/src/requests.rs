@@ -33,8 +33,8 @@ pub enum ConfRejection {
     /// A built-in agent rejects the change.
     #[error("{0}")]
     Agent(Box<dyn std::error::Error + Send + Sync>),
-    /// The `rm` section has this mistake.
-    #[error("its services have a mistake (`rg_test test` names all): {0}")]
+    /// The `rm` section has this error.
+    #[error("the service configuration is invalid (`rg_test test` lists all errors): {0}")]
     Services(String),
 }
 
@@ -53,10 +53,10 @@ impl Runner {
 
     /// Returns the session once it uses the node's current cluster.conf. There is no session if that has no services.
     fn current(&self) -> Result<(Option<Arc<RunnerSessionShared>>, ClusterSnapshot), RefusedRequest> {
-        let sight = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
-        let sight = sight.ok_or_else(|| pending("this node is not in its cluster"))?;
+        let snapshot = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
+        let snapshot = snapshot.ok_or_else(|| pending("this node is not a cluster member"))?;
         let mut standing = lock(&self.standing);
-        if standing.configured.0 < sight.version {
+        if standing.configured.0 < snapshot.version {
             standing.is_asked = true;
             standing
                 .session
@@ -65,12 +65,12 @@ impl Runner {
             self.changed.notify_all();
             let waited = self
                 .changed
-                .wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| now.configured.0 < sight.version);
+                .wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| now.configured.0 < snapshot.version);
             standing = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         match &standing.problem {
-            Some(why) => Err(pending(format!("services are not run on this node: {why}"))),
-            None => Ok((standing.session.clone(), sight)),
+            Some(error) => Err(pending(format!("the service manager is not running on this node: {error}"))),
+            None => Ok((standing.session.clone(), snapshot)),
         }
     }
 
@@ -86,16 +86,16 @@ impl Runner {
     }
 
     /// Queries the manager or, if none is running, a temporary one.
-    fn ask<T>(&self, question: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
-        let (shared, sight) = self.current()?;
+    fn ask<T>(&self, query: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
+        let (shared, snapshot) = self.current()?;
         if let Some(shared) = shared {
-            return Ok(question(&shared.inner().manager, shared.now()));
+            return Ok(query(&shared.inner().manager, shared.now()));
         }
-        let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default()).map_err(pending)?;
+        let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default()).map_err(pending)?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
         let setup =
-            ManagerSetup { me: sight.me, catalog, kept: AdminSettings::default(), ledger: Ledger::default() };
-        Ok(question(&Manager::idle(now, setup, &sight.signs, sight.is_quorate), now))
+            ManagerSetup { me: snapshot.me, catalog, kept: AdminSettings::default(), ledger: Ledger::default() };
+        Ok(query(&Manager::idle(now, setup, &snapshot.signs, snapshot.is_quorate), now))
     }
 
     /// Whether the service manager is running on this node.
@@ -113,15 +113,15 @@ impl Runner {
         self.running().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
-    /// Validates a proposed cluster.conf. A mistake in `rm` would stop the management of all services, so such a file cannot
-    /// replace one that has services. If there are none, the mistake is only returned as a warning.
+    /// Validates a proposed cluster.conf. An error in `rm` would stop the management of all services, so such a file cannot
+    /// replace one that has services. If there are none, the error is only returned as a warning.
     pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
         (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();
         let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
         let rejection = ConfRejection::Services(mistake.to_owned());
         let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());
-        if has_services { Err(rejection) } else { Ok(Some(format!("no service is run, as {rejection}"))) }
+        if has_services { Err(rejection) } else { Ok(Some(format!("no services will run because {rejection}"))) }
     }
 
     /// Implements `services.status`.
@@ -132,8 +132,8 @@ impl Runner {
 
     /// Implements `services.configuration`.
     pub fn configuration(&self) -> Result<String, RefusedRequest> {
-        let sight = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
-        sight.and_then(|sight| sight.text).ok_or_else(|| pending("this node is not in its cluster"))
+        let snapshot = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
+        snapshot.and_then(|snapshot| snapshot.text).ok_or_else(|| pending("this node is not a cluster member"))
     }
 
     /// Implements `services.outline`.
@@ -142,9 +142,9 @@ impl Runner {
     }
 
     /// Implements `services.explain`.
-    pub fn explain(&self, about: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
+    pub fn explain(&self, request: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
         self.wait_for_member_reports()?;
-        let explained = self.ask(|manager, now| manager.explain(now, about))??;
+        let explained = self.ask(|manager, now| manager.explain(now, request))??;
         Ok(ExplainReply {
             budget: explained.budget.and_then(|budget| self.with_fencing(budget)),
             ..explained
@@ -153,9 +153,9 @@ impl Runner {
 
     /// Adds the cluster's phases that precede the agents to the budget. Returns `None` if the cluster thread does not respond.
     fn with_fencing(&self, budget: FailoverPhases) -> Option<FailoverPhases> {
-        let asked = (self.cluster)()?
+        let reply = (self.cluster)()?
             .ask(CLUSTER_QUERY_TIMEOUT, |node, _, _| (node.timing().budget(), node.fence_history()));
-        let (limits, history) = asked.ok()?;
+        let (limits, history) = reply.ok()?;
         let FailoverBudget { detection_ms, agreement_ms, post_fail_delay_ms } = limits.into();
         let last = history.iter().rfind(|record| record.success && record.proof == FenceProof::Devices);
         let fence_ms = last.map(|record| record.took_ms);
@@ -179,21 +179,21 @@ impl Runner {
     }
 
     /// Implements `services.score`.
-    pub fn score(&self, fitness: PromotionScore) -> Result<PromotionScore, RefusedRequest> {
+    pub fn score(&self, request: PromotionScore) -> Result<PromotionScore, RefusedRequest> {
         let shared = self.running().ok_or_else(|| pending("this node runs no services"))?;
-        let score = shared.feed(|inner, _| inner.manager.score(&fitness.resource, fitness.score))?;
-        Ok(PromotionScore { score, ..fitness })
+        let score = shared.feed(|inner, _| inner.manager.score(&request.resource, request.score))?;
+        Ok(PromotionScore { score, ..request })
     }
 
     /// Implements `services.wish`.
     pub fn administer(
         &self,
-        wish: &AdminRequest,
+        request: &AdminRequest,
         progress: &mut dyn FnMut(ManagerStatus),
     ) -> Result<ManagerStatus, RefusedRequest> {
         let Some(shared) = self.current()?.0 else {
-            self.preview(&PreviewRequest { text: None, wish: Some(wish.clone()) })?;
-            return match wish {
+            self.preview(&PreviewRequest { text: None, wish: Some(request.clone()) })?;
+            return match request {
                 AdminRequest::Cleanup { .. }
                 | AdminRequest::Unlock
                 | AdminRequest::Halt
@@ -205,20 +205,20 @@ impl Runner {
             };
         };
         self.wait_for_member_reports()?;
-        let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
-        let is_granted = |inner: &RunnerSessionState, now| {
-            let is_kept = !inner.is_due && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
-            Ok(is_kept && inner.manager.is_granted(now, ticket)?)
+        let ticket = shared.feed(|inner, now| inner.manager.wish(now, request))?;
+        let is_complete = |inner: &RunnerSessionState, now| {
+            let is_persisted = !inner.is_due && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
+            Ok(is_persisted && inner.manager.is_granted(now, ticket)?)
         };
-        let waited = follow(&shared, WAIT_MAX, is_granted, progress);
+        let waited = follow(&shared, WAIT_MAX, is_complete, progress);
         shared.inner().manager.forget(ticket);
         if !waited? {
-            return Err(pending("it is still under way"));
+            return Err(pending("the request is still in progress"));
         }
-        let unkept = shared.inner().pending_persist.2.clone();
+        let persist_error = shared.inner().pending_persist.2.clone();
         let mut status = self.status()?;
         status.notices.extend(
-            unkept.map(|why| format!("this node could not write down what admins have asked for: {why}")),
+            persist_error.map(|error| format!("this node could not save the administrative settings of its services: {error}")),
         );
         Ok(status)
     }
@@ -247,28 +247,28 @@ fn follow(
     is_reached: impl Fn(&RunnerSessionState, TimeAndLease) -> Result<bool, RefusedRequest>,
     progress: &mut dyn FnMut(ManagerStatus),
 ) -> Result<bool, RefusedRequest> {
-    let (began, mut told) = (Instant::now(), Instant::now());
+    let (started, mut reported_at) = (Instant::now(), Instant::now());
     loop {
-        let (inner, looked) = (shared.inner(), Instant::now());
+        let (inner, checked_at) = (shared.inner(), Instant::now());
         if inner.is_over {
-            return Err(pending("this node has left the cluster meanwhile"));
+            return Err(pending("this node left the cluster while the request was in progress"));
         }
         let is_reached = is_reached(&inner, shared.now())?;
-        if is_reached || began.elapsed() >= limit {
+        if is_reached || started.elapsed() >= limit {
             return Ok(is_reached);
         }
         // Leave most of the time to the manager.
-        let (turn, pause) = (inner.turns, POLL_INTERVAL_MIN.max(looked.elapsed() * 4));
+        let (turn, pause) = (inner.turns, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
         let inner =
-            shared.wait(inner, PROGRESS_INTERVAL.min(limit.saturating_sub(began.elapsed())), |inner| {
+            shared.wait(inner, PROGRESS_INTERVAL.min(limit.saturating_sub(started.elapsed())), |inner| {
                 inner.turns == turn
             });
-        let status = (told.elapsed() >= PROGRESS_INTERVAL).then(|| inner.manager.status(shared.now()));
+        let status = (reported_at.elapsed() >= PROGRESS_INTERVAL).then(|| inner.manager.status(shared.now()));
         drop(inner);
         if let Some(status) = status {
             progress(status);
-            told = Instant::now();
+            reported_at = Instant::now();
         }
-        std::thread::sleep(pause.saturating_sub(looked.elapsed()));
+        std::thread::sleep(pause.saturating_sub(checked_at.elapsed()));
     }
 }

@@ -42,13 +42,13 @@ const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionStartError {
     /// The node cannot rejoin the group yet after a refused leave.
-    #[error("it has given them up, and takes them again once a quorum has heard that")]
+    #[error("this node has released its services, and accepts them again once a quorum has acknowledged the release")]
     RejoinBlocked,
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
     Ledger(StateError),
-    #[error("{0}; take it away, and this node learns it from the others")]
+    #[error("{0}; remove the file, and this node will fetch the settings from the other nodes")]
     Settings(StateError),
     #[error(transparent)]
     Engine(#[from] NodeUnavailable),
@@ -129,9 +129,9 @@ impl RunnerSessionShared {
     }
 
     /// Ends the session, because the other nodes would no longer know what this one does.
-    fn give_up(&self, why: String) {
-        tracing::error!("this node stops its services, and joins the others anew: {why}");
-        self.feed(|inner, now| inner.manager.hear(now, &GroupEvent::Ended { why }));
+    fn give_up(&self, reason: String) {
+        tracing::error!(%reason, "stopping this node's services and rejoining the service group");
+        self.feed(|inner, now| inner.manager.hear(now, &GroupEvent::Ended { why: reason }));
     }
 
     fn listen(&self) {
@@ -139,12 +139,12 @@ impl RunnerSessionShared {
             let Some(first) = self.group.next(POLL_INTERVAL / 4) else { continue };
             let is_last = self.feed(|inner, now| {
                 let mut is_last = false;
-                for news in
+                for event in
                     std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO)))
                 {
-                    inner.needs_state_refresh |= !matches!(news, GroupEvent::Message { .. });
-                    is_last = matches!(news, GroupEvent::Ended { .. });
-                    inner.manager.hear(now, &news);
+                    inner.needs_state_refresh |= !matches!(event, GroupEvent::Message { .. });
+                    is_last = matches!(event, GroupEvent::Ended { .. });
+                    inner.manager.hear(now, &event);
                 }
                 is_last
             });
@@ -161,7 +161,7 @@ impl RunnerSessionShared {
                 None => self.group.released(),
                 // After `NoMember`, the node has been evicted, and receives that event separately.
                 Some(Ok(()) | Err(GroupSendError::NoMember)) => {}
-                Some(Err(why)) => self.give_up(why.to_string()),
+                Some(Err(reason)) => self.give_up(reason.to_string()),
             }
         }
     }
@@ -171,7 +171,7 @@ impl RunnerSessionShared {
             let mut inner = self.wait(self.inner(), SEND_TIMEOUT, |inner| {
                 inner.pending_persist.0.is_none() && !inner.is_over
             });
-            let Some(kept) = inner.pending_persist.0.take() else {
+            let Some(settings) = inner.pending_persist.0.take() else {
                 if inner.is_over {
                     return;
                 }
@@ -179,9 +179,9 @@ impl RunnerSessionShared {
             };
             inner.pending_persist.1 = true;
             drop(inner);
-            let error = write(path, &kept).err().map(|e| e.to_string());
-            error.iter().for_each(|why| {
-                tracing::error!("what admins have asked of services is lost when all nodes restart: {why}");
+            let error = write(path, &settings).err().map(|e| e.to_string());
+            error.iter().for_each(|reason| {
+                tracing::error!(error = %reason, "cannot save the administrative settings of services; they will be lost if all nodes restart");
             });
             let mut inner = self.inner();
             (inner.pending_persist.1, inner.pending_persist.2, inner.turns) = (false, error, inner.turns + 1);
@@ -227,22 +227,22 @@ impl<'a> Session<'a> {
         me: NodeId,
         catalog: Catalog,
     ) -> Result<Option<Session<'a>>, SessionStartError> {
-        let (ledger_path, kept_path) = (runner.root.join(LEDGER_PATH), runner.root.join(SETTINGS_PATH));
+        let (ledger_path, settings_path) = (runner.root.join(LEDGER_PATH), runner.root.join(SETTINGS_PATH));
         let ledger: Ledger =
             state::read(&ledger_path).map_err(SessionStartError::Ledger)?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
             catalog.mistake().into_iter().for_each(|mistake| {
-                tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}");
+                tracing::warn!(error = %mistake, "no services will run because cluster.conf has an error");
             });
             return Ok(None);
         }
-        let kept = state::read(&kept_path).map_err(SessionStartError::Settings)?;
+        let settings = state::read(&settings_path).map_err(SessionStartError::Settings)?;
         let group = engine.join(GROUP, CLUSTER_QUERY_TIMEOUT)?.map_err(|e| match e {
             GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
             e => SessionStartError::Join(e),
         })?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
-        let manager = Manager::new(now, ManagerSetup { me, catalog, kept: kept.unwrap_or_default(), ledger });
+        let manager = Manager::new(now, ManagerSetup { me, catalog, kept: settings.unwrap_or_default(), ledger });
         let inner = RunnerSessionState {
             manager,
             is_due: true,
@@ -271,7 +271,7 @@ impl<'a> Session<'a> {
         let agents = Arc::clone(&runner.agents);
         session.spawn_task("services-news", RunnerSessionShared::listen)?;
         session.spawn_task("services-say", move |shared| shared.say(queue))?;
-        session.spawn_task("services-keep", move |shared| shared.keep(&kept_path))?;
+        session.spawn_task("services-keep", move |shared| shared.keep(&settings_path))?;
         session.spawn_task("services-lease", move |shared| {
             while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_over).is_over {
                 if shared.group.may_act() {
@@ -322,22 +322,22 @@ impl<'a> Session<'a> {
             if !std::mem::take(&mut inner.is_due) && clock::now() < inner.manager.deadline() {
                 continue;
             }
-            let mut acts = inner.manager.poll(shared.now());
+            let mut actions = inner.manager.poll(shared.now());
             // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
-            for act in acts.extract_if(.., |act| matches!(act, ManagerAction::Keep(_))) {
-                inner.pending_persist.0 = if let ManagerAction::Keep(kept) = act { Some(kept) } else { None };
+            for action in actions.extract_if(.., |action| matches!(action, ManagerAction::Keep(_))) {
+                inner.pending_persist.0 = if let ManagerAction::Keep(settings) = action { Some(settings) } else { None };
             }
             inner.turns += 1;
             shared.changed.notify_all();
             drop(inner);
-            if !acts.into_iter().all(|act| self.carry_out(act)) {
+            if !actions.into_iter().all(|action| self.carry_out(action)) {
                 return;
             }
         }
     }
 
     fn look(&mut self, version: u64) {
-        let Some(mut sight) = ClusterSnapshot::of(&self.engine, version) else {
+        let Some(mut snapshot) = ClusterSnapshot::of(&self.engine, version) else {
             // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
             if self.engine.is_running() {
                 self.shared.inner().needs_state_refresh = true;
@@ -345,21 +345,21 @@ impl<'a> Session<'a> {
             }
             return;
         };
-        for (node, agents) in &sight.fenced_at_startup {
+        for (node, agents) in &snapshot.fenced_at_startup {
             if agents.iter().all(|agent| self.switches.is_confirmed(agent)) {
-                sight.signs.entry(*node).or_insert(ha_manager::NodeCondition::PoweredOff);
+                snapshot.signs.entry(*node).or_insert(ha_manager::NodeCondition::PoweredOff);
             }
         }
-        let catalog = sight.text.as_deref().map(Catalog::read).transpose();
+        let catalog = snapshot.text.as_deref().map(Catalog::read).transpose();
         let catalog = catalog
-            .inspect_err(|why| tracing::error!("cluster.conf of the cluster is not understood: {why}"))
+            .inspect_err(|reason| tracing::error!(error = %reason, "cannot parse the cluster's cluster.conf"))
             .unwrap_or_default();
         let mut inner = self.shared.inner();
-        inner.is_due |= inner.manager.see(self.shared.now(), &sight.signs) || catalog.is_some();
+        inner.is_due |= inner.manager.see(self.shared.now(), &snapshot.signs) || catalog.is_some();
         catalog.into_iter().for_each(|catalog| inner.manager.configure(catalog));
         drop(inner);
-        if sight.version != version {
-            self.runner.note_configuration(sight.version);
+        if snapshot.version != version {
+            self.runner.note_configuration(snapshot.version);
         }
         self.remind();
     }
@@ -376,30 +376,29 @@ impl<'a> Session<'a> {
         (notices.looked, notices.turn) = (Instant::now(), inner.turns);
         drop(inner);
         all.iter()
-            .filter(|one| !notices.told.contains(one))
-            .for_each(|one| tracing::warn!("Services: {one}"));
+            .filter(|notice| !notices.told.contains(notice))
+            .for_each(|notice| tracing::warn!("Services: {notice}"));
         notices.told = all;
     }
 
     /// Performs an action. Returns false when the session ends.
-    fn carry_out(&mut self, act: ManagerAction) -> bool {
-        match act {
+    fn carry_out(&mut self, action: ManagerAction) -> bool {
+        match action {
             ManagerAction::Say(bytes) => self.queue(Some(bytes)),
             ManagerAction::Release => self.queue(None),
             ManagerAction::Run(ticket, call) => self.run_agent(ticket, call),
             ManagerAction::Note(ledger) => {
-                if let Err(why) = write(&self.ledger, &ledger) {
-                    tracing::error!(
-                        "the next daemon will find only those services that are still configured: {why}"
-                    );
+                if let Err(reason) = write(&self.ledger, &ledger) {
+                    tracing::error!(error = %reason, "cannot save the list of running resources; after a restart, the daemon will find only the services that are \
+                         still configured");
                 }
             }
             ManagerAction::Fence(node) => {
-                let asked = self.engine.ask(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
+                let reply = self.engine.ask(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
                     own.fence(cx, node).map_err(|e| e.to_string())
                 });
-                if let Err(why) = asked.map_err(|e| e.to_string()).and_then(|result| result) {
-                    tracing::error!("node {node} is not fenced: {why}");
+                if let Err(reason) = reply.map_err(|e| e.to_string()).and_then(|result| result) {
+                    tracing::error!(%node, error = %reason, "cannot fence the node");
                 }
             }
             ManagerAction::Announce => self.runner.agents.announce(),
@@ -412,25 +411,25 @@ impl<'a> Session<'a> {
 
     fn queue(&self, message: Option<Vec<u8>>) {
         if self.unsaid.try_send(message).is_err() {
-            self.shared.give_up(format!("more than {UNSENT_MESSAGES_MAX} messages wait for the group"));
+            self.shared.give_up(format!("more than {UNSENT_MESSAGES_MAX} messages are waiting to be sent to the group"));
         }
     }
 
     fn run_agent(&self, ticket: Ticket, call: AgentCall) {
         // Use a weak reference, so that a hung agent does not keep this node in the group.
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
-        let answer = move |outcome: &AgentOutcome| {
+        let report = move |outcome: &AgentOutcome| {
             let is_strained = outcome.code == OcfCode::Late && is_strained();
             shared.upgrade().inspect(|shared| {
                 shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained));
             });
         };
-        let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
-        if let Err(why) = spawn("agent", move || answer(&agents.run(&call))) {
+        let (report_failure, is_monitor) = (report.clone(), call.operation == Operation::Monitor);
+        if let Err(reason) = spawn("agent", move || report(&agents.run(&call))) {
             // This failure says nothing about the resource.
-            other(&AgentOutcome::because(
-                if is_look { OcfCode::Late } else { OcfCode::Error },
-                &why.to_string(),
+            report_failure(&AgentOutcome::because(
+                if is_monitor { OcfCode::Late } else { OcfCode::Error },
+                &reason.to_string(),
             ));
             std::thread::sleep(POLL_INTERVAL);
         }

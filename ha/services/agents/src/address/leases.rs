@@ -41,12 +41,12 @@ impl HeldAddress {
     }
 
     fn announce_if_due(&mut self, link: &Link, announcer: &mut Announcer) {
-        let carried =
+        let previous_changes =
             std::mem::replace(&mut self.carrier_changes, link.carries.then_some(link.carrier_changes));
         if !link.carries {
             return;
         }
-        if carried != self.carrier_changes {
+        if previous_changes != self.carrier_changes {
             self.restart_announcements();
         }
         let now = Instant::now();
@@ -63,7 +63,7 @@ impl HeldAddress {
             }
             Err(_) if self.has_logged_error => {}
             Err(e) => {
-                tracing::warn!("{} cannot be announced on {}: {e}", self.wanted.ip, link.name);
+                tracing::warn!(address = %self.wanted.ip, interface = %link.name, error = %e, "cannot announce the address");
                 self.has_logged_error = true;
             }
         }
@@ -101,7 +101,7 @@ impl HeldAddresses {
         let now = Instant::now();
         let (carrier_changes, due) =
             (link.carries.then_some(link.carrier_changes), vec![now + ANNOUNCE_INTERVAL]);
-        let one = HeldAddress {
+        let held = HeldAddress {
             wanted,
             link: link.index,
             renewed: now,
@@ -109,15 +109,15 @@ impl HeldAddresses {
             due,
             has_logged_error: false,
         };
-        self.all.insert(one.wanted.ip, one);
+        self.all.insert(held.wanted.ip, held);
     }
 
     pub fn started(&mut self, wanted: AddressSpec, link: &Link) {
         let ip = wanted.ip;
         self.adopt(wanted, link);
-        if let Some(one) = self.all.get_mut(&ip) {
-            one.restart_announcements();
-            one.announce_if_due(link, &mut self.announcer);
+        if let Some(held) = self.all.get_mut(&ip) {
+            held.restart_announcements();
+            held.announce_if_due(link, &mut self.announcer);
         }
     }
 
@@ -129,38 +129,38 @@ impl HeldAddresses {
         self.all.values_mut().for_each(HeldAddress::restart_announcements);
     }
 
-    /// Renews and announces the addresses while `may` returns true. A missing address is never added again, because its service
+    /// Renews and announces the addresses while `has_lease` returns true. A missing address is never added again, because its service
     /// may have moved.
-    pub fn tend(&mut self, may: impl Fn() -> bool) -> io::Result<()> {
+    pub fn tend(&mut self, has_lease: impl Fn() -> bool) -> io::Result<()> {
         if self.all.is_empty() {
             return Ok(());
         }
         let kernel = RtnetlinkSocket::open()?;
         let (present, mut links) = (kernel.addresses()?, BTreeMap::new());
-        let mut done = Ok(());
-        self.all.retain(|ip, one| {
-            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == one.link) else {
-                let why = if one.wanted.is_leased {
-                    "its lease has run out, or it was removed"
+        let mut result = Ok(());
+        self.all.retain(|ip, held| {
+            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == held.link) else {
+                let cause = if held.wanted.is_leased {
+                    "its lease expired, or it was removed"
                 } else {
                     "it was removed"
                 };
-                tracing::warn!("the address {ip} is gone: {why}");
+                tracing::warn!(address = %ip, reason = cause, "service address has disappeared");
                 return false;
             };
-            if one.wanted.is_leased && one.renewed.elapsed() >= RENEW_INTERVAL && may() {
-                match put(&kernel, address, &one.wanted) {
-                    Ok(()) => one.renewed = Instant::now(),
-                    failed => done = failed,
+            if held.wanted.is_leased && held.renewed.elapsed() >= RENEW_INTERVAL && has_lease() {
+                match put(&kernel, address, &held.wanted) {
+                    Ok(()) => held.renewed = Instant::now(),
+                    failed => result = failed,
                 }
             }
             // If the interface has just been removed, the address was removed with it.
-            if let (Ok(link), true) = (links.entry(one.link).or_insert_with(|| kernel.link(one.link)), may())
+            if let (Ok(link), true) = (links.entry(held.link).or_insert_with(|| kernel.link(held.link)), has_lease())
             {
-                one.announce_if_due(link, &mut self.announcer);
+                held.announce_if_due(link, &mut self.announcer);
             }
             true
         });
-        done
+        result
     }
 }

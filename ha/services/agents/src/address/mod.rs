@@ -47,12 +47,12 @@ impl AddressAgentState {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tend(&self, told: Instant) -> io::Result<()> {
+    fn tend(&self, confirmed_at: Instant) -> io::Result<()> {
         let mut held = self.held();
         if self.needs_reannounce.swap(false, Ordering::Relaxed) {
             held.restart_announcements();
         }
-        held.tend(|| told.elapsed() < LEASE_CONFIRMATION_TTL)
+        held.tend(|| confirmed_at.elapsed() < LEASE_CONFIRMATION_TTL)
     }
 }
 
@@ -80,18 +80,18 @@ impl AddressAgent {
     /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
     fn ensure_renewal_thread(&self) -> StepResult<()> {
         if self.renewal_sender.get().is_none() {
-            let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
+            let ((sender, receiver), shared) = (sync_channel(1), self.shared.clone());
             let work = move || {
                 let mut has_failed = false;
-                for done in told.iter().map(|at| shared.tend(at)) {
-                    if let (Err(e), false) = (&done, std::mem::replace(&mut has_failed, done.is_err())) {
-                        tracing::warn!("addresses cannot be renewed and announced: {e}");
+                for result in receiver.iter().map(|at| shared.tend(at)) {
+                    if let (Err(e), false) = (&result, std::mem::replace(&mut has_failed, result.is_err())) {
+                        tracing::warn!(error = %e, "cannot renew and announce service addresses");
                     }
                 }
             };
             let spawned = task::detach("addresses", work);
-            spawned.map_err(|e| error(format!("no thread for addresses: {e}")))?;
-            self.renewal_sender.get_or_init(|| tell);
+            spawned.map_err(|e| error(format!("cannot start the address renewal thread: {e}")))?;
+            self.renewal_sender.get_or_init(|| sender);
         }
         Ok(())
     }
@@ -103,38 +103,38 @@ impl AddressAgent {
             reset(ip);
         }
         let mut held = self.shared.held();
-        let seen = InterfaceSnapshot::now()?;
-        let found = seen.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
-        let (address, link) = found.map_or_else(|| seen.place(&wanted), Ok)?;
+        let snapshot = InterfaceSnapshot::now()?;
+        let found = snapshot.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
+        let (address, link) = found.map_or_else(|| snapshot.place(&wanted), Ok)?;
         carrier(&wanted, link)?;
         self.ensure_renewal_thread()?;
-        if ip.is_ipv4() && !seen.has_subnet(&address) {
+        if ip.is_ipv4() && !snapshot.has_subnet(&address) {
             enable_promote_secondaries(link)?;
         }
-        let added = leases::put(&seen.kernel, &address, &wanted);
-        added.map_err(|e| error(format!("{ip}/{} cannot be added to {}: {e}", address.prefix, link.name)))?;
+        let added = leases::put(&snapshot.kernel, &address, &wanted);
+        added.map_err(|e| error(format!("cannot add {ip}/{} to {}: {e}", address.prefix, link.name)))?;
         held.started(wanted, link);
         Ok(AgentOutcome::of(OcfCode::Ok))
     }
 
     fn monitor(&self, wanted: AddressSpec, is_probe: bool) -> StepResult {
         let (mut held, ip) = (self.shared.held(), wanted.ip);
-        let seen = InterfaceSnapshot::now()?;
-        let Some((address, link)) = seen.of(ip, wanted.nic.as_deref()).next() else {
+        let snapshot = InterfaceSnapshot::now()?;
+        let Some((address, link)) = snapshot.of(ip, wanted.nic.as_deref()).next() else {
             held.forget(ip);
-            let why = if is_probe { String::new() } else { format!("no interface has {ip}") };
-            return Ok(AgentOutcome::because(OcfCode::NotRunning, &why));
+            let reason = if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
+            return Ok(AgentOutcome::because(OcfCode::NotRunning, &reason));
         };
-        let carries = carrier(&wanted, link);
+        let carrier_check = carrier(&wanted, link);
         if !held.has(ip) {
             self.ensure_renewal_thread()?;
             if wanted.is_leased {
-                leases::put(&seen.kernel, address, &wanted)
-                    .map_err(|e| error(format!("the lease of {ip}: {e}")))?;
+                leases::put(&snapshot.kernel, address, &wanted)
+                    .map_err(|e| error(format!("cannot set the lease of {ip}: {e}")))?;
             }
             held.adopt(wanted, link);
         }
-        carries.map(|()| AgentOutcome::of(OcfCode::Ok))
+        carrier_check.map(|()| AgentOutcome::of(OcfCode::Ok))
     }
 
     fn stop(&self, ip: IpAddr, nic: Option<&str>) -> StepResult {
@@ -143,21 +143,21 @@ impl AddressAgent {
         }
         let mut held = self.shared.held();
         held.forget(ip);
-        let seen = InterfaceSnapshot::now()?;
-        for (address, link) in seen.of(ip, nic) {
+        let snapshot = InterfaceSnapshot::now()?;
+        for (address, link) in snapshot.of(ip, nic) {
             // An address that was found rather than started may be the primary address of its subnet.
             if ip.is_ipv4()
-                && seen.has_subnet(address)
+                && snapshot.has_subnet(address)
                 && let Err(failed) = enable_promote_secondaries(link)
             {
-                tracing::warn!("other addresses may go with {ip}: {}", failed.reason);
+                tracing::warn!(address = %ip, error = %failed.reason, "cannot enable promote_secondaries; removing the address may also remove others in its subnet");
             }
-            let removed = seen.kernel.remove(address);
-            removed.map_err(|e| error(format!("{ip} cannot be removed from {}: {e}", link.name)))?;
+            let removed = snapshot.kernel.remove(address);
+            removed.map_err(|e| error(format!("cannot remove {ip} from {}: {e}", link.name)))?;
         }
         drop(held);
         // Reset connections that arrived since the first reset, unless another interface also has the address.
-        if seen.of(ip, None).count() == seen.of(ip, nic).count() {
+        if snapshot.of(ip, None).count() == snapshot.of(ip, nic).count() {
             reset(ip);
         }
         Ok(AgentOutcome::of(OcfCode::Ok))
@@ -167,7 +167,7 @@ impl AddressAgent {
 /// Resets the connections of `ip`. A failure is only logged: a kernel may lack the feature, which is no reason to fence the node.
 fn reset(ip: IpAddr) {
     if let Err(e) = tcp_reset::reset(ip) {
-        tracing::warn!("the connections of {ip} cannot be reset (CONFIG_INET_DIAG_DESTROY): {e}");
+        tracing::warn!(address = %ip, error = %e, "cannot reset the address's TCP connections (requires CONFIG_INET_DIAG_DESTROY)");
     }
 }
 
@@ -185,7 +185,7 @@ fn enable_promote_secondaries(link: &Link) -> StepResult<()> {
     if std::fs::read(&path).is_ok_and(|value| value == b"1\n") {
         return Ok(());
     }
-    std::fs::write(&path, "1").map_err(|e| error(format!("{path}: {e}")))
+    std::fs::write(&path, "1").map_err(|e| error(format!("cannot write {path}: {e}")))
 }
 
 /// A snapshot of the host's interfaces and addresses.
@@ -197,12 +197,12 @@ struct InterfaceSnapshot {
 
 impl InterfaceSnapshot {
     fn now() -> StepResult<InterfaceSnapshot> {
-        let look = |kernel: RtnetlinkSocket| {
+        let query = |kernel: RtnetlinkSocket| {
             Ok(InterfaceSnapshot { addresses: kernel.addresses()?, links: kernel.links()?, kernel })
         };
         RtnetlinkSocket::open()
-            .and_then(look)
-            .map_err(|e| error(format!("the kernel does not tell its addresses: {e}")))
+            .and_then(query)
+            .map_err(|e| error(format!("cannot query the kernel for interfaces and addresses: {e}")))
     }
 
     fn on<'s>(&'s self, nic: Option<&str>) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
@@ -223,18 +223,18 @@ impl InterfaceSnapshot {
 
     /// Whether the interface of `new` has another address in the same subnet.
     fn has_subnet(&self, new: &Address) -> bool {
-        let shares_server_with =
+        let has_same_link_and_prefix =
             |old: &&Address| old.link == new.link && old.prefix == new.prefix && old.ip != new.ip;
-        self.addresses.iter().filter(shares_server_with).any(|old| old.covers(new.ip))
+        self.addresses.iter().filter(has_same_link_and_prefix).any(|old| old.covers(new.ip))
     }
 
     /// Chooses the interface for a new address: the one with the best matching subnet.
     fn place(&self, wanted: &AddressSpec) -> StepResult<(Address, &Link)> {
         let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
-        let fitting = self
+        let matching = self
             .on(nic)
             .filter(|(old, link)| old.covers(ip) && (nic.is_some() || link.is_loopback == ip.is_loopback()));
-        let best = fitting.max_by_key(|(old, link)| {
+        let best = matching.max_by_key(|(old, link)| {
             (wanted.preferred_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
         });
         let link = match nic {
@@ -242,12 +242,12 @@ impl InterfaceSnapshot {
                 .links
                 .iter()
                 .find(|link| link.name == name)
-                .ok_or_else(|| format!("there is no interface {name}")),
+                .ok_or_else(|| format!("interface {name} does not exist")),
             None => best
                 .map(|(_, link)| link)
-                .ok_or_else(|| format!("no interface is in the subnet of {ip}; IPaddr2's nic names one")),
+                .ok_or_else(|| format!("no interface is in the subnet of {ip}; specify one with IPaddr2's nic parameter")),
         };
-        let link = link.map_err(|why| AgentOutcome::because(OcfCode::InvalidParameter, &why))?;
+        let link = link.map_err(|reason| AgentOutcome::because(OcfCode::InvalidParameter, &reason))?;
         let prefix = wanted.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));
         let broadcast = match ip {
             IpAddr::V4(ip) if prefix < 31 => {
@@ -258,7 +258,7 @@ impl InterfaceSnapshot {
         let label =
             wanted.label.as_ref().filter(|_| ip.is_ipv4()).map(|label| format!("{}:{label}", link.name));
         if let Some(label) = label.as_ref().filter(|label| label.len() > LABEL_BYTES_MAX) {
-            return Err(wrong(format!("the label {label} has more than {LABEL_BYTES_MAX} bytes")));
+            return Err(wrong(format!("label {label} is longer than {LABEL_BYTES_MAX} bytes")));
         }
         let mut address = Address {
             link: link.index,

@@ -37,14 +37,14 @@ pub fn address(call: &AgentCall) -> StepResult<(IpAddr, Option<&str>)> {
     let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
     let ip = ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast());
     let ip =
-        ip.ok_or_else(|| wrong(format!("{name} is '{text}'; the IPv4 or IPv6 address of a host is right")))?;
-    let is_counted = flag(call, "unique_clone_address", false)?;
-    let more: u32 = meta(call, "clone").filter(|_| is_counted).and_then(|n| n.parse().ok()).unwrap_or(0);
-    let counted = match ip {
-        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits().saturating_add(more)).into(),
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits().saturating_add(more.into())).into(),
+        ip.ok_or_else(|| wrong(format!("invalid {name} '{text}': expected an IPv4 or IPv6 host address")))?;
+    let is_unique = flag(call, "unique_clone_address", false)?;
+    let offset: u32 = meta(call, "clone").filter(|_| is_unique).and_then(|n| n.parse().ok()).unwrap_or(0);
+    let instance_ip = match ip {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits().saturating_add(offset)).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits().saturating_add(offset.into())).into(),
     };
-    Ok((counted, prefix))
+    Ok((instance_ip, prefix))
 }
 
 fn prefix(ip: IpAddr, text: &str) -> StepResult<u8> {
@@ -53,7 +53,7 @@ fn prefix(ip: IpAddr, text: &str) -> StepResult<u8> {
         mask.filter(|mask| mask.leading_ones() == mask.count_ones()).map(|mask| mask.count_ones() as u8);
     let found = ones.or(text.parse().ok()).filter(|prefix| (1..=bits(ip)).contains(prefix));
     found.ok_or_else(|| {
-        wrong(format!("the prefix of {ip} is '{text}'; 1 to {}, or a netmask, is right", bits(ip)))
+        wrong(format!("invalid prefix '{text}' for {ip}: expected 1 to {}, or a netmask", bits(ip)))
     })
 }
 
@@ -67,30 +67,30 @@ fn announcements(call: &AgentCall) -> StepResult<Vec<Duration>> {
 
 impl AddressSpec {
     pub fn of(call: &AgentCall) -> StepResult<AddressSpec> {
-        let (ip, written) = address(call)?;
-        let is_asked =
+        let (ip, inline_prefix) = address(call)?;
+        let is_requested =
             |name: &&&str| given(call, name).is_some_and(|value| base::switch(value) != Some(false));
-        if let Some(name) = UNSUPPORTED_PARAMETERS.iter().find(is_asked) {
-            return Err(wrong(format!("{name} is for ocf:heartbeat:IPaddr2")));
+        if let Some(name) = UNSUPPORTED_PARAMETERS.iter().find(is_requested) {
+            return Err(wrong(format!("unsupported parameter {name}: it requires ocf:heartbeat:IPaddr2")));
         }
         let text = |name| given(call, name).map(str::to_owned);
-        let is_clone = meta(call, "clone_max").is_some_and(|most| !["0", "1"].contains(&most));
+        let is_clone = meta(call, "clone_max").is_some_and(|max| !["0", "1"].contains(&max));
         let is_promotable = ["promoted_max", "master_max"].iter().any(|name| meta(call, name).is_some());
         if (is_clone || is_promotable)
             && !flag(call, "unique_clone_address", false)?
             && given(call, "nic") != Some("lo")
         {
             return Err(wrong(format!(
-                "several nodes would have {ip}; a clone needs unique_clone_address, or nic=lo"
+                "{ip} would be active on several nodes: a clone needs unique_clone_address or nic=lo"
             )));
         }
         let broadcast = given(call, "broadcast").filter(|word| *word != "+").map(|word| {
-            word.parse().map_err(|_| wrong(format!("broadcast is '{word}'; an IPv4 address or + is right")))
+            word.parse().map_err(|_| wrong(format!("invalid broadcast '{word}': expected an IPv4 address or +")))
         });
         let is_forever = given(call, "preferred_lft") == Some("forever");
         Ok(AddressSpec {
             ip,
-            prefix: written.or(given(call, "cidr_netmask")).map(|text| prefix(ip, text)).transpose()?,
+            prefix: inline_prefix.or(given(call, "cidr_netmask")).map(|text| prefix(ip, text)).transpose()?,
             nic: text("nic"),
             preferred_nic: text("prefer_interface"),
             broadcast: broadcast.transpose()?,

@@ -28,7 +28,7 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
         IpAddr::V6(_) => vec![(libc::AF_INET6, ip)],
     };
     for (family, form) in forms {
-        let (all, own) = (
+        let (all, local_octets) = (
             socket
                 .dump(SOCK_DIAG_BY_FAMILY, &request(family, &[0; SOCKID_RANGE.end - SOCKID_RANGE.start]))?,
             octets(form),
@@ -36,13 +36,13 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
         for id in all
             .iter()
             .filter_map(|found| found.body.get(SOCKID_RANGE))
-            .filter(|id| id[SOURCE_OFFSET..].starts_with(&own))
+            .filter(|id| id[SOURCE_OFFSET..].starts_with(&local_octets))
         {
             match socket.ask(SOCK_DESTROY, 0, &request(family, id)) {
                 // The connection has closed since the dump. Also, older kernels cannot destroy sockets in TIME-WAIT.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
                 Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_over(&all, id) => {}
-                done => drop(done?),
+                result => drop(result?),
             }
         }
     }

@@ -68,7 +68,7 @@ impl Manager {
         }
         if !resources.is_empty() {
             let line = format!(
-                "Retrying the failed start of {}: {} was promoted again",
+                "retrying the failed start of {}: {} was promoted again",
                 resources.join(", "),
                 key.resource
             );
@@ -90,7 +90,7 @@ impl Manager {
             let name = self.catalog.node_name(node);
             self.line(
                 Level::Info,
-                format!("Releasing the services of detached node {name}: fencing has switched it off"),
+                format!("releasing the services of detached node {name}: fencing has powered it off"),
             );
             self.out.say(ManagerMessage::Wish { ticket: NO_TICKET, change: AdminChange::Release(node) });
         }

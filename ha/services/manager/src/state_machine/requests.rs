@@ -34,7 +34,7 @@ impl Manager {
     ) -> Manager {
         let mut manager = Manager::new(now, setup);
         let all =
-            signs.iter().filter(|(_, sign)| **sign == NodeCondition::Member).map(|(node, _)| *node).collect();
+            signs.iter().filter(|(_, condition)| **condition == NodeCondition::Member).map(|(node, _)| *node).collect();
         let mut agreed = ReplicatedState::initial_group_state(
             &GroupMembers { all, ..GroupMembers::default() },
             now.unix_ms,
@@ -62,22 +62,22 @@ impl Manager {
     }
 
     fn agreed(&self) -> Result<&ReplicatedState, RefusedRequest> {
-        let no = |refusal, words: &str| Err(RefusedRequest { refusal, words: words.to_owned() });
+        let refuse = |refusal, words: &str| Err(RefusedRequest { refusal, words: words.to_owned() });
         match &self.seat {
             _ if matches!(self.way, ShutdownState::Ends | ShutdownState::Gone) => {
-                no(AdminRefusal::Pending, "this node is leaving the cluster")
+                refuse(AdminRefusal::Pending, "this node is leaving the cluster")
             }
-            JoinState::Evicted => no(
+            JoinState::Evicted => refuse(
                 AdminRefusal::NoQuorum,
-                "this node was evicted, and stops its services before it comes back",
+                "this node was evicted, and is stopping its services before it rejoins",
             ),
-            _ if self.inactive.is_some() => no(
+            _ if self.inactive.is_some() => refuse(
                 AdminRefusal::NoQuorum,
-                "this node has no quorum, or waits for a fence (`plinth cluster explain`)",
+                "this node has no quorum, or is waiting for fencing (see `plinth cluster explain`)",
             ),
             JoinState::In(agreed) => Ok(agreed),
             JoinState::Out | JoinState::New(_) => {
-                no(AdminRefusal::Pending, "this node has not heard yet what runs in the cluster")
+                refuse(AdminRefusal::Pending, "this node has not received the cluster's service state yet")
             }
         }
     }
@@ -93,11 +93,11 @@ impl Manager {
         }
     }
 
-    fn is_settled_by(&self, agreed: &ReplicatedState, outlook: &PlanSnapshot, family: Option<usize>) -> bool {
-        let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
+    fn is_settled_by(&self, agreed: &ReplicatedState, outlook: &PlanSnapshot, constraint_group: Option<usize>) -> bool {
+        let is_in_group = |service| constraint_group.is_none_or(|constraint_group| self.catalog.family(service) == constraint_group);
         self.probed.is_some()
-            && outlook.is_settled(family)
-            && !moving_services(agreed, &self.catalog).any(is_meant)
+            && outlook.is_settled(constraint_group)
+            && !moving_services(agreed, &self.catalog).any(is_in_group)
     }
 
     /// Returns the status, with every field set except `configured_unix`.
@@ -119,10 +119,10 @@ impl Manager {
         let mut status = StatusBuilder { agreed, catalog, outlook: &outlook, at }.status();
         status.quorate = self.inactive.is_none();
         status.settled = known.is_ok() && self.is_settled_by(agreed, &outlook, None);
-        if let Err(why) = known {
+        if let Err(refused) = known {
             status.coordinator = None;
             status.problems.clear();
-            status.notices = vec![format!("{}: only what runs here is shown", why.words)];
+            status.notices = vec![format!("{}; showing only the services on this node", refused.words)];
             for node in &mut status.nodes {
                 node.state = match node.state {
                     _ if node.id == self.me => NodeState::Online,
@@ -149,20 +149,20 @@ impl Manager {
 
     /// Submits an administrative request to the group. The caller must call [`Manager::forget`] when it stops waiting for the
     /// result.
-    pub fn wish(&mut self, now: TimeAndLease, wish: &AdminRequest) -> Result<Ticket, RefusedRequest> {
+    pub fn wish(&mut self, now: TimeAndLease, request: &AdminRequest) -> Result<Ticket, RefusedRequest> {
         let agreed = self.agreed()?;
         let pending =
             |words: &str| Err(RefusedRequest { refusal: AdminRefusal::Pending, words: words.to_owned() });
         if self.wishes.len() >= PENDING_REQUESTS_MAX {
-            return pending("too many commands wait for their end");
+            return pending("too many commands are waiting to complete");
         }
         if agreed.members.iter().any(|member| !member.has_reported) {
             // That node may have the latest version of the persisted administrative settings.
-            return pending("a node has not said yet what runs on it");
+            return pending("a node has not reported its running resources yet");
         }
         let (change, service) =
             RequestValidator { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }
-                .change(wish)?;
+                .change(request)?;
         self.last_request_ticket = self.last_request_ticket.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
         self.wishes.insert(Ticket(self.last_request_ticket), (service, false));
@@ -176,27 +176,27 @@ impl Manager {
             return Ok(false);
         }
         let agreed = self.agreed()?;
-        let Some((service, is_heard)) = self.wishes.get(&ticket) else {
+        let Some((service, is_delivered)) = self.wishes.get(&ticket) else {
             return Err(RefusedRequest {
                 refusal: AdminRefusal::NoQuorum,
-                words: "this node was evicted meanwhile".into(),
+                words: "this node was evicted while the request was in progress".into(),
             });
         };
-        let family = service
+        let constraint_group = service
             .as_ref()
             .and_then(|name| self.catalog.service(name))
             .map(|service| self.catalog.family(service));
         let is_busy = |instance: &ha_services::Instance| {
-            family.is_none() || self.catalog.constraint_group_of(&instance.resource) == family
+            constraint_group.is_none() || self.catalog.constraint_group_of(&instance.resource) == constraint_group
         };
-        if !is_heard || agreed.under_way.keys().any(is_busy) {
+        if !is_delivered || agreed.under_way.keys().any(is_busy) {
             return Ok(false);
         }
         let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
         let steps = || outlook.plan.steps.iter().map(|step| &step.action);
         let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
-            && !outlook.has_ready_step(&self.catalog, family);
-        Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
+            && !outlook.has_ready_step(&self.catalog, constraint_group);
+        Ok(is_stuck || self.is_settled_by(agreed, &outlook, constraint_group))
     }
 
     /// Stops tracking a request that no caller waits for any more.
@@ -205,12 +205,12 @@ impl Manager {
     }
 
     /// Explains a service's placement.
-    pub fn explain(&self, now: TimeAndLease, about: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
-        let service = self.catalog.service_named(&about.service)?;
+    pub fn explain(&self, now: TimeAndLease, request: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
+        let service = self.catalog.service_named(&request.service)?;
         let agreed = self.agreed()?;
         let PlannerInput { rm, mut state, .. } =
             PlannerInput::of(agreed, &self.catalog, &self.signs, self.moment(now));
-        for name in &about.without {
+        for name in &request.without {
             state
                 .nodes
                 .entry(self.catalog.node_named(name)?)
@@ -219,15 +219,15 @@ impl Manager {
         let explanation = explain(&rm, &state, service);
         state.carry_out(&plan(&rm, &state));
         let is_planned =
-            |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
+            |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|location| location.node == host.name);
         let mut start_ms = None;
-        let death = |host: &ha_conf::rm::Host| {
+        let after_failure = |host: &ha_conf::rm::Host| {
             let mut after = state.clone();
             after.lost(host.id);
             start_ms = start_ms.max(self.took_ms(agreed, &plan(&rm, &after), service));
             (host.name.clone(), explain(&rm, &after, service))
         };
-        let deaths = rm.hosts.iter().filter(is_planned).map(death).collect();
+        let deaths = rm.hosts.iter().filter(is_planned).map(after_failure).collect();
         let budget = start_ms.map(|start_ms| FailoverPhases { start_ms, ..FailoverPhases::default() });
         Ok(ExplainReply { explanation, deaths, budget })
     }
@@ -240,7 +240,7 @@ impl Manager {
                 if self.catalog.constraint_group_of(&one.resource) == Some(self.catalog.family(service)) =>
             {
                 let notes = agreed.notes.iter().filter(|(other, _)| other.resource == one.resource);
-                Some(notes.map(|(_, note)| note.took_ms).max().unwrap_or_default())
+                Some(notes.map(|(_, info)| info.took_ms).max().unwrap_or_default())
             }
             _ => None,
         };
@@ -255,16 +255,16 @@ impl Manager {
         &self,
         now: TimeAndLease,
         catalog: Option<&Catalog>,
-        wish: Option<&AdminRequest>,
+        request: Option<&AdminRequest>,
     ) -> Result<Vec<Vec<String>>, RefusedRequest> {
         let (mut agreed, catalog, at) =
             (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
         // Assume that probes find nothing new.
         agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
-        if let Some(wish) = wish {
+        if let Some(request) = request {
             agreed = with(
                 &agreed,
-                &RequestValidator { agreed: &agreed, catalog, signs: &self.signs, at }.change(wish)?.0,
+                &RequestValidator { agreed: &agreed, catalog, signs: &self.signs, at }.change(request)?.0,
             );
         }
         let plan = PlanSnapshot::of(&agreed, catalog, &self.signs, at).plan;

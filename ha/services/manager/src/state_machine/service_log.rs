@@ -26,7 +26,7 @@ impl Manager {
     pub(super) fn mistake(&self) -> Option<String> {
         let mistake = self.catalog.mistake.as_ref()?;
         Some(format!(
-            "no service is started, stopped or watched, as cluster.conf has a mistake (`rg_test test`): {mistake}"
+            "no services are started, stopped or monitored because cluster.conf has an error (see `rg_test test`): {mistake}"
         ))
     }
 
@@ -48,7 +48,7 @@ impl Manager {
             let line = match (operation, &self.seat) {
                 (Operation::Start, JoinState::In(agreed)) if is_root => {
                     let resources = &self.catalog.rm.resources[service.resources.clone()];
-                    match agreed.pasts.get(&key.resource).and_then(|past| past.before) {
+                    match agreed.pasts.get(&key.resource).and_then(|transition| transition.before) {
                         Some((node, StopCause::Fenced)) => {
                             format!(
                                 "Taking over service {name} from down member {}",
@@ -92,8 +92,8 @@ impl Manager {
         let nodes: Vec<String> = nodes.map(|node| self.catalog.node_name(node)).collect();
         if nodes.len() > 1 && self.catalog.is_single(&key.resource) {
             let (resource, count, nodes) = (&key.resource, nodes.len(), nodes.join(", "));
-            let cause = "does something start it beside the cluster, at boot for instance?";
-            self.line(Level::Error, format!("{resource} is active on {count} nodes ({nodes}): {cause}"));
+            let hint = "check whether something outside the cluster starts it, for example at boot";
+            self.line(Level::Error, format!("{resource} is active on {count} nodes ({nodes}): {hint}"));
         }
     }
 
@@ -103,11 +103,12 @@ impl Manager {
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
         if self.way == ShutdownState::Detaches {
-            return self.line(Level::Info, format!("This node detaches; these go on running: {services}"));
+            return self.line(Level::Info, format!("detaching this node; these services keep running: {services}"));
         }
         let line = format!(
-            "These go on running, as something of them is unmanaged, frozen or does not stop: {services}. Start the daemon again and \
-             have them managed, or stop them by hand and say `plinth service release {node}` on another node"
+            "these services keep running because some of their resources are unmanaged, frozen or cannot be stopped: {services}. \
+             Either restart the daemon and make them managed again, or stop them manually and run `plinth service release {node}` on \
+             another node"
         );
         self.line(Level::Warning, line);
     }

@@ -58,7 +58,7 @@ impl Worker {
         ticket: Ticket,
         outcome: &AgentOutcome,
         is_strained: bool,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
         let Some(key) = self.tickets.remove(&ticket) else { return };
@@ -67,24 +67,24 @@ impl Worker {
             self.set_score(&run.job.service, score, out);
         }
         match run.order {
-            Some(_) => self.changed(&key, &run, outcome, around, out),
+            Some(_) => self.changed(&key, &run, outcome, context, out),
             None if run.is_void => {}
-            None if self.is_patient(&key, &run, outcome, is_strained, around, out) => {}
-            None if run.interval_ms == 0 => self.probed(&key, &run, outcome, around, out),
-            None => self.handle_monitor_result(&key, &run, outcome, around, out),
+            None if self.is_patient(&key, &run, outcome, is_strained, context, out) => {}
+            None if run.interval_ms == 0 => self.probed(&key, &run, outcome, context, out),
+            None => self.handle_monitor_result(&key, &run, outcome, context, out),
         }
     }
 
     fn tell(
         &self,
         key: &InstanceKey,
-        what: &AgentFailure,
+        result: &AgentFailure,
         expected: OcfCode,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
-        let AgentFailure { operation, code, reason, interval_ms, took_ms } = what.clone();
-        let (resource, node) = (key.resource.clone(), around.catalog.node_name(self.me));
+        let AgentFailure { operation, code, reason, interval_ms, took_ms } = result.clone();
+        let (resource, node) = (key.resource.clone(), context.catalog.node_name(self.me));
         out.tell(ManagerEvent::Result {
             resource,
             node,
@@ -102,10 +102,10 @@ impl Worker {
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
-        let (what, digest) = (trouble(run, outcome, around.now), run.job.digest);
+        let (result, digest) = (trouble(run, outcome, context.now), run.job.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
         // A mistake in a parameter is no reason to fence one node after another.
         let never_ran =
@@ -119,14 +119,14 @@ impl Worker {
         self.is_changed = true;
         self.ended.push((key.clone(), order, is_success));
         if !is_success {
-            slot.trouble = Some(what.clone());
-            self.tell(key, &what, OcfCode::Ok, around, out);
-            return out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: what });
+            slot.trouble = Some(result.clone());
+            self.tell(key, &result, OcfCode::Ok, context, out);
+            return out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: result });
         }
         match (order.operation, &mut slot.entry) {
             (Operation::Stop, _) => {
                 (slot.entry, slot.trouble) = (None, None);
-                if around.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
+                if context.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
                     // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
                     slot.known = None;
                     out.say(ManagerMessage::Probing);
@@ -136,12 +136,12 @@ impl Worker {
             (_, Some(entry)) => (entry.is_torn, slot.trouble) = (false, None),
             (_, None) => {}
         }
-        self.tell(key, &what, outcome.code, around, out);
+        self.tell(key, &result, outcome.code, context, out);
         out.say(ManagerMessage::Done {
             key: key.clone(),
             operation: order.operation,
             digest,
-            took_ms: what.took_ms,
+            took_ms: result.took_ms,
         });
     }
 
@@ -152,7 +152,7 @@ impl Worker {
         run: &RunningAgent,
         outcome: &AgentOutcome,
         is_strained: bool,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) -> bool {
         let Some(slot) = self.slots.get_mut(key) else { return false };
@@ -160,20 +160,20 @@ impl Worker {
         if outcome.code != OcfCode::Late || slot.trouble.is_some() {
             return false;
         }
-        let silence = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
+        let grace = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
         // Retry a probe only once, because all services wait for it.
-        let is_over = if run.interval_ms == 0 {
+        let is_failure = if run.interval_ms == 0 {
             count > 0
         } else {
-            count + 1 >= MONITOR_TIMEOUTS_MAX && around.now.since(since) >= silence
+            count + 1 >= MONITOR_TIMEOUTS_MAX && context.now.since(since) >= grace
         };
         if count == 0 {
             let line =
-                format!("The monitor of {} is late; that is no failure yet, it is asked again", key.resource);
+                format!("monitor of {} timed out; retrying before counting it as a failure", key.resource);
             out.tell(ManagerEvent::Line(Level::Warning, line));
         }
-        slot.late = (!is_over).then_some((since, count.saturating_add(1)));
-        !is_over
+        slot.late = (!is_failure).then_some((since, count.saturating_add(1)));
+        !is_failure
     }
 
     fn probed(
@@ -181,49 +181,49 @@ impl Worker {
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
         let serial =
             self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let Some(slot) = self.slots.get_mut(key) else { return };
-        let (what, catalog) = (trouble(run, outcome, around.now), around.catalog);
+        let (result, catalog) = (trouble(run, outcome, context.now), context.catalog);
         let never_ran =
             slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
-        let is_not_in_cluster = outcome.code == OcfCode::NotRunning
+        let is_absent = outcome.code == OcfCode::NotRunning
             || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
         let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
-        slot.known = (!(is_not_in_cluster && is_outdated))
+        slot.known = (!(is_absent && is_outdated))
             .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
         (slot.trouble, slot.due) = (None, Mono::ZERO);
-        if is_not_in_cluster {
+        if is_absent {
             if slot.entry.take().is_some() {
                 self.is_changed = true;
                 out.say(found(key, None));
-                self.tell(key, &what, outcome.code, around, out);
+                self.tell(key, &result, outcome.code, context, out);
             }
             return;
         }
-        let well = role_of(outcome.code);
+        let healthy_role = role_of(outcome.code);
         let new =
             LedgerEntry { job: run.job.clone(), role: Role::Started, is_ours: false, is_torn: false, serial };
         let is_new = slot.entry.is_none();
         let entry = slot.entry.get_or_insert(new);
         entry.role =
-            well.unwrap_or(if outcome.code == OcfCode::PromotedFailed { Role::Promoted } else { entry.role });
+            healthy_role.unwrap_or(if outcome.code == OcfCode::PromotedFailed { Role::Promoted } else { entry.role });
         entry.is_torn = false;
-        slot.due = after(around.now, entry.job.interval_ms(entry.role).unwrap_or_default());
+        slot.due = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
         self.is_changed = true;
         out.say(found(key, Some(entry)));
-        if well.is_none() {
-            fail(slot, key, &what, out);
+        if healthy_role.is_none() {
+            fail(slot, key, &result, out);
         }
-        if is_new || well.is_none() || !what.reason.is_empty() {
+        if is_new || healthy_role.is_none() || !result.reason.is_empty() {
             self.tell(
                 key,
-                &what,
-                if well.is_some() { outcome.code } else { OcfCode::NotRunning },
-                around,
+                &result,
+                if healthy_role.is_some() { outcome.code } else { OcfCode::NotRunning },
+                context,
                 out,
             );
         }
@@ -234,19 +234,19 @@ impl Worker {
         key: &InstanceKey,
         run: &RunningAgent,
         outcome: &AgentOutcome,
-        around: &WorkerContext,
+        context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
         let Some(slot) = self.slots.get_mut(key) else { return };
         let Some(entry) = &mut slot.entry else { return };
-        let (what, role) = (trouble(run, outcome, around.now), role_of(outcome.code));
+        let (result, role) = (trouble(run, outcome, context.now), role_of(outcome.code));
         let expected = if entry.role == Role::Promoted { OcfCode::Promoted } else { OcfCode::Ok };
-        slot.due = after(around.now, run.interval_ms);
+        slot.due = after(context.now, run.interval_ms);
         match (role == Some(entry.role), slot.trouble.is_some()) {
             (true, true) => {
                 slot.trouble = None;
                 out.say(ManagerMessage::Well(key.clone()));
-                self.tell(key, &what, outcome.code, around, out);
+                self.tell(key, &result, outcome.code, context, out);
             }
             (false, false) => {
                 if entry.role == Role::Started && (role.is_some() || outcome.code == OcfCode::PromotedFailed)
@@ -254,16 +254,16 @@ impl Worker {
                     (entry.role, self.is_changed) = (Role::Promoted, true);
                     out.say(found(key, Some(entry)));
                 }
-                fail(slot, key, &what, out);
-                self.tell(key, &what, expected, around, out);
+                fail(slot, key, &result, out);
+                self.tell(key, &result, expected, context, out);
             }
             _ => {}
         }
     }
 }
 
-fn fail(slot: &mut InstanceSlot, key: &InstanceKey, what: &AgentFailure, out: &mut ManagerOutbox) {
-    slot.trouble = Some(what.clone());
+fn fail(slot: &mut InstanceSlot, key: &InstanceKey, result: &AgentFailure, out: &mut ManagerOutbox) {
+    slot.trouble = Some(result.clone());
     let digest = slot.entry.as_ref().map_or(0, |entry| entry.job.digest);
-    out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: what.clone() });
+    out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: result.clone() });
 }
