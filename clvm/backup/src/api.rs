@@ -42,7 +42,7 @@ impl VolumeName {
 
 /// The text does not name a logical volume.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{} is no logical volume; VG/LV would be right", base::text::shown(.0))]
+#[error("invalid logical volume name \"{}\": expected VG/LV", base::text::shown(.0))]
 pub struct InvalidVolumeName(String);
 
 impl FromStr for VolumeName {

@@ -24,30 +24,30 @@ use crate::image::{self, SparseImage, folder};
 use crate::output_paths::OutputPaths;
 use crate::source::{self, GFS2, SourceFileSystem};
 
-/// What the command line says.
+/// The arguments of `plinth backup`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct BackupArgs {
-    /// VG/LV, or where its file system is mounted
+    /// Volume to back up, as VG/LV or the mount point of its file system
     #[arg(value_name = "VOLUME")]
     from: String,
-    /// the image; - is standard output
+    /// Image file to write, or - for standard output
     #[arg(value_name = "FILE")]
     to: PathBuf,
-    /// extents of the group for what is overwritten meanwhile, in equal shares for all nodes; without it, a tenth of the volume for each,
-    /// 256M at least, as far as they are free
+    /// Space to reserve in the volume group for blocks that are overwritten during the backup, divided equally among the nodes. The
+    /// default per node is a tenth of the volume and at least 256M, limited by the free extents
     #[arg(long, value_name = "SIZE")]
     room: Option<Size>,
-    /// freeze nothing: the image of a mounted file system is as after a power cut
+    /// Do not freeze the file system; the image of a mounted file system is then only crash-consistent
     #[arg(long)]
     no_freeze: bool,
-    /// read the image back before it gets its name
+    /// Read the image back and verify it before giving it its final name
     #[arg(long)]
     verify: bool,
-    /// replace FILE, once the new image is whole
+    /// Replace an existing FILE once the new image is complete
     #[arg(long)]
     force: bool,
-    /// write the description there, not beside the image
+    /// Write the description to this file instead of next to the image
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
 }
@@ -83,18 +83,18 @@ impl BackupArgs {
     /// # Errors
     /// The backup failed, and no new image exists.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<BackupSummary> {
-        let began = Instant::now();
-        let (name, system) = source::find(root, &self.from)?;
-        self.check_output_paths(system.as_ref())?;
-        let system = system.filter(|_| !self.no_freeze);
-        let mounted = match &system {
+        let started = Instant::now();
+        let (name, source_fs) = source::find(root, &self.from)?;
+        self.check_output_paths(source_fs.as_ref())?;
+        let source_fs = source_fs.filter(|_| !self.no_freeze);
+        let mounted = match &source_fs {
             None if !self.no_freeze => MountScope::Nowhere,
-            Some(system) if system.kind != GFS2 => MountScope::Here,
+            Some(source_fs) if source_fs.kind != GFS2 => MountScope::Here,
             _ => MountScope::Anywhere,
         };
         let writing = || {
             format!(
-                "writing {}",
+                "cannot write {}",
                 if self.is_streamed() { "the image".into() } else { self.to.to_string_lossy() }
             )
         };
@@ -108,21 +108,21 @@ impl BackupArgs {
                 .map_or_else(|| out.write_all(piece), |image| image.append(piece))
                 .with_context(writing)
         };
-        let wish = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
-        let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
-        let (made, remarks) = run_exchange::<Backup, _>(root, &wish, work)?;
+        let request = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
+        let work = |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
+        let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;
         if let Some(image) = image {
-            self.keep(image, &made.description, quiet).with_context(writing)?;
+            self.keep(image, &summary.description, quiet).with_context(writing)?;
         } else {
             if out.metadata()?.is_file() {
                 out.sync_all().with_context(writing)?;
             }
             if let Some(path) = &self.description {
-                let written = state::write_durably(path, made.description.text()?.as_bytes(), 0o644);
+                let written = state::write_durably(path, summary.description.text()?.as_bytes(), 0o644);
                 written.with_context(|| path.display().to_string())?;
             }
         }
-        Ok(BackupSummary { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
+        Ok(BackupSummary { seconds: started.elapsed().as_secs_f64(), remarks, ..summary })
     }
 
     fn names(&self) -> OutputPaths<'_> {
@@ -131,45 +131,45 @@ impl BackupArgs {
     }
 
     /// Checks the output paths up front, so that the backup does not fail hours later.
-    fn check_output_paths(&self, system: Option<&SourceFileSystem>) -> Result<()> {
+    fn check_output_paths(&self, source_fs: Option<&SourceFileSystem>) -> Result<()> {
         self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let shown = path.display();
-            let place = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
-            let is_on_it = system.is_some_and(|system| system.number == source::number(place.dev()));
-            ensure!(!is_on_it, "{shown} is on the volume that is to be copied");
+            let directory = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
+            let is_on_source = source_fs.is_some_and(|source_fs| source_fs.number == source::number(directory.dev()));
+            ensure!(!is_on_source, "cannot write {shown}: it is on the volume that is being backed up");
         }
         if self.is_streamed() {
-            ensure!(!self.verify, "standard output cannot be read back; --verify needs a FILE");
-            ensure!(!std::io::stdout().is_terminal(), "an image is not written to a terminal");
+            ensure!(!self.verify, "--verify requires a FILE, because standard output cannot be read back");
+            ensure!(!std::io::stdout().is_terminal(), "refusing to write an image to a terminal");
         }
         Ok(())
     }
 
     fn receive(
         &self,
-        mut line: DataConnection,
-        (root, name, system): (&Root, &VolumeName, Option<&SourceFileSystem>),
+        mut connection: DataConnection,
+        (root, name, source_fs): (&Root, &VolumeName, Option<&SourceFileSystem>),
         quiet: bool,
         write: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<BackupSummary> {
-        let BackupPrepared { uuid, bytes, has_room } = line.said()?;
+        let BackupPrepared { uuid, bytes, has_room } = connection.said()?;
         if !has_room && self.room.is_none() {
-            let words =
-                "has no free extents for a snapshot: the backup fails if the volume is written to meanwhile";
-            tool::output::complain(format_args!("plinth backup: {} {words}\n", name.group));
+            let warning =
+                "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
+            tool::output::complain(format_args!("plinth backup: {} {warning}\n", name.group));
         }
-        let began = Instant::now();
-        let frozen = system.map(|system| FreezeGuard::new(root, system)).transpose()?;
-        line.go()?;
-        line.await_start_signal()?;
+        let started = Instant::now();
+        let frozen = source_fs.map(|source_fs| FreezeGuard::new(root, source_fs)).transpose()?;
+        connection.go()?;
+        connection.await_start_signal()?;
         let frozen_seconds =
-            frozen.map(FreezeGuard::thaw).transpose()?.map(|()| began.elapsed().as_secs_f64());
+            frozen.map(FreezeGuard::thaw).transpose()?.map(|()| started.elapsed().as_secs_f64());
         let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
         let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
         for at in (0..bytes).step_by(PIECE_BYTES) {
             let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
-            line.receive(piece)?;
+            connection.receive(piece)?;
             hash.update(&*piece);
             zero_bytes += if is_zero(piece) { piece.len() as u64 } else { 0 };
             write(piece)?;
@@ -177,7 +177,7 @@ impl BackupArgs {
         }
         progress.done();
         let (sha256, file_system) =
-            (base::hex::encode(&hash.finalize()), system.map(|system| system.kind.clone()));
+            (base::hex::encode(&hash.finalize()), source_fs.map(|source_fs| source_fs.kind.clone()));
         Ok(BackupSummary {
             description: ImageDescription {
                 version: VERSION,
@@ -198,21 +198,21 @@ impl BackupArgs {
     }
 
     /// Syncs the image, the checksum and the description before any of them gets its final name. The image is renamed last.
-    fn keep(&self, mut image: SparseImage, about: &ImageDescription, quiet: bool) -> Result<()> {
+    fn keep(&self, mut image: SparseImage, image_description: &ImageDescription, quiet: bool) -> Result<()> {
         image.sync()?;
         if self.verify {
             let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
-            ensure!(found == about.sha256, "it reads back with SHA-256 {found}, not {}", about.sha256);
+            ensure!(found == image_description.sha256, "verification failed: read back SHA-256 {found}, expected {}", image_description.sha256);
         }
-        let small = |path: &Path, text: &[u8]| {
+        let write_small_file = |path: &Path, text: &[u8]| {
             let mut file = SparseImage::begin(path)?;
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
-        let mut all = vec![small(&beside(&self.to, ".sha256"), &checksum_line(&about.sha256, name))?];
+        let mut all = vec![write_small_file(&beside(&self.to, ".sha256"), &checksum_line(&image_description.sha256, name))?];
         let path = self.description.clone().unwrap_or_else(|| beside(&self.to, ".json"));
         let description =
-            small(&path, about.text()?.as_bytes()).with_context(|| path.display().to_string())?;
+            write_small_file(&path, image_description.text()?.as_bytes()).with_context(|| path.display().to_string())?;
         if self.description.is_some() {
             description.0.file.set_permissions(Permissions::from_mode(0o644))?;
         }

@@ -21,7 +21,7 @@ struct DataSocketClosed(io::Error);
 
 impl std::fmt::Display for DataSocketClosed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the connection to the node daemon: {}", self.0)
+        write!(f, "the data connection to the node daemon failed: {}", self.0)
     }
 }
 
@@ -40,8 +40,8 @@ impl DataConnection {
     }
 
     pub fn said<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
-        let said = control::wire::read_line(&mut self.0).map_err(DataSocketClosed)?;
-        Ok(said.ok_or_else(|| DataSocketClosed(io::ErrorKind::UnexpectedEof.into()))?)
+        let message = control::wire::read_line(&mut self.0).map_err(DataSocketClosed)?;
+        Ok(message.ok_or_else(|| DataSocketClosed(io::ErrorKind::UnexpectedEof.into()))?)
     }
 
     pub fn go(&mut self) -> Result<()> {
@@ -60,16 +60,16 @@ pub fn run_exchange<O: Operation<Reply = Vec<String>>, T>(
     work: impl FnOnce(DataConnection) -> Result<T>,
 ) -> Result<(T, Vec<String>)> {
     let (mut work, mut done) = (Some(work), None);
-    let answer = ControlClient::connect(root)?.request_with::<O>(body, REPLY_TIMEOUT, |socket| {
+    let reply = ControlClient::connect(root)?.request_with::<O>(body, REPLY_TIMEOUT, |socket| {
         let Some(work) = work.take() else { return };
         done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
             work(DataConnection(BufReader::new(UnixStream::connect(socket).map_err(DataSocketClosed)?)))
         }));
     });
-    match (done, answer) {
-        (Some(Err(e)), answer) if answer.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
+    match (done, reply) {
+        (Some(Err(e)), reply) if reply.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
         (_, Err(e)) => Err(e.into()),
-        (Some(done), Ok(remarks)) => Ok((done?, remarks)),
-        (None, Ok(_)) => Err(anyhow!("the node daemon has answered `{}` without a socket", O::NAME)),
+        (Some(done), Ok(warnings)) => Ok((done?, warnings)),
+        (None, Ok(_)) => Err(anyhow!("the node daemon replied to `{}` without providing a data socket", O::NAME)),
     }
 }

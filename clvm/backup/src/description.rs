@@ -31,12 +31,12 @@ pub struct ImageDescription {
 
 impl ImageDescription {
     pub(crate) fn parse(text: &[u8]) -> Result<ImageDescription> {
-        let value: serde_json::Value = serde_json::from_slice(text).context("it is no JSON")?;
+        let value: serde_json::Value = serde_json::from_slice(text).context("invalid JSON")?;
         let version =
-            value.get("version").and_then(serde_json::Value::as_u64).context("it names no version")?;
+            value.get("version").and_then(serde_json::Value::as_u64).context("missing or invalid version field")?;
         ensure!(
             version == u64::from(VERSION),
-            "it has version {version}, and this release reads version {VERSION}"
+            "unsupported version {version}: this release reads version {VERSION}"
         );
         let description: ImageDescription = serde_json::from_value(value)?;
         Ok(ImageDescription { sha256: checksum(&description.sha256)?, ..description })
@@ -49,7 +49,7 @@ impl ImageDescription {
     pub(crate) fn read(path: &Path) -> Result<ImageDescription> {
         small(path)
             .and_then(|text| ImageDescription::parse(&text))
-            .with_context(|| format!("the description {}", path.display()))
+            .with_context(|| format!("cannot read the description {}", path.display()))
     }
 }
 
@@ -63,15 +63,15 @@ fn small(path: &Path) -> Result<Vec<u8>> {
 pub fn checksum(text: &str) -> Result<String> {
     ensure!(
         text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()),
-        "a SHA-256 is 64 hexadecimal digits"
+        "invalid SHA-256 checksum: expected 64 hexadecimal digits"
     );
     Ok(text.to_ascii_lowercase())
 }
 
-/// Returns the path of `image` with the suffix `end` appended.
-pub fn beside(image: &Path, end: &str) -> PathBuf {
+/// Returns the path of `image` with `suffix` appended.
+pub fn beside(image: &Path, suffix: &str) -> PathBuf {
     let mut name = image.as_os_str().to_owned();
-    name.push(end);
+    name.push(suffix);
     name.into()
 }
 
@@ -90,7 +90,7 @@ pub fn checksum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
 
 fn parse_checksum(text: &[u8]) -> Result<String> {
     let text = String::from_utf8_lossy(text);
-    ensure!(text.lines().count() == 1, "one line of sha256sum would be right");
+    ensure!(text.lines().count() == 1, "invalid checksum file: expected one line of sha256sum output");
     checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
 }
 
@@ -103,8 +103,8 @@ pub fn read_checksum(path: &Path) -> Result<String> {
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     if let Ok(description) = ImageDescription::parse(bytes) {
-        let again = description.text().and_then(|text| ImageDescription::parse(text.as_bytes()));
-        assert_eq!(again.ok(), Some(description));
+        let reparsed = description.text().and_then(|text| ImageDescription::parse(text.as_bytes()));
+        assert_eq!(reparsed.ok(), Some(description));
     }
     if let Ok(sum) = parse_checksum(bytes) {
         assert_eq!(parse_checksum(&checksum_line(&sum, bytes)).ok(), Some(sum));

@@ -38,11 +38,11 @@ impl FreezeGuard {
             .arg(&system.at);
         command.env(base::root::ROOT_VARIABLE, root.dir()).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut frozen = FreezeGuard(command.spawn().context("no process for the freeze")?);
-        let said = frozen.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut String::new()));
-        if !matches!(said, Some(Ok(1..))) {
+        let mut frozen = FreezeGuard(command.spawn().context("cannot start the freeze helper")?);
+        let output = frozen.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut String::new()));
+        if !matches!(output, Some(Ok(1..))) {
             frozen.thaw()?;
-            bail!("{} was not frozen", system.at.display());
+            bail!("cannot freeze {}", system.at.display());
         }
         Ok(frozen)
     }
@@ -50,14 +50,14 @@ impl FreezeGuard {
     /// Thaws the file system. Fails if it did not stay frozen until now.
     pub fn thaw(mut self) -> Result<()> {
         drop(self.0.stdin.take());
-        let mut said = String::new();
-        self.0.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
+        let mut output = String::new();
+        self.0.stderr.take().map(|mut err| err.read_to_string(&mut output)).transpose()?;
         let status = self.0.wait()?;
         ensure!(
-            status.success() || !said.is_empty(),
-            "who had the freeze has ended by {status}; `fsfreeze -u` thaws"
+            status.success() || !output.is_empty(),
+            "the freeze helper exited unexpectedly ({status}); run `fsfreeze -u` to thaw the file system"
         );
-        ensure!(status.success(), "{}", said.trim());
+        ensure!(status.success(), "{}", output.trim());
         Ok(())
     }
 }
@@ -72,54 +72,54 @@ impl Drop for FreezeGuard {
 /// Freezes or thaws a file system. A thaw returns whether it was still frozen.
 type FreezeFn = Box<dyn Fn(bool) -> Result<bool>>;
 
-fn switch(kind: &str, own: DeviceNumber, at: &Path) -> Result<FreezeFn> {
+fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<FreezeFn> {
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
             let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
-            let was: Option<bool> = tool::ask(
+            let was_frozen: Option<bool> = tool::ask(
                 &tool::root(),
                 ADMINISTER,
-                &AdminRequest { number: own, order },
+                &AdminRequest { number: device, order },
                 tool::LONG_REQUEST_TIMEOUT,
             )?;
-            Ok(was.unwrap_or_default())
+            Ok(was_frozen.unwrap_or_default())
         }));
     }
-    let folder = File::open(at)?;
+    let directory = File::open(mount_point)?;
     // Files on btrfs have their own device numbers.
     ensure!(
-        number(folder.metadata()?.dev()) == own || kind == "btrfs",
+        number(directory.metadata()?.dev()) == device || kind == "btrfs",
         "another file system is mounted over it"
     );
-    Ok(Box::new(move |freezes| match sys::set_frozen(&folder, freezes) {
-        Err(e) if freezes && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is frozen already"),
+    Ok(Box::new(move |freezes| match sys::set_frozen(&directory, freezes) {
+        Err(e) if freezes && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is already frozen"),
         Err(e) if !freezes && e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
         done => Ok(done.map(|()| true)?),
     }))
 }
 
 fn hold(arguments: &[OsString]) -> Result<()> {
-    let [_, kind, major, minor, at] = arguments else { bail!("{COMMAND} is for `plinth backup` alone") };
-    let (own, at) = ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(at));
+    let [_, kind, major, minor, mount_point] = arguments else { bail!("{COMMAND} is an internal command of `plinth backup`") };
+    let (device, mount_point) = ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(mount_point));
     // Ignore these signals: stopping a service sends them to all of its processes.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
-    let (ends, ended) = channel();
-    task::spawn("freeze-stdin", move || ends.send(std::io::stdin().read_exact(&mut [0])))?;
-    let refused = || format!("{} cannot be frozen (--no-freeze copies it as it is)", at.display());
-    let switch = switch(&kind.to_string_lossy(), own, at).with_context(refused)?;
-    switch(true).with_context(refused)?;
+    let (closed_sender, closed_receiver) = channel();
+    task::spawn("freeze-stdin", move || closed_sender.send(std::io::stdin().read_exact(&mut [0])))?;
+    let freeze_failed = || format!("cannot freeze {} (use --no-freeze to back it up without freezing)", mount_point.display());
+    let switch = switch(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
+    switch(true).with_context(freeze_failed)?;
     tool::output::print(format_args!("frozen\n"));
-    let is_in_time = ended.recv_timeout(FREEZE_TIMEOUT).is_ok();
-    let was_frozen = switch(false).with_context(|| format!("{} cannot be thawed", at.display()))?;
+    let is_in_time = closed_receiver.recv_timeout(FREEZE_TIMEOUT).is_ok();
+    let was_frozen = switch(false).with_context(|| format!("cannot thaw {}", mount_point.display()))?;
     ensure!(
         is_in_time,
-        "{} was thawed: the snapshot took longer than {} s",
-        at.display(),
+        "{} was thawed because the snapshot took longer than {} s",
+        mount_point.display(),
         FREEZE_TIMEOUT.as_secs()
     );
-    ensure!(was_frozen, "{} was thawed before the snapshot was taken", at.display());
+    ensure!(was_frozen, "{} was thawed before the snapshot was taken", mount_point.display());
     Ok(())
 }
 

@@ -42,11 +42,11 @@ impl SparseImage {
             Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 let partial = beside(path, ".partial");
                 let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial)?;
-                let busy = |_| io::Error::other(format!("another command writes {}", partial.display()));
+                let busy = |_| io::Error::other(format!("another command is writing {}", partial.display()));
                 file.try_lock().map_err(busy)?;
-                let there = file.metadata()?;
-                if there.nlink() != 1 || there.uid() != rustix::process::geteuid().as_raw() {
-                    return Err(io::Error::other(format!("{} is somebody else's", partial.display())));
+                let metadata = file.metadata()?;
+                if metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
+                    return Err(io::Error::other(format!("{} belongs to another user or has hard links", partial.display())));
                 }
                 file.set_len(0)?;
                 (file, Some(partial))
@@ -85,8 +85,8 @@ impl SparseImage {
             let partial = beside(path, ".partial");
             fs::remove_file(&partial)
                 .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
-            let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            rustix::fs::linkat(CWD, own, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
+            let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+            rustix::fs::linkat(CWD, fd_path, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
             self.partial = Some(partial);
         }
         Ok(())
@@ -120,7 +120,7 @@ pub fn read(
     for at in (0..bytes).step_by(PIECE_BYTES) {
         let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
         file.read_exact_at(piece, at)
-            .map_err(|e| anyhow::anyhow!("the image cannot be read at byte {at}: {e}"))?;
+            .map_err(|e| anyhow::anyhow!("cannot read the image at byte {at}: {e}"))?;
         hash.update(&*piece);
         each(piece)?;
         progress.at(at);

@@ -24,24 +24,24 @@ impl OutputPaths<'_> {
     /// # Errors
     /// A file that must be kept would be replaced. The checksum and description left over from a deleted image may be replaced.
     pub fn check(&self) -> Result<()> {
-        let check = |path: &Path, is_left: bool| {
-            let (shown, there) = (path.display(), path.symlink_metadata().ok());
-            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file)
+        let check = |path: &Path, is_leftover: bool| {
+            let (shown, existing) = (path.display(), path.symlink_metadata().ok());
+            let is_file = existing.as_ref().is_none_or(std::fs::Metadata::is_file)
                 && !path.as_os_str().as_bytes().ends_with(b"/");
-            ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
+            ensure!(is_file, "{shown} is not a regular file; use - to write the image to standard output");
             ensure!(
-                there.is_none() || self.force || is_left,
-                "{shown} is there already; --force replaces it"
+                existing.is_none() || self.force || is_leftover,
+                "{shown} already exists; use --force to replace it"
             );
             Ok(())
         };
         self.description.iter().chain(&self.image).try_for_each(|path| check(path, false))?;
         let Some(image) = self.image else { return Ok(()) };
-        let (sum, about) = (beside(image, ".sha256"), beside(image, ".json"));
-        let is_own = self.description.is_none_or(|path| path != image && path != sum);
-        ensure!(is_own, "the description needs a file of its own");
-        check(&sum, sum.is_file() && read_checksum(&sum).is_ok())?;
-        if self.description.is_some() { Ok(()) } else { check(&about, is_description(&about)) }
+        let (checksum_path, description_path) = (beside(image, ".sha256"), beside(image, ".json"));
+        let is_distinct = self.description.is_none_or(|path| path != image && path != checksum_path);
+        ensure!(is_distinct, "the description cannot have the same path as the image or its checksum file");
+        check(&checksum_path, checksum_path.is_file() && read_checksum(&checksum_path).is_ok())?;
+        if self.description.is_some() { Ok(()) } else { check(&description_path, is_description(&description_path)) }
     }
 
     /// Removes an earlier image's description if the new description goes elsewhere. A restore would otherwise use the old one.
@@ -49,9 +49,9 @@ impl OutputPaths<'_> {
     /// # Errors
     /// The file cannot be removed.
     pub fn remove_outdated(&self) -> Result<()> {
-        let about = self.description.and(self.image).map(|image| beside(image, ".json"));
-        let Some(about) = about.filter(|about| is_description(about)) else { return Ok(()) };
-        std::fs::remove_file(&about).with_context(|| about.display().to_string())
+        let description_path = self.description.and(self.image).map(|image| beside(image, ".json"));
+        let Some(description_path) = description_path.filter(|description_path| is_description(description_path)) else { return Ok(()) };
+        std::fs::remove_file(&description_path).with_context(|| description_path.display().to_string())
     }
 }
 

@@ -18,32 +18,32 @@ use crate::image::{self, SparseImage};
 /// The timeout of the trial request. The daemon may have to wait for a failed node.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// What the command line says.
+/// The arguments of `plinth restore`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct RestoreArgs {
-    /// the image; - is standard input
+    /// Image file to restore, or - for standard input
     #[arg(value_name = "FILE")]
     from: PathBuf,
-    /// VG/LV
+    /// Volume to write to, as VG/LV
     #[arg(value_name = "VOLUME")]
     to: VolumeName,
-    /// make the volume, as large as the image
+    /// Create the volume, with the size of the image
     #[arg(long)]
     create: bool,
-    /// overwrite the volume without a question
+    /// Overwrite the volume without asking for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// the image's description, where that is not FILE.json
+    /// Description of the image, if it is not FILE.json
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
-    /// the image's checksum, where it has neither a description nor FILE.sha256
+    /// Checksum of the image, if it has neither a description nor FILE.sha256
     #[arg(long, value_name = "SUM", value_parser = checksum, conflicts_with = "description")]
     sha256: Option<String>,
-    /// where standard input is kept until its checksum is known
+    /// Directory in which to store standard input until its checksum has been verified
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     spool: PathBuf,
-    /// read the volume back at the end
+    /// Read the volume back and verify it after the restore
     #[arg(long)]
     verify: bool,
 }
@@ -75,52 +75,52 @@ impl RestoreArgs {
     /// # Errors
     /// The restore failed. The volume is unchanged unless the message says otherwise.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<RestoreSummary> {
-        let (began, shown) = (Instant::now(), self.from.display());
+        let (started, shown) = (Instant::now(), self.from.display());
         let file = (!self.is_streamed())
             .then(|| File::open(&self.from))
             .transpose()
             .with_context(|| shown.to_string())?;
-        let (sha256, about) = self.expected()?;
+        let (sha256, description) = self.expected()?;
         let length = |mut file: &File| {
-            file.seek(SeekFrom::End(0)).with_context(|| format!("{shown} (- reads a pipe)"))
+            file.seek(SeekFrom::End(0)).with_context(|| format!("cannot determine the size of {shown} (use - to read from a pipe)"))
         };
-        let said = about.as_ref().map(|about| about.bytes);
-        let mut wish = RestoreRequest {
+        let expected_bytes = description.as_ref().map(|description| description.bytes);
+        let mut request = RestoreRequest {
             name: self.to.clone(),
             bytes: 512,
             create: self.create,
             verify: None,
             is_trial: true,
         };
-        wish.bytes = said.or(file.as_ref().map(length).transpose()?).unwrap_or(wish.bytes);
-        tool::request::<Restore>(root, &wish, TRIAL_TIMEOUT)?;
-        self.confirm(about.as_ref())?;
-        let spooled = file.is_none().then(|| self.spool(said, quiet)).transpose();
+        request.bytes = expected_bytes.or(file.as_ref().map(length).transpose()?).unwrap_or(request.bytes);
+        tool::request::<Restore>(root, &request, TRIAL_TIMEOUT)?;
+        self.confirm(description.as_ref())?;
+        let spooled = file.is_none().then(|| self.spool(expected_bytes, quiet)).transpose();
         let spooled =
-            spooled.with_context(|| format!("keeping the image in {} (--spool)", self.spool.display()))?;
+            spooled.with_context(|| format!("cannot spool the image in {} (see --spool)", self.spool.display()))?;
         let file =
-            file.as_ref().or(spooled.as_ref().map(|image| &image.file)).context("there is no image")?;
+            file.as_ref().or(spooled.as_ref().map(|image| &image.file)).context("no image to restore")?;
         let bytes = length(file)?;
-        if let Some(said) = said.filter(|said| *said != bytes) {
-            bail!("{shown} does not have the {said} bytes of its description; nothing was written");
+        if let Some(expected_bytes) = expected_bytes.filter(|expected_bytes| *expected_bytes != bytes) {
+            bail!("{shown} does not match the size in its description ({expected_bytes} bytes); nothing was written");
         }
         ensure!(bytes > 0, "{shown} is empty");
         let found = image::read(file, bytes, quiet, |_| Ok(()))?;
         ensure!(
             found == sha256,
-            "{shown} is damaged: it has SHA-256 {found}, not {sha256}; nothing was written"
+            "{shown} is corrupt: its SHA-256 is {found}, expected {sha256}; nothing was written"
         );
-        let wish =
-            RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
-        let ((), remarks) = run_exchange::<Restore, _>(root, &wish, |mut line| {
-            line.await_start_signal()?;
-            let partly =
-                || format!("{} is written in part, and of no use until it is restored again", self.to);
-            let sent = image::read(file, bytes, quiet, |piece| line.send(piece)).with_context(partly)?;
-            ensure!(sent == sha256, "{shown} has changed meanwhile: {}", partly());
-            line.go()
+        let request =
+            RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..request };
+        let ((), remarks) = run_exchange::<Restore, _>(root, &request, |mut connection| {
+            connection.await_start_signal()?;
+            let partially_written =
+                || format!("{} is partially written, and unusable until it is restored again", self.to);
+            let sent = image::read(file, bytes, quiet, |piece| connection.send(piece)).with_context(partially_written)?;
+            ensure!(sent == sha256, "{shown} changed during the restore: {}", partially_written());
+            connection.go()
         })?;
-        let (volume, seconds) = (self.to.to_string(), began.elapsed().as_secs_f64());
+        let (volume, seconds) = (self.to.to_string(), started.elapsed().as_secs_f64());
         Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, remarks })
     }
 
@@ -129,39 +129,39 @@ impl RestoreArgs {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
         }
-        let there = |end| Some(beside(&self.from, end)).filter(|path| !self.is_streamed() && path.exists());
-        match (self.description.clone().or_else(|| there(".json")), there(".sha256")) {
-            (Some(path), _) => ImageDescription::read(&path).map(|about| (about.sha256.clone(), Some(about))),
+        let existing_sibling = |suffix| Some(beside(&self.from, suffix)).filter(|path| !self.is_streamed() && path.exists());
+        match (self.description.clone().or_else(|| existing_sibling(".json")), existing_sibling(".sha256")) {
+            (Some(path), _) => ImageDescription::read(&path).map(|description| (description.sha256.clone(), Some(description))),
             (None, Some(path)) => Ok((read_checksum(&path)?, None)),
             (None, None) => bail!(
-                "the checksum of {} is not known: name it by --description or --sha256",
+                "no checksum found for {}; specify it with --description or --sha256",
                 self.from.display()
             ),
         }
     }
 
-    fn confirm(&self, about: Option<&ImageDescription>) -> Result<()> {
+    fn confirm(&self, description: Option<&ImageDescription>) -> Result<()> {
         if self.yes || self.create {
             return Ok(());
         }
         let can_ask = !self.is_streamed() && std::io::stdin().is_terminal();
-        ensure!(can_ask, "all that {} has would be overwritten; --yes does that", self.to);
-        let what = about.map_or_else(
+        ensure!(can_ask, "the restore would overwrite all data on {}; use --yes to confirm", self.to);
+        let source = description.map_or_else(
             || self.from.display().to_string(),
-            |about| format!("{} of {}", base::text::shown(&about.volume), tool::time::iso(about.taken)),
+            |description| format!("the backup of {} from {}", base::text::shown(&description.volume), tool::time::iso(description.taken)),
         );
-        tool::output::complain(format_args!("Overwrite all that {} has with {what}? [y/n]: ", self.to));
+        tool::output::complain(format_args!("Overwrite all data on {} with {source}? [y/n]: ", self.to));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
-        ensure!(["y", "yes"].contains(&answer.trim()), "{} is as it was", self.to);
+        ensure!(["y", "yes"].contains(&answer.trim()), "restore canceled; {} is unchanged", self.to);
         Ok(())
     }
 
-    /// Copies standard input to a file. Reads at most one byte more than `said`, which is enough to detect excess input.
-    fn spool(&self, said: Option<u64>, quiet: bool) -> Result<SparseImage> {
+    /// Copies standard input to a file. Reads at most one byte more than `expected_bytes`, which is enough to detect excess input.
+    fn spool(&self, expected_bytes: Option<u64>, quiet: bool) -> Result<SparseImage> {
         let mut image = SparseImage::begin(&self.spool.join("plinth-restore"))?;
-        let mut input = std::io::stdin().lock().take(said.map_or(u64::MAX, |said| said.saturating_add(1)));
-        let (mut piece, progress) = (Vec::new(), Progress::bytes(said, quiet));
+        let mut input = std::io::stdin().lock().take(expected_bytes.map_or(u64::MAX, |expected_bytes| expected_bytes.saturating_add(1)));
+        let (mut piece, progress) = (Vec::new(), Progress::bytes(expected_bytes, quiet));
         while input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)? > 0 {
             image.append(&piece)?;
             piece.clear();

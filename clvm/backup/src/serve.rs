@@ -27,28 +27,28 @@ const LVM_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 const LVM_OUTPUT_BYTES_MAX: usize = 1000;
 
 fn cut(e: impl std::fmt::Display) -> VolumeError {
-    VolumeError::new(format!("the command has gone: {e}"))
+    VolumeError::new(format!("lost the connection to the command: {e}"))
 }
 
-fn lvm(root: &Root, words: &[&str]) -> Result<(), VolumeError> {
+fn lvm(root: &Root, args: &[&str]) -> Result<(), VolumeError> {
     let program = Program {
         path: Path::new("/proc/self/exe"),
-        arguments: words,
+        arguments: args,
         variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
         input: "",
         limit: LVM_COMMAND_TIMEOUT,
         output_bytes_max: 1 << 20,
     };
-    let ended = program.run().map_err(|e| VolumeError::new(format!("{}: {e}", words[0])))?;
-    if ended.status.success() {
+    let exit = program.run().map_err(|e| VolumeError::new(format!("{}: {e}", args[0])))?;
+    if exit.status.success() {
         return Ok(());
     }
-    let said = ended.last(LVM_OUTPUT_BYTES_MAX);
-    Err(VolumeError::new(format!("{}: {}", words[0], said.split_whitespace().collect::<Vec<_>>().join(" "))))
+    let output = exit.last(LVM_OUTPUT_BYTES_MAX);
+    Err(VolumeError::new(format!("{}: {}", args[0], output.split_whitespace().collect::<Vec<_>>().join(" "))))
 }
 
 /// Reports the path of a new socket to the command, and waits for the command to connect.
-fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeError> {
+fn meet(root: &Root, report_socket: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeError> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let path =
         std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
@@ -57,7 +57,7 @@ fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeEr
         // Remove a socket left by a daemon that was killed.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
-        tell(&path);
+        report_socket(&path);
         if rustix::io::retry_on_intr(|| {
             poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT_TIMEOUT))
         })? == 0
@@ -66,28 +66,28 @@ fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeEr
         }
         let (stream, _) = listener.accept()?;
         let user = rustix::net::sockopt::socket_peercred(&stream)?.uid;
-        let may = user.is_root() || user == rustix::process::geteuid();
-        if may { Ok(stream) } else { Err(ErrorKind::PermissionDenied.into()) }
+        let is_allowed = user.is_root() || user == rustix::process::geteuid();
+        if is_allowed { Ok(stream) } else { Err(ErrorKind::PermissionDenied.into()) }
     };
-    let met = accept();
+    let accepted = accept();
     let _ = std::fs::remove_file(&path);
-    met.map_err(|e| VolumeError::new(format!("{}: {e}", path.display())))
+    accepted.map_err(|e| VolumeError::new(format!("{}: {e}", path.display())))
 }
 
 /// Logs the outcome and builds the reply to the command.
 fn outcome(
-    what: &str,
+    operation: &str,
     done: Result<(), VolumeError>,
-    remarks: Vec<String>,
+    warnings: Vec<String>,
 ) -> Result<Vec<String>, VolumeError> {
-    remarks.iter().for_each(|remark| tracing::warn!("{what}: {remark}"));
+    warnings.iter().for_each(|warning| tracing::warn!(%operation, %warning, "cleanup was incomplete"));
     let Err(e) = done else {
-        tracing::info!("{what} is done");
-        return Ok(remarks);
+        tracing::info!(%operation, "operation completed");
+        return Ok(warnings);
     };
-    tracing::warn!("{what} has failed: {e}");
-    let words = [vec![format!("{what} has failed: {e}")], remarks].concat().join("; ");
-    Err(VolumeError { words, ..e })
+    tracing::warn!(%operation, error = %e, "operation failed");
+    let message = [vec![format!("{operation} failed: {e}")], warnings].concat().join("; ");
+    Err(VolumeError { words: message, ..e })
 }
 
 /// Handles [`crate::api::Backup`].
@@ -97,21 +97,21 @@ fn outcome(
 pub fn backup(
     volumes: &VolumeEngine,
     root: &Root,
-    wish: &BackupRequest,
-    tell: &mut dyn FnMut(&Path),
+    request: &BackupRequest,
+    report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let lvm = |words: &[&str]| lvm(root, words);
-    let mut backup = BackupCoordinator::of(volumes, wish.name.pair(), &lvm)?;
-    let done = meet(root, tell).and_then(|stream| send(&mut backup, wish, stream));
-    outcome(&format!("the backup of {}", wish.name), done, backup.end())
+    let lvm = |args: &[&str]| lvm(root, args);
+    let mut backup = BackupCoordinator::of(volumes, request.name.pair(), &lvm)?;
+    let done = meet(root, report_socket).and_then(|stream| send(&mut backup, request, stream));
+    outcome(&format!("backup of {}", request.name), done, backup.end())
 }
 
 fn send(
     backup: &mut BackupCoordinator<'_>,
-    wish: &BackupRequest,
+    request: &BackupRequest,
     mut stream: UnixStream,
 ) -> Result<(), VolumeError> {
-    let layout = backup.prepare(wish.room_bytes, wish.mounted)?;
+    let layout = backup.prepare(request.room_bytes, request.mounted)?;
     let size = layout.size_bytes;
     let prepared =
         BackupPrepared { uuid: backup.uuid().to_string(), bytes: size, has_room: layout.slots() > 0 };
@@ -152,60 +152,60 @@ fn send(
 pub fn restore(
     volumes: &VolumeEngine,
     root: &Root,
-    wish: &RestoreRequest,
-    tell: &mut dyn FnMut(&Path),
+    request: &RestoreRequest,
+    report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
-    let (lvm, name) = (|words: &[&str]| lvm(root, words), &wish.name);
-    match (RestoreCoordinator::is_there(volumes, name.pair())?, wish.create) {
+    let (lvm, name) = (|args: &[&str]| lvm(root, args), &request.name);
+    match (RestoreCoordinator::is_there(volumes, name.pair())?, request.create) {
         (true, true) => {
             return Err(VolumeError::new(format!(
-                "{name} is there already; without --create it is overwritten"
+                "volume {name} already exists; omit --create to overwrite it"
             )));
         }
         (false, false) => {
-            return Err(VolumeError::new(format!("there is no volume {name}; --create makes it")));
+            return Err(VolumeError::new(format!("volume {name} does not exist; use --create to create it")));
         }
         (false, true) => {
-            let size = format!("{}b", wish.bytes);
-            let words = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
-            lvm(&words[..words.len() - usize::from(!wish.is_trial)])?;
-            if wish.is_trial {
+            let size = format!("{}b", request.bytes);
+            let args = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
+            lvm(&args[..args.len() - usize::from(!request.is_trial)])?;
+            if request.is_trial {
                 return Ok(Vec::new());
             }
         }
         (true, false) => {}
     }
-    let mut restore = RestoreCoordinator::of(volumes, name.pair(), wish.bytes)?;
-    if wish.is_trial {
+    let mut restore = RestoreCoordinator::of(volumes, name.pair(), request.bytes)?;
+    if request.is_trial {
         return Ok(Vec::new());
     }
-    let done = meet(root, tell).and_then(|stream| receive(restore.borrow(&lvm)?, wish, stream));
-    outcome(&format!("the restore of {name}"), done, restore.end())
+    let done = meet(root, report_socket).and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));
+    outcome(&format!("restore of {name}"), done, restore.end())
 }
 
 /// Writes the image to the volume. The first piece is zeroed until all the rest is on stable storage, so that a partial restore
 /// does not look like a file system.
 fn receive(
     device: Arc<dyn BlockDevice>,
-    wish: &RestoreRequest,
+    request: &RestoreRequest,
     mut stream: UnixStream,
 ) -> Result<(), VolumeError> {
     let block = device.geometry().logical_block_bytes;
-    if !wish.bytes.is_multiple_of(block.into()) {
+    if !request.bytes.is_multiple_of(block.into()) {
         return Err(VolumeError::new(format!(
-            "the image's {} bytes are no whole number of the volume's blocks of {block}",
-            wish.bytes
+            "the image size of {} bytes is not a multiple of the volume's block size of {block} bytes",
+            request.bytes
         )));
     }
     if device.features().read_only {
-        return Err(VolumeError::new(format!("it can only be read; see `lvchange -prw {}`", wish.name)));
+        return Err(VolumeError::new(format!("the volume is read-only; run `lvchange -prw {}` to make it writable", request.name)));
     }
     let volume =
-        BlockingDevice::open(device).map_err(|e| VolumeError::new(format!("it cannot be opened: {e}")))?;
+        BlockingDevice::open(device).map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
     let pieces = || {
-        (0..wish.bytes)
+        (0..request.bytes)
             .step_by(PIECE_BYTES)
-            .map(|at| (at, (wish.bytes - at).min(PIECE_BYTES as u64) as usize))
+            .map(|at| (at, (request.bytes - at).min(PIECE_BYTES as u64) as usize))
     };
     let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
     stream.write_all(&[PROCEED_BYTE]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
@@ -222,19 +222,19 @@ fn receive(
     };
     write().map_err(|e| {
         VolumeError::new(format!(
-            "{e}; the volume is written in part, and of no use until it is restored again"
+            "{e}; the volume is partially written, and unusable until it is restored again"
         ))
     })?;
-    let Some(right) = &wish.verify else { return Ok(()) };
+    let Some(expected) = &request.verify else { return Ok(()) };
     let mut hash = Sha256::new();
     pieces()
         .try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece)))
         .map_err(failed)?;
     let found = base::hex::encode(&hash.finalize());
-    if found == *right {
+    if found == *expected {
         Ok(())
     } else {
-        Err(VolumeError::new(format!("it reads back with SHA-256 {found}, not {right}")))
+        Err(VolumeError::new(format!("verification failed: read back SHA-256 {found}, expected {expected}")))
     }
 }
 

@@ -30,7 +30,7 @@ pub fn number(device: u64) -> DeviceNumber {
 fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
     let mounts: Vec<MountStatus> = tool::ask(root, gfs2_fs::api::LIST, &(), SHORT_REQUEST_TIMEOUT)?;
     let attached: Vec<Attachment> = tool::ask(root, "attachments", &(), SHORT_REQUEST_TIMEOUT)?;
-    let places = service::mounts::all().context("what is mounted cannot be read")?;
+    let mount_table = service::mounts::all().context("cannot read the mount table")?;
     let gfs2 = |MountStatus { number, options, .. }| {
         Some(SourceFileSystem {
             device: options.device,
@@ -40,13 +40,13 @@ fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
         })
     };
     let of_kernel = |Attachment { name, path, .. }| {
-        let own = number(path.metadata().ok()?.rdev());
-        let place = places.iter().find(|place| place.number == own || place.source == path)?;
+        let device_number = number(path.metadata().ok()?.rdev());
+        let mount = mount_table.iter().find(|mount| mount.number == device_number || mount.source == path)?;
         Some(SourceFileSystem {
             device: name,
-            number: place.number,
-            at: place.at.clone(),
-            kind: place.kind.clone(),
+            number: mount.number,
+            at: mount.at.clone(),
+            kind: mount.kind.clone(),
         })
     };
     Ok(mounts.into_iter().filter_map(gfs2).chain(attached.into_iter().filter_map(of_kernel)).collect())
@@ -56,17 +56,17 @@ fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
 pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSystem>)> {
     let all = file_systems(root)?;
     let real = Path::new(text).canonicalize().ok();
-    let places = service::mounts::all()?;
-    let Some(place) = places.iter().rfind(|place| Some(&place.at) == real.as_ref()) else {
+    let mount_table = service::mounts::all()?;
+    let Some(mount) = mount_table.iter().rfind(|mount| Some(&mount.at) == real.as_ref()) else {
         let unknown =
             |_| anyhow!("{} is neither a logical volume (VG/LV) nor a mount point", base::text::shown(text));
         let name: VolumeName = text.parse().map_err(unknown)?;
-        let mounted = all.into_iter().find(|one| one.device == format!("/dev/{name}"));
+        let mounted = all.into_iter().find(|file_system| file_system.device == format!("/dev/{name}"));
         return Ok((name, mounted));
     };
-    let mounted = all.into_iter().find(|one| one.number == place.number);
-    let name = mounted.as_ref().and_then(|one| one.device.strip_prefix("/dev/")?.parse().ok());
-    let elsewhere =
-        || format!("{text} is on {}, which is no logical volume of this node", place.source.display());
-    Ok((name.with_context(elsewhere)?, mounted.map(|one| SourceFileSystem { at: place.at.clone(), ..one })))
+    let mounted = all.into_iter().find(|file_system| file_system.number == mount.number);
+    let name = mounted.as_ref().and_then(|file_system| file_system.device.strip_prefix("/dev/")?.parse().ok());
+    let not_a_volume =
+        || format!("{text} is on {}, which is not a logical volume on this node", mount.source.display());
+    Ok((name.with_context(not_a_volume)?, mounted.map(|file_system| SourceFileSystem { at: mount.at.clone(), ..file_system })))
 }

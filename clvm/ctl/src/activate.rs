@@ -23,7 +23,7 @@ pub fn ignores_events(session: &CommandSession<'_, '_>) -> bool {
 /// The daemon refuses or is not running.
 pub fn change(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
     wanted: ActivateArg,
@@ -32,10 +32,10 @@ pub fn change(
         confirm_origins(session, group, lvs)?;
         let lvs = with_snapshots(group, lvs);
         // Include inactive LVs: they may be active on another node, or the daemon may be waiting to reactivate them.
-        deactivate(session, world, group, &lvs)?;
+        deactivate(session, inventory, group, &lvs)?;
         let mapped = lvs
             .iter()
-            .filter(|name| group.lv(name).is_some_and(|lv| world.states.is_active_in_dm(group, lv)));
+            .filter(|name| group.lv(name).is_some_and(|lv| inventory.states.is_active_in_dm(group, lv)));
         let lines: Vec<String> =
             mapped.map(|lv| clvm_store::device_mapper::refusal(&group.name, lv)).collect();
         return if lines.is_empty() { Ok(()) } else { Err(CommandError { code: 5, lines }) };
@@ -44,22 +44,22 @@ pub fn change(
         warn_of_unused_devices_file(session);
     }
     let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
-    let meant: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
+    let selected: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
     let is_automatic = wanted == ActivateArg::Automatic;
     let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST];
-    let mut listed = meant;
+    let mut listed = selected;
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
         let entries = VolumeList::of(&session.conf, list);
         let is_listed = |name: &String| group.lv(name).is_some_and(|lv| entries.admits(group, lv));
-        let (stay, left): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_listed);
-        listed = stay;
-        if !left.is_empty() {
-            let words =
-                format!("{list} leaves out {} of VG {}: it is not activated.", left.join(", "), group.name);
-            session.warn(&words);
+        let (admitted, excluded): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_listed);
+        listed = admitted;
+        if !excluded.is_empty() {
+            let message =
+                format!("Not activating {} in VG {}: excluded by {list}.", excluded.join(", "), group.name);
+            session.warn(&message);
         }
     }
-    activate(session, world, group, &with_snapshots(group, &listed))
+    activate(session, inventory, group, &with_snapshots(group, &listed))
 }
 
 /// Extends `lvs` with their origins and all snapshots of those origins, because an origin and its snapshots are active together.
@@ -97,10 +97,10 @@ fn confirm_origins(
             ..2 => String::new(),
             count => format!(" and {} other snapshot(s)", count - 1),
         };
-        let question = format!(
+        let prompt = format!(
             "Change of snapshot {vg}/{store} will also change its origin {vg}/{origin}{others}. Proceed? [y/n]: "
         );
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {vg}/{store} not changed.")));
         }
     }
@@ -138,12 +138,13 @@ fn is_meant(
 ///
 /// # Errors
 /// The daemon is not running or does not respond.
-pub fn check(world: &Inventory, what: &str) -> CommandResult {
-    match &world.states.daemon {
+pub fn check(inventory: &Inventory, what: &str) -> CommandResult {
+    match &inventory.states.daemon {
         DaemonState::Absent => Err(CommandError::failed(format!(
-            "Cannot activate {what}: no node daemon with volumes runs here. `plinthd` starts one; -an goes without."
+            "Cannot activate {what}: no node daemon with volume support is running on this host. Start `plinthd`, or use -an to skip \
+             activation."
         ))),
-        DaemonState::Silent(why) => Err(CommandError::failed(format!("Cannot activate {what}: {why}."))),
+        DaemonState::Silent(reason) => Err(CommandError::failed(format!("Cannot activate {what}: {reason}."))),
         DaemonState::Unasked | DaemonState::Runs(_) => Ok(()),
     }
 }
@@ -154,7 +155,7 @@ pub fn check(world: &Inventory, what: &str) -> CommandResult {
 /// The daemon refuses or is not running.
 pub fn activate(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
@@ -162,9 +163,9 @@ pub fn activate(
         (Some("ey"), _) => ClusterActivation::Exclusive,
         (Some("sy"), true) => {
             if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
-                let why = "only linear and striped volumes without snapshots can be";
+                let reason = "only linear and striped volumes without snapshots support shared activation";
                 return Err(CommandError::failed(format!(
-                    "LV {}/{name} cannot be shared: {why}.",
+                    "LV {}/{name} cannot be shared: {reason}.",
                     group.name
                 )));
             }
@@ -175,7 +176,7 @@ pub fn activate(
         (Some("ly"), _) => ClusterActivation::Local,
         _ => ClusterActivation::Usual,
     };
-    activate_as(session, world, group, lvs, share)
+    activate_as(session, inventory, group, lvs, share)
 }
 
 /// Implements `--refresh`: reloads the active LVs among `lvs` from the on-disk metadata. They stay active on the same nodes.
@@ -184,16 +185,16 @@ pub fn activate(
 /// The daemon refuses.
 pub fn refresh(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    if let DaemonState::Silent(why) = &world.states.daemon {
-        return Err(CommandError::failed(format!("Cannot refresh volumes: {why}.")));
+    if let DaemonState::Silent(reason) = &inventory.states.daemon {
+        return Err(CommandError::failed(format!("Cannot refresh volumes: {reason}.")));
     }
-    let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
+    let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| inventory.states.active(lv).is_some());
     let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
-    activate_as(session, world, group, &active, ClusterActivation::Same)
+    activate_as(session, inventory, group, &active, ClusterActivation::Same)
 }
 
 /// Asks the daemon to activate LVs on the nodes that `share` selects.
@@ -202,29 +203,29 @@ pub fn refresh(
 /// The daemon refuses or is not running.
 pub fn activate_as(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
     share: ClusterActivation,
 ) -> CommandResult {
-    if lvs.is_empty() || session.is_test() || matches!(world.states.daemon, DaemonState::Unasked) {
+    if lvs.is_empty() || session.is_test() || matches!(inventory.states.daemon, DaemonState::Unasked) {
         return Ok(());
     }
-    check(world, &format!("{}/{}", group.name, lvs.join(", ")))?;
-    session.check_duplicates(&world.looked, group, "activate LVs in", true)?;
-    let body = request(session, world, group, lvs, share);
-    let ask = |body: &ActivateRequest| {
-        world.states.daemon.request::<api::Activate>(body).map(drop).map_err(CommandError::from)
+    check(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
+    session.check_duplicates(&inventory.looked, group, "activate LVs in", true)?;
+    let body = request(session, inventory, group, lvs, share);
+    let send = |body: &ActivateRequest| {
+        inventory.states.daemon.request::<api::Activate>(body).map(drop).map_err(CommandError::from)
     };
-    let Err(refused) = ask(&body) else { return Ok(()) };
+    let Err(refused) = send(&body) else { return Ok(()) };
     if lvs.len() == 1 {
         return Err(refused);
     }
     // Retry one by one, so that an unusable LV does not block the others.
     let mut done = Ok(());
     for lv in lvs {
-        if let Err(fail) = ask(&ActivateRequest { volumes: vec![lv.clone()], ..body.clone() }) {
-            done = Err(session.print_failure(fail));
+        if let Err(error) = send(&ActivateRequest { volumes: vec![lv.clone()], ..body.clone() }) {
+            done = Err(session.print_failure(error));
         }
     }
     done
@@ -233,7 +234,7 @@ pub fn activate_as(
 /// The request that activates `lvs` with the command's options and settings.
 pub fn request(
     session: &CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
     share: ClusterActivation,
@@ -247,7 +248,7 @@ pub fn request(
     ActivateRequest {
         group: group.name.clone(),
         volumes: lvs.to_vec(),
-        devices: crate::vg_commit::devices(&world.looked, std::iter::once(group)),
+        devices: crate::vg_commit::devices(&inventory.looked, std::iter::once(group)),
         partial: mode == "partial" || session.given.has("partial"),
         degraded: mode != "complete",
         share,
@@ -261,21 +262,21 @@ pub fn request(
 /// One of the LVs is open.
 pub fn deactivate(
     session: &CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let mut named = group.lvs.iter().filter_map(|lv| Some((lv, world.states.left(group, lv)?)));
-    if let Some((lv, left)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
-        return Err(crate::vg_commit::is_left(group, &lv.name, &left.path));
+    let mut named = group.lvs.iter().filter_map(|lv| Some((lv, inventory.states.left(group, lv)?)));
+    if let Some((lv, attachment)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
+        return Err(crate::vg_commit::is_left(group, &lv.name, &attachment.path));
     }
     if lvs.is_empty() || session.is_test() {
         return Ok(());
     }
-    match &world.states.daemon {
+    match &inventory.states.daemon {
         DaemonState::Runs(_) => {}
         DaemonState::Unasked => return Ok(()),
-        DaemonState::Silent(why) => return Err(deactivation_error(why)),
+        DaemonState::Silent(reason) => return Err(deactivation_error(reason)),
         DaemonState::Absent => {
             let forgotten = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
             return forgotten.map_err(|e| {
@@ -286,6 +287,6 @@ pub fn deactivate(
     let is_local = session.given.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
     let body =
         DeactivateRequest { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
-    world.states.daemon.request::<api::Deactivate>(&body)?;
+    inventory.states.daemon.request::<api::Deactivate>(&body)?;
     Ok(())
 }

@@ -59,20 +59,20 @@ macro_rules! commands {
 }
 
 commands! {
-    "lvchange", "changes what LVs are said to be, and activates them", "VG/LV/Tag ..." 0,
+    "lvchange", "Change attributes of logical volumes, activate or deactivate them", "VG/LV/Tag ..." 0,
         "contiguous permission readahead setactivationskip zero persistent addtag deltag alloc compression deduplication detachprofile \
          metadataprofile setautoactivation errorwhenfull discards cachemode cachepolicy cachesettings minrecoveryrate maxrecoveryrate \
          vdosettings writebehind writemostly activate poll monitor resync syncaction rebuild partial ignoreactivationskip activationmode \
          ignorelockingfailure sysinit readonly refresh minor major autobackup force ignoremonitoring noudevsync reportformat",
         lv::change::run;
-    "lvconvert", "makes other LVs of LVs: images come and go, snapshots are merged", "-m Number LV [PV...]|--merge LV ..." 1,
+    "lvconvert", "Add or remove mirror images, or merge snapshots", "-m Number LV [PV...]|--merge LV ..." 1,
         "type stripesize regionsize interval stripes mirrors mirrorlog splitmirrors name trackchanges mergemirrors thinpool thin readahead \
          chunksize zero originname poolmetadata poolmetadatasize poolmetadataspare metadataprofile cachepool cache cachemetadataformat \
          cachemode cachepolicy cachesettings cachevol cachedevice cachesize discards errorwhenfull virtualsize compression deduplication \
          vdosettings vdopool splitcache uncache swapmetadata mergethin mergesnapshot merge splitsnapshot snapshot repair usepolicies \
          replace startpoll raidintegrity raidintegritymode raidintegrityblocksize background force alloc noudevsync reportformat",
         lv::convert::run;
-    "lvcreate", "makes an LV", "-L Size VG [PV...]|-s -L Size LV|-T -L Size VG/Pool|-V Size --thinpool Pool VG" 0,
+    "lvcreate", "Create a logical volume", "-L Size VG [PV...]|-s -L Size LV|-T -L Size VG/Pool|-V Size --thinpool Pool VG" 0,
         "type size extents stripes stripesize mirrors regionsize mirrorlog minrecoveryrate maxrecoveryrate raidintegrity \
          raidintegritymode raidintegrityblocksize snapshot chunksize virtualsize thin thinpool discards errorwhenfull poolmetadatasize \
          poolmetadataspare cache cachemode cachepolicy cachesettings cachemetadataformat cachepool name vdo vdopool compression \
@@ -80,66 +80,66 @@ commands! {
          ignoreactivationskip permission readahead wipesignatures zero addtag alloc setautoactivation ignoremonitoring metadataprofile \
          minor monitor nosync noudevsync reportformat",
         lv::create::run;
-    "lvdisplay", "shows LVs in full", "[VG/LV/Tag ...]" 0, displayed!("all history maps segments"), lv::display::run;
-    "lvextend", "adds room to an LV", "-L [+]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::extend;
-    "lvmconf", "sets the type of locking in lvm.conf", "--enable-cluster|--disable-cluster" 0,
+    "lvdisplay", "Show details of logical volumes", "[VG/LV/Tag ...]" 0, displayed!("all history maps segments"), lv::display::run;
+    "lvextend", "Increase the size of a logical volume", "-L [+]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::extend;
+    "lvmconf", "Set the locking type in lvm.conf", "--enable-cluster|--disable-cluster" 0,
         "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", misc::lvmconf::run;
-    "lvmconfig", "shows settings", "[section/name ...]" 0,
+    "lvmconfig", "Show the LVM configuration", "[section/name ...]" 0,
         "file list atversion typeconfig type ignoreadvanced ignoreunsupported ignorelocal mergedconfig metadataprofile sinceversion \
          showdeprecated showunsupported validate withsummary withcomments withgeneralpreamble withlocalpreamble withspaces unconfigured \
          withversions",
         misc::config::run;
-    "lvmdevices", "shows the devices that are looked at", "" 0, "check update adddev deviceidtype deldev addpvid delpvid",
+    "lvmdevices", "List the devices that LVM scans", "" 0, "check update adddev deviceidtype deldev addpvid delpvid",
         misc::devices;
-    "lvreduce", "takes room from an LV", "-L/--size [-]Size[m/UNIT] LV" 1, RESIZE_OPTIONS, lv::resize::reduce;
-    "lvremove", "removes LVs", "VG/LV/Tag/Select ..." 1, "autobackup force nohistory noudevsync reportformat", lv::remove::run;
-    "lvrename", "gives an LV another name", "VG LV LV_new|LV LV_new" 2, "autobackup noudevsync reportformat", lv::rename;
-    "lvresize", "gives an LV another size", "-L [+/-]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::resize;
-    "lvs", "reports LVs", "[VG/LV/Tag ...]" 0, reported!("history segments"), report::lvs;
-    "lvscan", "lists LVs", "" 0, "all blockdevice ignorelockingfailure partial readonly reportformat", lv::scan;
-    "pvchange", "changes what PVs are said to be", "PV/Tag ..." 0,
+    "lvreduce", "Reduce the size of a logical volume", "-L/--size [-]Size[m/UNIT] LV" 1, RESIZE_OPTIONS, lv::resize::reduce;
+    "lvremove", "Remove logical volumes", "VG/LV/Tag/Select ..." 1, "autobackup force nohistory noudevsync reportformat", lv::remove::run;
+    "lvrename", "Rename a logical volume", "VG LV LV_new|LV LV_new" 2, "autobackup noudevsync reportformat", lv::rename;
+    "lvresize", "Resize a logical volume", "-L [+/-]Size LV [PV...]" 0, RESIZE_OPTIONS, lv::resize::resize;
+    "lvs", "Report information about logical volumes", "[VG/LV/Tag ...]" 0, reported!("history segments"), report::lvs;
+    "lvscan", "List logical volumes", "" 0, "all blockdevice ignorelockingfailure partial readonly reportformat", lv::scan;
+    "pvchange", "Change attributes of physical volumes", "PV/Tag ..." 0,
         "all allocatable uuid- addtag deltag metadataignore autobackup force reportformat", pv::change::run;
-    "pvck", "checks and shows what is on a device", "PV ...|--dump String PV" 1,
+    "pvck", "Check and dump the metadata of physical volumes", "PV ...|--dump String PV" 1,
         "dump file settings pvmetadatacopies repairtype repair labelsector", pv::check::run;
-    "pvcreate", "makes PVs of devices", "PV ..." 1,
+    "pvcreate", "Initialize devices as physical volumes", "PV ..." 1,
         with_label_options!("uuid bootloaderareasize metadataignore norestorefile setphysicalvolumesize restorefile"), pv::create::run;
-    "pvdisplay", "shows PVs in full", "[PV/Tag ...]" 0, displayed!("all maps short"), pv::display::run;
-    "pvmove", "moves extents to other PVs, while they are in use", "PV[:Extents] [PV...]|--abort" 0,
+    "pvdisplay", "Show details of physical volumes", "[PV/Tag ...]" 0, displayed!("all maps short"), pv::display::run;
+    "pvmove", "Move extents to other physical volumes while they are in use", "PV[:Extents] [PV...]|--abort" 0,
         "autobackup name alloc atomic noudevsync reportformat background interval abort", pv::pvmove::run;
-    "pvremove", "takes the labels from devices", "PV ..." 1, "force reportformat", pv::create::remove;
-    "pvresize", "brings PVs to the size of their devices", "PV ..." 1, "setphysicalvolumesize reportformat", pv::resize;
-    "pvs", "reports PVs", "[PV/Tag ...]" 0, reported!("segments"), report::pvs;
-    "pvscan", "lists PVs", "[PV ...]" 0,
+    "pvremove", "Remove the LVM label from physical volumes", "PV ..." 1, "force reportformat", pv::create::remove;
+    "pvresize", "Resize physical volumes to match their devices", "PV ..." 1, "setphysicalvolumesize reportformat", pv::resize;
+    "pvs", "Report information about physical volumes", "[PV/Tag ...]" 0, reported!("segments"), report::pvs;
+    "pvscan", "List physical volumes", "[PV ...]" 0,
         "exported novolumegroup short uuid- ignorelockingfailure reportformat cache- major minor noudevsync autoactivation activate \
          checkcomplete vgonline udevoutput listlvs listvg",
         pv::scan::run;
-    "vgcfgbackup", "keeps the texts of groups as files", "[VG ...]" 0,
+    "vgcfgbackup", "Back up volume group metadata to files", "[VG ...]" 0,
         "file foreign ignorelockingfailure partial readonly reportformat", vg::backup::backup;
-    "vgcfgrestore", "writes such a text back", "VG|--list VG" 1, "file list metadatatype force", vg::backup::restore;
-    "vgchange", "changes what groups are said to be, and activates their LVs", "[VG/Tag ...]" 0,
+    "vgcfgrestore", "Restore volume group metadata from a backup", "VG|--list VG" 1, "file list metadatatype force", vg::backup::restore;
+    "vgchange", "Change attributes of volume groups, activate or deactivate their volumes", "[VG/Tag ...]" 0,
         "logicalvolume maxphysicalvolumes uuid- physicalextentsize resizeable addtag deltag alloc pvmetadatacopies vgmetadatacopies \
          detachprofile metadataprofile setautoactivation autobackup force poll ignoremonitoring noudevsync reportformat monitor sysinit \
          ignorelockingfailure activate ignoreactivationskip partial activationmode readonly autoactivation refresh systemid lockstart \
          lockstop locktype clustered majoritypvs",
         vg::change::run;
-    "vgck", "checks groups", "[VG ...]" 0, "reportformat updatemetadata", vg::check;
-    "vgcreate", "makes a group of PVs", "VG_new PV ..." 2,
+    "vgck", "Check the consistency of volume groups", "[VG ...]" 0, "reportformat updatemetadata", vg::check;
+    "vgcreate", "Create a volume group", "VG_new PV ..." 2,
         with_label_options!(
             "autobackup clustered maxlogicalvolumes maxphysicalvolumes physicalextentsize addtag alloc metadataprofile vgmetadatacopies \
              shared systemid locktype setautoactivation"
         ),
         vg::create::run;
-    "vgdisplay", "shows groups in full", "[VG/Tag ...]" 0, displayed!("activevolumegroups short"), vg::display::run;
-    "vgexport", "takes groups out of use, so that another machine can import them", "VG ..." 0, "all reportformat", vg::export;
-    "vgextend", "adds PVs to a group", "VG PV ..." 2,
+    "vgdisplay", "Show details of volume groups", "[VG/Tag ...]" 0, displayed!("activevolumegroups short"), vg::display::run;
+    "vgexport", "Export volume groups so that another host can import them", "VG ..." 0, "all reportformat", vg::export;
+    "vgextend", "Add physical volumes to a volume group", "VG PV ..." 2,
         with_label_options!("autobackup metadataignore restoremissing"), vg::create::extend;
-    "vgimport", "takes exported groups into use", "VG ..." 0, "all force reportformat", vg::import;
-    "vgreduce", "takes PVs out of a group", "VG PV ...|-a VG|--removemissing VG" 1,
+    "vgimport", "Import exported volume groups", "VG ..." 0, "all force reportformat", vg::import;
+    "vgreduce", "Remove physical volumes from a volume group", "VG PV ...|-a VG|--removemissing VG" 1,
         "all removemissing mirrorsonly autobackup force reportformat", vg::reduce::run;
-    "vgremove", "removes groups", "VG/Tag ..." 1, "force noudevsync reportformat", vg::reduce::remove;
-    "vgrename", "gives a group another name", "VG VG_new|VG_UUID VG_new" 2, "autobackup force reportformat", vg::rename;
-    "vgs", "reports groups", "[VG/Tag ...]" 0, reported!(), report::vgs;
-    "vgscan", "lists groups", "" 0, "cache- ignorelockingfailure mknodes notifydbus partial reportformat", vg::scan;
+    "vgremove", "Remove volume groups", "VG/Tag ..." 1, "force noudevsync reportformat", vg::reduce::remove;
+    "vgrename", "Rename a volume group", "VG VG_new|VG_UUID VG_new" 2, "autobackup force reportformat", vg::rename;
+    "vgs", "Report information about volume groups", "[VG/Tag ...]" 0, reported!(), report::vgs;
+    "vgscan", "List volume groups", "" 0, "cache- ignorelockingfailure mknodes notifydbus partial reportformat", vg::scan;
 }
 
 /// Looks up a command by name.

@@ -38,10 +38,10 @@ pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
     // An unresponsive daemon is reported later, by the device scan.
     let all: Vec<Known> = tool::view(root, "devices").unwrap_or_default();
     for operand in disks {
-        let renamed = |known: &Known| {
+        let renamed = |device: &Known| {
             let mut rests =
-                known.aliases.iter().chain(&known.links).filter_map(|other| operand.strip_prefix(other));
-            Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
+                device.aliases.iter().chain(&device.links).filter_map(|other| operand.strip_prefix(other));
+            Some(device.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
         };
         if let Some(name) = all.iter().find_map(renamed) {
             *operand = name;
@@ -70,19 +70,19 @@ impl DaemonState {
     pub fn find(
         root: &Root,
     ) -> Result<(DaemonState, Vec<ActiveVolume>, Vec<api::CandidateDevice>), CallError> {
-        let ask = || -> Result<_, CallError> {
+        let query = || -> Result<_, CallError> {
             let mut client = ControlClient::connect_read_only(root)?;
             let active = client.request::<api::ListVolumes>(&(), STATUS_TIMEOUT)?;
             Ok((active, client.request::<api::ListDevices>(&(), STATUS_TIMEOUT)?))
         };
-        match ask() {
+        match query() {
             Ok((active, devices)) => Ok((DaemonState::Runs(root.clone()), active, devices)),
             // The daemon's listen backlog is full.
             Err(CallError::NoDaemon { source, .. })
                 if matches!(source.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) =>
             {
-                let why = format!("the node daemon accepts no connection: {source}");
-                Ok((DaemonState::Silent(why), Vec::new(), Vec::new()))
+                let reason = format!("the node daemon is not accepting connections: {source}");
+                Ok((DaemonState::Silent(reason), Vec::new(), Vec::new()))
             }
             Err(CallError::NoDaemon { source, .. }) if source.kind() != io::ErrorKind::PermissionDenied => {
                 Ok((DaemonState::Absent, Vec::new(), Vec::new()))
@@ -90,8 +90,8 @@ impl DaemonState {
             Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => {
                 Ok((DaemonState::Absent, Vec::new(), Vec::new()))
             }
-            Err(silent @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
-                Ok((DaemonState::Silent(silent.to_string()), Vec::new(), Vec::new()))
+            Err(error @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
+                Ok((DaemonState::Silent(error.to_string()), Vec::new(), Vec::new()))
             }
             Err(other) => Err(other),
         }
@@ -116,9 +116,9 @@ impl DaemonState {
 }
 
 /// The error for a deactivation while the daemon is unresponsive.
-pub fn deactivation_error(why: &str) -> CommandError {
+pub fn deactivation_error(reason: &str) -> CommandError {
     CommandError::failed(format!(
-        "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
+        "Cannot deactivate volumes: {reason}. They may still be active; check `plinth status`, and try again."
     ))
 }
 
@@ -194,8 +194,8 @@ impl Device for DaemonDevice {
             let wanted = self.piece(at, part.len() as u64, String::new());
             let piece = client.request::<api::ReadDevice>(&wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             if hex_encoding::decode(&piece.data, part).is_none() {
-                let words = format!("the node daemon gave {} bytes of {}", piece.data.len() / 2, part.len());
-                return Err(io::Error::new(io::ErrorKind::InvalidData, words));
+                let message = format!("short read from the node daemon: got {} of {} bytes", piece.data.len() / 2, part.len());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             at += part.len() as u64;
         }

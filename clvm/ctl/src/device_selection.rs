@@ -51,15 +51,15 @@ impl CommandSession<'_, '_> {
             return Ok(());
         }
         let attached = attached(&attach::left(&self.t.root));
-        let places = discovery::places(&self.conf, &[], &UnderlyingDevices::default())?;
+        let candidates = discovery::places(&self.conf, &[], &UnderlyingDevices::default())?;
         let filters = DeviceFilter::of(&self.conf)?;
         let mut registered: Option<Vec<api::CandidateDevice>> = None;
         let root = self.t.root.clone();
         let mut scanned_name = |path: &str| {
             let identity = DiskIdentity::of(path)?;
-            let place = || places.iter().find(|place| place.identity == identity)?.path.to_str();
+            let candidate = || candidates.iter().find(|candidate| candidate.identity == identity)?.path.to_str();
             let Some(AttachedAs::Whole(name)) = attached.presents(identity) else {
-                return place().map(str::to_owned);
+                return candidate().map(str::to_owned);
             };
             // The scan that follows reports an unresponsive daemon.
             let registered =
@@ -69,7 +69,7 @@ impl CommandSession<'_, '_> {
                 // The path of a logical volume stays as it is: the operand may mean the volume.
                 false if self.command.name == "lvcreate" && path == name => None,
                 false if !self.conf.is_on("devices/scan_lvs") => None,
-                _ => place().map(str::to_owned),
+                _ => candidate().map(str::to_owned),
             }
         };
         for operand in self.given.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
@@ -91,23 +91,23 @@ impl CommandSession<'_, '_> {
     /// The settings are invalid, or the command needs the activation state and the daemon does not respond.
     pub fn look(&mut self) -> CommandResult<Inventory> {
         self.print_initial_notices();
-        let asks = self.given.is_yes("driverloaded") != Some(false);
-        if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
+        let queries_daemon = self.given.is_yes("driverloaded") != Some(false);
+        if queries_daemon && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
             // Add each remote disk that will become a PV to the node's devices.
             for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
                 self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE_TIMEOUT)?;
             }
         }
-        let (daemon, active, registered) = if asks {
+        let (daemon, active, registered) = if queries_daemon {
             DaemonState::find(&self.t.root)?
         } else {
             (DaemonState::Unasked, Vec::new(), Vec::new())
         };
-        if let DaemonState::Silent(why) = &daemon {
+        if let DaemonState::Silent(reason) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {
-                return Err(daemon::deactivation_error(why));
+                return Err(daemon::deactivation_error(reason));
             }
-            self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
+            self.warn(&format!("WARNING: Cannot determine which volumes are active: {reason}."));
         }
         let attachments = attach::left(&self.t.root);
         self.attached = attached(&attachments);
@@ -128,20 +128,20 @@ impl CommandSession<'_, '_> {
         }
         // Use lvm2's order: the VG that was found last comes first.
         looked.survey.groups.reverse();
-        for remark in &looked.remarks {
-            self.warn(&format!("WARNING: {remark}"));
-            if let ScanWarning::Silent(name, _) = remark
+        for warning in &looked.remarks {
+            self.warn(&format!("WARNING: {warning}"));
+            if let ScanWarning::Silent(name, _) = warning
                 && let Some(at) = looked.device(name)
             {
                 looked.devices[at].leave();
             }
         }
         if let Some(file) = &self.rules.devices_file {
-            let why = |name: &str| {
+            let reason = |name: &str| {
                 let entry = format!("IDTYPE=devname IDNAME={name} DEVNAME={name} PVID=.");
                 format!("device is not in devices file; add the line \"{entry}\" to {}", file.path.display())
             };
-            passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), why(name))));
+            passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), reason(name))));
         }
         self.warn_undersized_devices(&looked);
         let left = if daemon.runs() { Vec::new() } else { attachments };
@@ -164,10 +164,10 @@ impl CommandSession<'_, '_> {
         let mut selection = DeviceSelection::default();
         let mut through_daemon: HashSet<&str> = HashSet::new();
         for device in registered {
-            let is_meant = only.is_empty() || only.contains(&device.name);
-            let is_admitted = is_meant && filters.iter().all(|filter| filter.accepts(&[&device.name]));
-            if let Some(why) = &device.passed_over {
-                selection.passed_over.push((device.name.clone(), why.clone()));
+            let is_selected = only.is_empty() || only.contains(&device.name);
+            let is_admitted = is_selected && filters.iter().all(|filter| filter.accepts(&[&device.name]));
+            if let Some(reason) = &device.passed_over {
+                selection.passed_over.push((device.name.clone(), reason.clone()));
             } else if is_admitted && (scans_volumes || !volumes.contains(&device.name)) {
                 through_daemon.insert(&device.name);
                 selection
@@ -182,18 +182,18 @@ impl CommandSession<'_, '_> {
             if is_read || names.iter().any(|name| through_daemon.contains(name.as_str())) {
                 continue;
             }
-            let why_not =
+            let skip_reason =
                 presents.and_then(|(AttachedAs::Whole(name) | AttachedAs::Partition(name))| match daemon {
                     DaemonState::Absent | DaemonState::Silent(_) => {
-                        Some("its requests wait for the node daemon".to_owned())
+                        Some("its I/O is blocked until the node daemon responds".to_owned())
                     }
                     _ if volumes.contains(name) && !scans_volumes => Some(
                         "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV".to_owned(),
                     ),
                     _ => registered.iter().find(|device| device.name == name)?.passed_over.clone(),
                 });
-            if let Some(why) = why_not {
-                selection.passed_over.push((path.to_string_lossy().into_owned(), why));
+            if let Some(reason) = skip_reason {
+                selection.passed_over.push((path.to_string_lossy().into_owned(), reason));
                 continue;
             }
             match (self.open)(&path) {

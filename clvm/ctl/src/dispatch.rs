@@ -25,15 +25,15 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print(&misc::version(false));
         return 0;
     }
-    let few = given.operands.len() < command.least && !given.has("select");
+    let lacks_operands = given.operands.len() < command.least && !given.has("select");
     let done = CommandSession::new(command, given, args, t, open).and_then(|mut session| {
-        let done = if few {
+        let done = if lacks_operands {
             Err(session.syntax())
         } else {
             session.canonicalize_disk_names().and_then(|()| commands::run(&mut session))
         };
         session.leave_stale_lockspaces();
-        let done = done.map_err(|fail| session.print_failure(fail));
+        let done = done.map_err(|error| session.print_failure(error));
         session.print_deferred_warnings();
         done
     });
@@ -55,13 +55,13 @@ pub fn from_host_settings(
 ) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
     let Some(given) = options::read(command, args, t) else { return 3 };
-    let said = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {
+    let result = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {
         let line = line(&session);
         if !line.is_empty() {
             session.say(&line);
         }
     });
-    let Err(CommandError { code, lines }) = said else { return 0 };
+    let Err(CommandError { code, lines }) = result else { return 0 };
     lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
     code
 }

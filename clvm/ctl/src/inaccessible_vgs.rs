@@ -24,9 +24,9 @@ pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>
         return None;
     }
     let volumes = lv.map(str::to_owned).into_iter().collect();
-    let wish = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
-    match tool::request::<api::Deactivate>(&session.t.root, &wish, CHANGE_TIMEOUT) {
-        Ok(left) if !left.0.is_empty() => {
+    let request = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
+    match tool::request::<api::Deactivate>(&session.t.root, &request, CHANGE_TIMEOUT) {
+        Ok(deactivated) if !deactivated.0.is_empty() => {
             if lv.is_none() {
                 session.say(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
             }

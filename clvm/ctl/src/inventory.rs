@@ -27,9 +27,9 @@ pub struct Inventory {
 impl Inventory {
     /// Explains why a named device was not scanned. Uses lvm2's message if the reason is unknown.
     pub fn no_device(&self, name: &str) -> String {
-        let is_it = |(other, _): &&(String, String)| UnderlyingDevices::new(vec![other.clone()]).has(name);
-        match self.passed_over.iter().find(is_it) {
-            Some((_, why)) => format!("Cannot use {name}: {why}."),
+        let is_match = |(other, _): &&(String, String)| UnderlyingDevices::new(vec![other.clone()]).has(name);
+        match self.passed_over.iter().find(is_match) {
+            Some((_, reason)) => format!("Cannot use {name}: {reason}."),
             None => format!("No device found for {name}."),
         }
     }

@@ -40,10 +40,10 @@ pub struct CommandLocks {
 
 impl Drop for CommandLocks {
     fn drop(&mut self) {
-        for (root, gives, _) in &self.cluster {
+        for (root, held_lock, _) in &self.cluster {
             // If this fails, the daemon releases the lock when the process exits.
             let _: Result<serde_json::Value, _> =
-                tool::ask(root, ha_locks::api::UNLOCK, gives, tool::SHORT_REQUEST_TIMEOUT);
+                tool::ask(root, ha_locks::api::UNLOCK, held_lock, tool::SHORT_REQUEST_TIMEOUT);
         }
     }
 }
@@ -53,7 +53,7 @@ const POOL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Whether an active thin pool has pending messages, which the daemon is about to remove from the metadata.
-fn is_told(world: &Inventory, group: &VolumeGroup) -> bool {
+fn is_told(inventory: &Inventory, group: &VolumeGroup) -> bool {
     let is_waiting = |lv: &LogicalVolume| {
         lv.segments
             .iter()
@@ -65,7 +65,7 @@ fn is_told(world: &Inventory, group: &VolumeGroup) -> bool {
                 .iter()
                 .any(|segment| matches!(&segment.kind, SegmentKind::Thin(thin) if thin.pool == pool.name))
         };
-        group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && world.states.active(lv).is_some())
+        group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && inventory.states.active(lv).is_some())
     };
     group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
 }
@@ -133,8 +133,8 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// Another command holds the lock, lvm.conf allows no changes, or the command needs the cluster and there is no quorum.
     pub fn lock_global(&mut self) -> CommandResult<CommandLocks> {
-        if let Some(why) = self.read_only_setting().filter(|_| !self.is_test()) {
-            return Err(CommandError::failed(format!("Cannot change PVs or volume groups: {why}.")));
+        if let Some(reason) = self.read_only_setting().filter(|_| !self.is_test()) {
+            return Err(CommandError::failed(format!("Cannot change PVs or volume groups: {reason}.")));
         }
         let mut locks = CommandLocks::default();
         if let Some(limit) = self.lock_timeout() {
@@ -155,8 +155,8 @@ impl CommandSession<'_, '_> {
         }
         let at = LockQuery { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
         let global = ClusterLock { subject: "LVM's global lock".to_owned(), at, mode: Mode::Ex };
-        let (gives, sign) = self.lock_in_cluster(&global, limit)?;
-        locks.cluster.push((self.t.root.clone(), gives, sign));
+        let (held_lock, liveness) = self.lock_in_cluster(&global, limit)?;
+        locks.cluster.push((self.t.root.clone(), held_lock, liveness));
         Ok(locks)
     }
 
@@ -192,9 +192,9 @@ impl CommandSession<'_, '_> {
             if !joined.is_ok_and(|joined| joined.iter().any(|space| space.name == lockspace)) {
                 continue;
             }
-            let about = LockQuery { lockspace: lockspace.clone(), name: String::new() };
+            let query = LockQuery { lockspace: lockspace.clone(), name: String::new() };
             if let Err(e) =
-                self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &about, tool::LONG_REQUEST_TIMEOUT)
+                self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &query, tool::LONG_REQUEST_TIMEOUT)
             {
                 self.warn(&format!(
                     "WARNING: Cannot leave the lockspace: {e}. Run `dlm_tool leave {lockspace}`."
@@ -227,20 +227,20 @@ impl CommandSession<'_, '_> {
         paths.dedup();
         // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
         // created.
-        let must_delay_write = ["lvremove", "lvconvert"].contains(&self.command.name);
+        let waits_for_pool = ["lvremove", "lvconvert"].contains(&self.command.name);
         let until = Instant::now() + POOL_MESSAGE_TIMEOUT;
-        let (mut locks, mut world) = loop {
+        let (mut locks, mut inventory) = loop {
             let mut locks = CommandLocks::default();
             for path in paths.iter().filter(|_| is_locked) {
                 locks._local.push(lock::take(path, lock::VgLockMode::Write, limit)?);
             }
-            let world = self.look()?;
+            let inventory = self.look()?;
             let is_busy = groups
                 .iter()
-                .flat_map(|name| world.looked.named(name))
-                .any(|found| is_told(&world, &found.group));
-            if !is_busy || !must_delay_write || Instant::now() > until {
-                break (locks, world);
+                .flat_map(|name| inventory.looked.named(name))
+                .any(|found| is_told(&inventory, &found.group));
+            if !is_busy || !waits_for_pool || Instant::now() > until {
+                break (locks, inventory);
             }
             // The daemon needs the lock to remove the messages.
             drop(locks);
@@ -248,7 +248,7 @@ impl CommandSession<'_, '_> {
         };
         let shared: Vec<_> = groups
             .iter()
-            .flat_map(|name| world.looked.named(name))
+            .flat_map(|name| inventory.looked.named(name))
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
         // A local deactivation affects no other node, and a node must be able to stop without quorum.
@@ -256,22 +256,22 @@ impl CommandSession<'_, '_> {
             self.given.value("activate") == Some("ln") || is_activated_per_node(&found.group)
         };
         let is_leaving = inaccessible_vgs::is_leaving(self)
-            && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
+            && groups.iter().flat_map(|name| inventory.looked.named(name)).all(is_local);
         if !shared.is_empty()
             && !is_leaving
             && let Some(limit) = self.cluster_lock_timeout()
         {
             for lock in shared {
-                let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
-                locks.cluster.push((self.t.root.clone(), gives, sign));
+                let (held_lock, liveness) = self.lock_in_cluster(&lock, limit)?;
+                locks.cluster.push((self.t.root.clone(), held_lock, liveness));
             }
             // Another node may have changed the VG before the lock was granted.
-            world = self.look()?;
+            inventory = self.look()?;
         }
         if let Some(selected) = self.selected.take() {
-            confirm_selection(&selected, self, &world)?;
+            confirm_selection(&selected, self, &inventory)?;
         }
-        Ok((locks, world))
+        Ok((locks, inventory))
     }
 
     /// Takes a cluster lock. Waits out the brief suspension that each membership change causes.
@@ -282,44 +282,44 @@ impl CommandSession<'_, '_> {
     ) -> CommandResult<(HeldLockRef, LivenessPipes)> {
         let ClusterLock { subject, at, mode } = lock;
         let failed =
-            |why: &dyn std::fmt::Display| CommandError::failed(format!("Cannot lock {subject}: {why}"));
-        if let Some(why) = self.lost_quorum() {
-            return Err(failed(&why));
+            |reason: &dyn std::fmt::Display| CommandError::failed(format!("Cannot lock {subject}: {reason}"));
+        if let Some(reason) = self.lost_quorum() {
+            return Err(failed(&reason));
         }
-        let sign = LivenessPipes::new().map_err(|e| failed(&e))?;
-        let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
+        let liveness = LivenessPipes::new().map_err(|e| failed(&e))?;
+        let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
         loop {
             let LockQuery { lockspace, name } = at.clone();
-            let patience_ms = limit.saturating_sub(began.elapsed()).as_millis() as u64;
+            let patience_ms = limit.saturating_sub(started.elapsed()).as_millis() as u64;
             let wanted =
                 TakeLockRequest { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
-            let asks = PolledLockRequest { wanted, pipes: sign.pipes(), within: None, writes: false };
-            let (why, most) = match waiter.ask(&self.t.root, &asks) {
+            let request = PolledLockRequest { wanted, pipes: liveness.pipes(), within: None, writes: false };
+            let (reason, timeout) = match waiter.ask(&self.t.root, &request) {
                 Ok(PollResult::Held(held)) => {
-                    let gives = HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
-                    return Ok((gives, sign));
+                    let held_lock = HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
+                    return Ok((held_lock, liveness));
                 }
                 Ok(PollResult::Waits) => {
-                    if !is_told && began.elapsed() >= LOCK_REPORT_DELAY {
-                        is_told = true;
+                    if !is_reported && started.elapsed() >= LOCK_REPORT_DELAY {
+                        is_reported = true;
                         let holder = self.in_use(at, Duration::ZERO);
                         self.warn(&format!("{subject} is {holder}: waiting for it."));
                     }
                     continue;
                 }
                 // The other nodes cannot report their locks until there is quorum.
-                Ok(PollResult::Joins(why)) => match self.lacks_quorum() {
-                    Some(why) => (why, SUSPENSION_TIMEOUT),
-                    None => (why, LOCKSPACE_JOIN_TIMEOUT),
+                Ok(PollResult::Joins(reason)) => match self.lacks_quorum() {
+                    Some(reason) => (reason, SUSPENSION_TIMEOUT),
+                    None => (reason, LOCKSPACE_JOIN_TIMEOUT),
                 },
-                Ok(PollResult::Suspended(why)) => (why, SUSPENSION_TIMEOUT),
+                Ok(PollResult::Suspended(reason)) => (reason, SUSPENSION_TIMEOUT),
                 Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
                     return Err(failed(&self.in_use(at, limit)));
                 }
                 Err(e) => return Err(failed(&e)),
             };
-            if began.elapsed() >= most {
-                return Err(failed(&why));
+            if started.elapsed() >= timeout {
+                return Err(failed(&reason));
             }
         }
     }
@@ -337,9 +337,9 @@ impl CommandSession<'_, '_> {
     /// Checks that `global/locking_type` allows the VG to be changed.
     pub fn check_locking(&mut self, group: &VolumeGroup) -> CommandResult {
         let refused =
-            |why: &str| Err(CommandError::failed(format!("Cannot change VG {}: {why}.", group.name)));
-        if let Some(why) = self.read_only_setting() {
-            return refused(&why);
+            |reason: &str| Err(CommandError::failed(format!("Cannot change VG {}: {reason}.", group.name)));
+        if let Some(reason) = self.read_only_setting() {
+            return refused(&reason);
         }
         match self.conf.text("global/locking_type").as_str() {
             "3" if !group.is_shared()
@@ -350,11 +350,11 @@ impl CommandSession<'_, '_> {
             {
                 if !self.conf.is_on("global/fallback_to_local_locking") {
                     return refused(
-                        "this node is in no cluster, global/locking_type is 3, and fallback_to_local_locking is off",
+                        "this node is not in a cluster, global/locking_type is 3, and fallback_to_local_locking is off",
                     );
                 }
                 self.defer_warning(
-                    "WARNING: Falling back to local file-based locking: this node is in no cluster.",
+                    "WARNING: Falling back to local file-based locking: this node is not in a cluster.",
                 );
                 Ok(())
             }
@@ -370,13 +370,13 @@ impl CommandSession<'_, '_> {
 
     /// Describes the holder of a lock that could not be acquired.
     fn in_use(&self, at: &LockQuery, limit: Duration) -> String {
-        let why: Result<ResourceContention, CallError> =
+        let contention: Result<ResourceContention, CallError> =
             self.t.ask(ha_locks::api::WHY, at, tool::SHORT_REQUEST_TIMEOUT);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
         // The holder may have released the lock in the meantime.
         format!(
             "in use on {}{waited}",
-            LockParty::describe_first_holder(&why.map(|why| why.holders).unwrap_or_default())
+            LockParty::describe_first_holder(&contention.map(|contention| contention.holders).unwrap_or_default())
         )
     }
 }

@@ -26,7 +26,7 @@ pub struct ResolvedOperands<T> {
 pub fn confirm_selection(
     selected: &SelectedObjects,
     session: &CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
 ) -> CommandResult {
     let operands = &session.given.operands;
     let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
@@ -35,13 +35,13 @@ pub fn confirm_selection(
     }
     let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
         selected;
-    let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
+    let is_selected = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
     // The caller reports objects that no longer exist.
-    let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
+    let Some(found) = inventory.looked.named(name).find(|found| is_selected(&found.group)) else {
         return Ok(());
     };
     let (group, view) = (&found.group, VgView::of(&found.group));
-    let whole = ReportRow::of(world, Some(&view));
+    let whole = ReportRow::of(inventory, Some(&view));
     let (kind, rows) = match selected {
         SelectedObjects::Group(_) => (ReportKind::Vgs, vec![whole]),
         SelectedObjects::Lvs(_, lvs) => {
@@ -52,7 +52,7 @@ pub fn confirm_selection(
             let named = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
             let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
                 pv: Some(at),
-                device: world.looked.place(pv.uuid),
+                device: inventory.looked.place(pv.uuid),
                 ..whole
             };
             (ReportKind::Pvs, named.map(row).collect())
@@ -65,13 +65,13 @@ pub fn confirm_selection(
                 || operands.iter().any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
         }
         let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
-        let names_it = |(vg, lv): (String, Option<String>)| {
+        let names_row = |(vg, lv): (String, Option<String>)| {
             (vg == *name || vg == group.uuid.to_string())
                 && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
         };
         tags.is_empty()
             || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
-            || operands.iter().filter_map(|operand| split(operand).ok()).any(names_it)
+            || operands.iter().filter_map(|operand| split(operand).ok()).any(names_row)
     };
     let count = rows.len();
     if chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
@@ -108,9 +108,9 @@ pub fn split(argument: &str) -> CommandResult<(String, Option<String>)> {
 
 /// Reports that a VG does not exist or is foreign.
 pub fn vg_not_found(session: &mut CommandSession<'_, '_>, name: &str) -> CommandError {
-    if let Some((_, fail)) = session.foreign.iter().find(|(group, _)| group == name) {
-        let fail = fail.clone();
-        return session.print_failure(fail);
+    if let Some((_, error)) = session.foreign.iter().find(|(group, _)| group == name) {
+        let error = error.clone();
+        return session.print_failure(error);
     }
     session.warn(&format!("Volume group \"{name}\" not found\nCannot process volume group {name}"));
     CommandError::said(5)
@@ -129,16 +129,16 @@ pub fn groups<'v>(
     for operand in &operands {
         let tag = operand.strip_prefix('@');
         let name = plain(operand);
-        let is_it = |view: &&VgView<'_>| match tag {
+        let is_match = |view: &&VgView<'_>| match tag {
             Some(tag) => view.group.tags.iter().any(|has| has == tag),
             None => view.group.name == name || view.group.uuid.to_string() == name,
         };
-        let these: Vec<&VgView<'_>> = views.iter().filter(is_it).collect();
-        if these.is_empty() && tag.is_none() {
-            let left = inaccessible_vgs::leave(session, &name, None);
-            done = left.unwrap_or_else(|| Err(vg_not_found(session, &name))).and(done);
+        let matching: Vec<&VgView<'_>> = views.iter().filter(is_match).collect();
+        if matching.is_empty() && tag.is_none() {
+            let deactivated = inaccessible_vgs::leave(session, &name, None);
+            done = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &name))).and(done);
         }
-        for view in these {
+        for view in matching {
             if !found.iter().any(|known| known.group.uuid == view.group.uuid) {
                 found.push(view);
             }
@@ -175,21 +175,21 @@ pub fn lvs<'v>(
         if let Some(tag) = operand.strip_prefix('@') {
             let has = |tags: &[String]| tags.iter().any(|has| has == tag);
             for (view, found) in views.iter().zip(&mut found) {
-                let is_meant = |at: &usize| has(&view.group.tags) || has(&view.group.lvs[*at].tags);
-                found.extend(all(view).into_iter().filter(is_meant));
+                let is_selected = |at: &usize| has(&view.group.tags) || has(&view.group.lvs[*at].tags);
+                found.extend(all(view).into_iter().filter(is_selected));
             }
             continue;
         }
         let (group, lv) = match split(operand) {
             Ok(names) => names,
-            Err(fail) => {
-                done = Err(session.print_failure(fail));
+            Err(error) => {
+                done = Err(session.print_failure(error));
                 continue;
             }
         };
         let Some(at) = views.iter().position(|view| view.group.name == group) else {
-            let left = inaccessible_vgs::leave(session, &group, lv.as_deref());
-            done = left.unwrap_or_else(|| Err(vg_not_found(session, &group))).and(done);
+            let deactivated = inaccessible_vgs::leave(session, &group, lv.as_deref());
+            done = deactivated.unwrap_or_else(|| Err(vg_not_found(session, &group))).and(done);
             continue;
         };
         let view = &views[at];
@@ -204,8 +204,8 @@ pub fn lvs<'v>(
                 Some(lv) => found[at].push(lv),
                 None => {
                     let missing = format!("Failed to find logical volume \"{group}/{lv}\"");
-                    let left = inaccessible_vgs::leave(session, &group, Some(&lv));
-                    done = left
+                    let deactivated = inaccessible_vgs::leave(session, &group, Some(&lv));
+                    done = deactivated
                         .unwrap_or_else(|| Err(session.print_failure(CommandError::failed(missing))))
                         .and(done);
                 }
@@ -220,12 +220,12 @@ pub fn lvs<'v>(
 /// devices that are not PVs.
 pub fn pvs<'v>(
     session: &mut CommandSession<'_, '_>,
-    world: &'v Inventory,
+    inventory: &'v Inventory,
     views: &'v [VgView<'v>],
     has_others: bool,
 ) -> ResolvedOperands<ReportRow<'v>> {
     let operands = session.given.operands.clone();
-    let all = rows_of_pvs(world, views, has_others || !operands.is_empty());
+    let all = rows_of_pvs(inventory, views, has_others || !operands.is_empty());
     if operands.is_empty() {
         return ResolvedOperands { found: all, done: Ok(()) };
     }
@@ -233,50 +233,50 @@ pub fn pvs<'v>(
     let mut found: Vec<ReportRow<'v>> = Vec::new();
     for operand in &operands {
         let tag = operand.strip_prefix('@');
-        let is_it = |row: &&ReportRow<'_>| match (tag, row.pv()) {
+        let is_match = |row: &&ReportRow<'_>| match (tag, row.pv()) {
             (Some(tag), pv) => pv.is_some_and(|pv| pv.tags.iter().any(|has| has == tag)),
             (None, Some(pv)) => pv.device == *operand || pv.uuid.to_string() == *operand,
-            (None, None) => row.device.is_some_and(|at| world.looked.devices[at].name() == operand),
+            (None, None) => row.device.is_some_and(|at| inventory.looked.devices[at].name() == operand),
         };
-        let these: Vec<ReportRow<'v>> = all.iter().filter(is_it).copied().collect();
-        if tag.is_none() && !these.iter().any(|row| row.pv.is_some() || row.found().is_some()) {
-            let at = world.looked.device(operand).and_then(|at| world.looked.found[at].as_ref());
-            let owner = at.and_then(|found| world.looked.owner(found.label.uuid));
-            let words = if let Some(owner) = owner {
+        let matching: Vec<ReportRow<'v>> = all.iter().filter(is_match).copied().collect();
+        if tag.is_none() && !matching.iter().any(|row| row.pv.is_some() || row.found().is_some()) {
+            let at = inventory.looked.device(operand).and_then(|at| inventory.looked.found[at].as_ref());
+            let owner = at.and_then(|found| inventory.looked.owner(found.label.uuid));
+            let message = if let Some(owner) = owner {
                 format!("Cannot use PV {operand} in foreign VG {}.", owner.name)
-            } else if these.is_empty() {
+            } else if matching.is_empty() {
                 format!("Cannot use {operand}: device not found")
             } else {
                 format!("Failed to find physical volume \"{operand}\".")
             };
-            done = Err(session.print_failure(CommandError::failed(words)));
+            done = Err(session.print_failure(CommandError::failed(message)));
             continue;
         }
         let is_new =
             |row: &ReportRow<'_>| !found.iter().any(|known| (known.device, known.pv) == (row.device, row.pv));
-        let these: Vec<ReportRow<'v>> = these.into_iter().filter(is_new).collect();
-        found.extend(these);
+        let matching: Vec<ReportRow<'v>> = matching.into_iter().filter(is_new).collect();
+        found.extend(matching);
     }
     ResolvedOperands { found, done }
 }
 
-fn rows_of_pvs<'v>(world: &'v Inventory, views: &'v [VgView<'v>], has_others: bool) -> Vec<ReportRow<'v>> {
+fn rows_of_pvs<'v>(inventory: &'v Inventory, views: &'v [VgView<'v>], has_others: bool) -> Vec<ReportRow<'v>> {
     let mut rows = Vec::new();
     for view in views {
-        let row = ReportRow::of(world, Some(view));
+        let row = ReportRow::of(inventory, Some(view));
         let of_pv = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
             pv: Some(at),
-            device: world.looked.place(pv.uuid),
+            device: inventory.looked.place(pv.uuid),
             ..row
         };
         rows.extend(view.group.pvs.iter().enumerate().map(of_pv));
     }
     let known: Vec<Option<usize>> = rows.iter().map(|row| row.device).collect();
-    for (at, pv) in world.looked.found.iter().enumerate() {
+    for (at, pv) in inventory.looked.found.iter().enumerate() {
         // A PV of a foreign VG must not be listed as an orphan.
-        let is_owned = pv.as_ref().is_some_and(|pv| world.looked.owner(pv.label.uuid).is_some());
+        let is_owned = pv.as_ref().is_some_and(|pv| inventory.looked.owner(pv.label.uuid).is_some());
         if !known.contains(&Some(at)) && !is_owned && (pv.is_some() || has_others) {
-            rows.push(ReportRow { device: Some(at), ..ReportRow::of(world, None) });
+            rows.push(ReportRow { device: Some(at), ..ReportRow::of(inventory, None) });
         }
     }
     rows

@@ -39,8 +39,8 @@ pub type CommandResult<T = ()> = Result<T, CommandError>;
 
 impl CommandError {
     /// Creates a general failure (exit code 5) with this message.
-    pub fn failed(words: impl Into<String>) -> CommandError {
-        CommandError { code: 5, lines: vec![words.into()] }
+    pub fn failed(message: impl Into<String>) -> CommandError {
+        CommandError { code: 5, lines: vec![message.into()] }
     }
 
     /// Creates a failure whose messages have already been printed.
@@ -51,12 +51,12 @@ impl CommandError {
 
 impl From<VgChangeError> for CommandError {
     fn from(refusal: VgChangeError) -> CommandError {
-        let words = refusal.to_string();
+        let message = refusal.to_string();
         // When resizing, lvm2 ends this message with a period.
         CommandError::failed(if matches!(refusal, VgChangeError::SameSize(..)) {
-            format!("{words}.")
+            format!("{message}.")
         } else {
-            words
+            message
         })
     }
 }
@@ -148,10 +148,10 @@ impl<'s, 't> CommandSession<'s, 't> {
         open: &'s OpenDeviceFn,
     ) -> CommandResult<CommandSession<'s, 't>> {
         let dir = t.variable("LVM_SYSTEM_DIR").filter(|dir| !dir.is_empty()).map(str::to_owned);
-        let over = given.values("config");
-        let conf = LvmConf::read(&t.root, dir.as_deref().map(Path::new), &over).map_err(|error| {
+        let overrides = given.values("config");
+        let conf = LvmConf::read(&t.root, dir.as_deref().map(Path::new), &overrides).map_err(|error| {
             let usage = format!("Run `{} --help' for more information.", command.name);
-            let what = if over.is_empty() {
+            let what = if overrides.is_empty() {
                 "Failed to load config."
             } else {
                 "Failed to set overridden configuration entries."
@@ -204,61 +204,61 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Prints the notices that precede all other output.
     pub fn print_initial_notices(&mut self) {
-        for words in std::mem::take(&mut self.pending_notices) {
-            self.t.complain(&format!("{}{words}\n", self.prefix));
+        for message in std::mem::take(&mut self.pending_notices) {
+            self.t.complain(&format!("{}{message}\n", self.prefix));
         }
     }
 
     /// Defers a warning until the end.
-    pub fn defer_warning(&mut self, words: &str) {
-        if !self.deferred_warnings.iter().any(|known| known == words) {
-            self.deferred_warnings.push(words.to_owned());
+    pub fn defer_warning(&mut self, message: &str) {
+        if !self.deferred_warnings.iter().any(|known| known == message) {
+            self.deferred_warnings.push(message.to_owned());
         }
     }
 
     /// Prints the deferred warnings.
     pub fn print_deferred_warnings(&mut self) {
         self.print_initial_notices();
-        std::mem::take(&mut self.deferred_warnings).iter().for_each(|words| self.warn(words));
+        std::mem::take(&mut self.deferred_warnings).iter().for_each(|message| self.warn(message));
     }
 
     /// Prints a message, with the prefix on each line. `-qq` suppresses it.
-    pub fn say(&mut self, words: &str) {
+    pub fn say(&mut self, message: &str) {
         self.print_initial_notices();
         if self.given.count("quiet") < 2 {
-            let lines: String = words.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
+            let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
             self.t.print(&lines);
         }
     }
 
     /// Prints a message on standard error, even with `-qq`.
-    pub fn warn(&mut self, words: &str) {
+    pub fn warn(&mut self, message: &str) {
         self.print_initial_notices();
-        let lines: String = words.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
+        let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
         self.t.complain(&lines);
     }
 
     /// Prints a failure's messages, and returns the failure without them.
-    pub fn print_failure(&mut self, fail: CommandError) -> CommandError {
-        let CommandError { code, lines } = fail;
+    pub fn print_failure(&mut self, error: CommandError) -> CommandError {
+        let CommandError { code, lines } = error;
         lines.into_iter().for_each(|line| self.warn(&line));
         CommandError::said(code)
     }
 
     /// Creates a usage error.
-    pub fn usage(&self, words: impl Into<String>) -> CommandError {
+    pub fn usage(&self, message: impl Into<String>) -> CommandError {
         let usage = format!("Run `{} --help' for more information.", self.command.name);
-        CommandError { code: 3, lines: vec![words.into(), usage] }
+        CommandError { code: 3, lines: vec![message.into(), usage] }
     }
 
     /// Creates the error for an invalid option argument.
-    pub fn bad_argument(&mut self, option: &str, text: &str, why: Option<&str>) -> CommandError {
+    pub fn bad_argument(&mut self, option: &str, text: &str, reason: Option<&str>) -> CommandError {
         self.pending_notices.clear();
         let lines = [
             format!("Invalid argument for --{option}: {text}"),
             "Error during parsing of command line.".to_owned(),
         ];
-        CommandError { code: 3, lines: why.map(str::to_owned).into_iter().chain(lines).collect() }
+        CommandError { code: 3, lines: reason.map(str::to_owned).into_iter().chain(lines).collect() }
     }
 
     /// Reports that the arguments match no form of the command.
@@ -277,12 +277,12 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
-    pub fn is_sure(&mut self, question: &str) -> bool {
+    pub fn is_sure(&mut self, prompt: &str) -> bool {
         self.print_initial_notices();
         if self.given.has("yes") || self.given.count("quiet") > 1 {
             return self.given.has("yes");
         }
-        self.t.complain(question);
+        self.t.complain(prompt);
         let mut line = String::new();
         let read = Read::take(&mut *self.t.input, ANSWER_BYTES_MAX).read_line(&mut line);
         if !matches!(read, Ok(1..)) {
@@ -295,7 +295,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn policy(&self) -> Option<Allocation> {
         let contiguous = self.given.is_yes("contiguous");
         let contiguous =
-            contiguous.map(|is_so| if is_so { Allocation::Contiguous } else { Allocation::Inherit });
+            contiguous.map(|is_contiguous| if is_contiguous { Allocation::Contiguous } else { Allocation::Inherit });
         self.given.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
     }
 
@@ -317,23 +317,23 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
         let mut looked = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
         self.close_attached(&looked);
-        let there: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
+        let present: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
         for found in &mut looked.survey.groups {
             // As in lvm2, a PV that reappears and holds no extents is a full member again.
             let group = &mut found.group;
-            let is_back = |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && there.contains(&pv.uuid);
-            if group.pvs.iter().any(is_back) {
+            let has_returned = |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && present.contains(&pv.uuid);
+            if group.pvs.iter().any(has_returned) {
                 let space = clvm_volume::extent_map::ExtentMap::of(group);
                 let unused = group
                     .pvs
                     .iter_mut()
                     .enumerate()
-                    .filter(|(at, pv)| is_back(pv) && space.used_count(*at) == 0);
+                    .filter(|(at, pv)| has_returned(pv) && space.used_count(*at) == 0);
                 unused.for_each(|(_, pv)| pv.flags.set(&Flags::MISSING, false));
             }
         }
         let pvs = looked.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
-        for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !there.contains(&pv.uuid)) {
+        for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !present.contains(&pv.uuid)) {
             self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
         }
         looked
@@ -389,8 +389,8 @@ impl<'s, 't> CommandSession<'s, 't> {
         }
         self.told.push(group.uuid.to_string());
         let flagged = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING));
-        let (missing, back): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN_DEVICE);
-        for pv in back {
+        let (missing, returned): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN_DEVICE);
+        for pv in returned {
             let (name, device) = (&group.name, &pv.device);
             self.warn(&format!("WARNING: VG {name} was changed while PV {device} was missing. If its data is intact, run: vgextend --restoremissing {name} {device}"));
         }
@@ -399,8 +399,8 @@ impl<'s, 't> CommandSession<'s, 't> {
             .for_each(|pv| self.warn(&format!("WARNING: Couldn't find device with uuid {}.", pv.uuid)));
         for pv in missing {
             let last = self.last_seen.get(&pv.uuid).unwrap_or(&pv.device);
-            let words = format!("is missing PV {} (last written to {last})", pv.uuid);
-            self.warn(&format!("WARNING: VG {} {words}.", group.name));
+            let message = format!("is missing PV {} (last written to {last})", pv.uuid);
+            self.warn(&format!("WARNING: VG {} {message}.", group.name));
         }
     }
 
@@ -429,9 +429,9 @@ impl<'s, 't> CommandSession<'s, 't> {
         change: impl FnOnce(&mut ChangeContext<'_>) -> Result<T, VgChangeError>,
     ) -> CommandResult<T> {
         let (mut random, host) = (reactor::SystemEntropy, self.made().host);
-        let mut occasion = ChangeContext::new(&mut random, tool::time::now(), &host);
-        let next = change(&mut occasion);
-        let notices = std::mem::take(&mut occasion.notices);
+        let mut context = ChangeContext::new(&mut random, tool::time::now(), &host);
+        let next = change(&mut context);
+        let notices = std::mem::take(&mut context.notices);
         notices.iter().for_each(|notice| self.say(notice));
         Ok(next?)
     }

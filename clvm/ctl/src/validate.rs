@@ -78,7 +78,7 @@ fn check_option(
         }
         OptionSupport::Read(_) if mode.accepts(opt.key, value) => Ok(()),
         OptionSupport::Read(_) => {
-            let mut fail = session.usage(format!("Command does not accept option: {typed}."));
+            let mut error = session.usage(format!("Command does not accept option: {typed}."));
             let detail = match mode.ignored(opt.key) {
                 Some(ignored) => format!(
                     "Only --{} {} is supported here: {}.",
@@ -88,8 +88,8 @@ fn check_option(
                 ),
                 None => format!("It is not supported for: {}.", mode.name),
             };
-            fail.lines.insert(1, detail);
-            Err(fail)
+            error.lines.insert(1, detail);
+            Err(error)
         }
     }
 }

@@ -24,19 +24,19 @@ impl CommandSession<'_, '_> {
     ///
     /// # Errors
     /// No VG has this name, or several do.
-    pub fn group<'w>(&mut self, world: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
-        let named = world.looked.survey.groups.iter().filter(|found| found.group.name == name);
+    pub fn group<'w>(&mut self, inventory: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
+        let named = inventory.looked.survey.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
         let group = match (&found[..], self.meant) {
             ([], _) => return Err(crate::operands::vg_not_found(self, name)),
             ([one], _) => *one,
             (several, meant) => {
-                let is_it =
+                let is_match =
                     |found: &&&clvm_metadata::assemble::AssembledGroup| Some(found.group.uuid) == meant;
-                let words = format!(
-                    "Multiple VGs found with the same name: {name}. The UUID of one of them names it, too."
+                let message = format!(
+                    "Multiple VGs found with the same name: {name}. Specify the VG by its UUID instead."
                 );
-                several.iter().find(is_it).copied().ok_or_else(|| CommandError::failed(words))?
+                several.iter().find(is_match).copied().ok_or_else(|| CommandError::failed(message))?
             }
         };
         self.warn_missing_pvs(&group.group);
@@ -45,16 +45,16 @@ impl CommandSession<'_, '_> {
     }
 
     /// Returns the VGs that this host may view. Records why each other VG is hidden, in case the user names it.
-    pub fn views<'w>(&mut self, world: &'w Inventory) -> Vec<VgView<'w>> {
+    pub fn views<'w>(&mut self, inventory: &'w Inventory) -> Vec<VgView<'w>> {
         let mut views = Vec::new();
-        for found in &world.looked.survey.groups {
+        for found in &inventory.looked.survey.groups {
             match self.check_owner(&found.group) {
                 Err(_) if self.given.has("foreign") => views.push(VgView::of(&found.group)),
                 Ok(()) => views.push(VgView::of(&found.group)),
-                Err(fail) => {
+                Err(error) => {
                     let group = &found.group;
-                    self.foreign.push((group.name.clone(), fail));
-                    if group.lvs.iter().any(|lv| world.states.active(lv).is_some()) {
+                    self.foreign.push((group.name.clone(), error));
+                    if group.lvs.iter().any(|lv| inventory.states.active(lv).is_some()) {
                         let (name, owner) = (&group.name, group.system_id.as_deref().unwrap_or_default());
                         self.warn(&format!(
                             "WARNING: Found LVs active in VG {name} with foreign system ID {owner}.  Possible data corruption."
@@ -72,11 +72,11 @@ impl CommandSession<'_, '_> {
         if system_id::is_own(&self.conf, &self.t.root, owner) {
             return Ok(());
         }
-        let own = self
+        let local_id = self
             .system_id()
-            .map_or("unknown local system ID".to_owned(), |own| format!("local system ID {own}"));
+            .map_or("unknown local system ID".to_owned(), |local_id| format!("local system ID {local_id}"));
         Err(CommandError::failed(format!(
-            "Cannot access VG {} with system ID {owner} with {own}.",
+            "Cannot access VG {} with system ID {owner} with {local_id}.",
             group.name
         )))
     }
@@ -92,23 +92,23 @@ impl CommandSession<'_, '_> {
     /// The change is not allowed.
     pub fn check_change(
         &mut self,
-        world: &Inventory,
+        inventory: &Inventory,
         old: Option<&VolumeGroup>,
         next: Option<&VolumeGroup>,
     ) -> CommandResult {
         for group in old.into_iter().chain(next) {
-            self.check_duplicates(&world.looked, group, "update", false)?;
+            self.check_duplicates(&inventory.looked, group, "update", false)?;
         }
         if let Some(old) = old
-            && let Some(lv) = world.states.kernel.dm_volume_outdated_by(old, next)
+            && let Some(lv) = inventory.states.kernel.dm_volume_outdated_by(old, next)
         {
             return Err(CommandError::failed(device_mapper::refusal(&old.name, &lv.name)));
         }
         let Some(group) = next.or(old).filter(|_| !self.is_test()) else { return Ok(()) };
         self.check_locking(group)?;
-        check_daemon_responsive(&world.states.daemon, group)?;
-        old.filter(|_| !world.states.daemon.runs())
-            .map_or(Ok(()), |old| check_no_waiting_users(world, old, next))
+        check_daemon_responsive(&inventory.states.daemon, group)?;
+        old.filter(|_| !inventory.states.daemon.runs())
+            .map_or(Ok(()), |old| check_no_waiting_users(inventory, old, next))
     }
 
     /// Writes a changed VG to its devices. `old` is `None` for a new VG, and `next` is `None` for a VG that is being removed.
@@ -117,29 +117,29 @@ impl CommandSession<'_, '_> {
     /// Nothing was changed, or the outcome is unknown.
     pub fn commit(
         &mut self,
-        world: &Inventory,
+        inventory: &Inventory,
         old: Option<&VolumeGroup>,
         next: Option<&VolumeGroup>,
     ) -> CommandResult {
         let Some(group) = next.or(old) else { return Ok(()) };
-        self.check_change(world, old, next)?;
+        self.check_change(inventory, old, next)?;
         let backups = MetadataBackups::of(&self.conf)?;
         // No backup is expected for a VG that is being removed or was restored from a backup.
-        let is_kept = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
-        let has_no_snapshot = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
-        if is_kept && has_no_snapshot && self.command.name != "vgcfgrestore" {
+        let expects_backup = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
+        let skips_backup = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
+        if expects_backup && skips_backup && self.command.name != "vgcfgrestore" {
             self.defer_warning("WARNING: This metadata update is NOT backed up.");
         }
         if self.is_test() {
             return Ok(());
         }
-        let made = self.made();
+        let creation = self.made();
         let line = self.line.clone();
-        let stamp = BackupCreator { made: &made, local: self.local, command: &line };
+        let creator = BackupCreator { made: &creation, local: self.local, command: &line };
         // With `--autobackup n`, the command works even if there is no space for the archive.
         if let Some(old) = old.filter(|_| self.given.is_yes("autobackup") != Some(false)) {
-            let kept = backups.before(old, &stamp, &mut reactor::SystemEntropy);
-            kept.map_err(|e| {
+            let backup_result = backups.before(old, &creator, &mut reactor::SystemEntropy);
+            backup_result.map_err(|e| {
                 CommandError::failed(format!("Volume group \"{}\" metadata archive failed: {e}", old.name))
             })?;
         }
@@ -149,10 +149,10 @@ impl CommandSession<'_, '_> {
         next.iter_mut().for_each(|next| self.restore_missing_pv_names(next));
         let text = next
             .as_ref()
-            .map_or_else(String::new, |next| text_for(next, &made, &targets(next, &world.looked.found)));
+            .map_or_else(String::new, |next| text_for(next, &creation, &targets(next, &inventory.looked.found)));
         let change = MetadataChange { uuid: group.uuid, from, text: &text };
         // A running daemon must learn of the change, even if the command did not query the activation state.
-        let daemon = match &world.states.daemon {
+        let daemon = match &inventory.states.daemon {
             DaemonState::Unasked => DaemonState::find(&self.t.root)?.0,
             known => known.clone(),
         };
@@ -160,8 +160,8 @@ impl CommandSession<'_, '_> {
         // A restored VG already has its metadata volumes.
         let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
         let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
-        let devices = devices(&world.looked, old.into_iter().chain(next.as_ref()));
-        let remarks = if daemon.runs() {
+        let devices = devices(&inventory.looked, old.into_iter().chain(next.as_ref()));
+        let warnings = if daemon.runs() {
             let commit =
                 api::CommitRequest { group: group.uuid.to_string(), from, text: text.clone(), devices };
             commit_in_daemon(&daemon, commit, zero)?
@@ -171,40 +171,40 @@ impl CommandSession<'_, '_> {
                 devices.values().any(|name| name == device.name())
             };
             let now = clvm_store::look(
-                world.looked.devices.iter().filter(is_used).cloned().collect(),
+                inventory.looked.devices.iter().filter(is_used).cloned().collect(),
                 clvm_store::scanner::DEVICE_SCAN_TIMEOUT,
             );
             let written = commit_directly(&now, &change, next.as_ref(), &zero);
             written.map_err(|e| CommandError::failed(format!("Failed to write VG {}: {e}", group.name)))?
         };
-        remarks.iter().for_each(|remark| self.warn(&format!("WARNING: {remark}")));
+        warnings.iter().for_each(|warning| self.warn(&format!("WARNING: {warning}")));
         let next_lockspace = next.as_ref().and_then(lockspace);
         self.stale_lockspaces
             .extend(old.and_then(lockspace).filter(|old| Some(old) != next_lockspace.as_ref()));
-        let kept = match &next {
+        let backup_result = match &next {
             _ if self.given.is_yes("autobackup") == Some(false) => Ok(()),
-            Some(next) => backups.after(next, &stamp),
+            Some(next) => backups.after(next, &creator),
             None => backups.forget(&group.name),
         };
-        if let Err(e) = kept {
+        if let Err(e) = backup_result {
             self.warn(&format!("WARNING: This metadata update is NOT backed up: {e}"));
         }
         Ok(())
     }
 
     /// Rereads the devices before a second change by the same command.
-    pub fn again(&mut self, world: Inventory) -> Inventory {
+    pub fn again(&mut self, inventory: Inventory) -> Inventory {
         if self.is_test() {
-            return world;
+            return inventory;
         }
-        Inventory { looked: self.read(world.looked.devices), ..world }
+        Inventory { looked: self.read(inventory.looked.devices), ..inventory }
     }
 }
 
 fn check_daemon_responsive(daemon: &DaemonState, group: &VolumeGroup) -> CommandResult {
-    let DaemonState::Silent(why) = daemon else { return Ok(()) };
+    let DaemonState::Silent(reason) = daemon else { return Ok(()) };
     Err(CommandError::failed(format!(
-        "VG {} is not changed while its volumes may be in use: {why}",
+        "Cannot change VG {} while its volumes may be in use: {reason}",
         group.name
     )))
 }
@@ -215,18 +215,18 @@ fn commit_in_daemon(
     commit: api::CommitRequest,
     zero: Vec<String>,
 ) -> CommandResult<Vec<String>> {
-    let answer = if zero.is_empty() {
+    let reply = if zero.is_empty() {
         daemon.request::<api::Commit>(&commit)
     } else {
         daemon.request::<api::CommitZeroing>(&api::ZeroingCommit { commit, zero })
     };
-    let remarks = answer.map_err(|error| match error {
+    let warnings = reply.map_err(|error| match error {
         CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => CommandError::failed(
             "The running node daemon is older than this command, and cannot make this change safely: run `systemctl restart plinthd` first.",
         ),
         other => other.into(),
     })?;
-    Ok(remarks.0)
+    Ok(warnings.0)
 }
 
 /// Writes a change without a node daemon. Returns its warnings.
@@ -249,18 +249,18 @@ pub fn devices<'g>(
     looked: &ScanResult,
     groups: impl Iterator<Item = &'g VolumeGroup>,
 ) -> BTreeMap<String, String> {
-    let place = |pv: &clvm_metadata::vg::PhysicalVolume| {
+    let pv_device = |pv: &clvm_metadata::vg::PhysicalVolume| {
         let device = looked.devices.get(looked.place(pv.uuid)?)?;
         Some((pv.uuid.to_string(), device.name().to_owned()))
     };
-    groups.flat_map(|group| &group.pvs).filter_map(place).collect()
+    groups.flat_map(|group| &group.pvs).filter_map(pv_device).collect()
 }
 
 /// Refuses to remove a volume or any of its extents while its users are waiting for the next node daemon.
 ///
 /// # Errors
 /// An affected volume has such users.
-fn check_no_waiting_users(world: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
+fn check_no_waiting_users(inventory: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
     let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
     // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
@@ -278,7 +278,7 @@ fn check_no_waiting_users(world: &Inventory, old: &VolumeGroup, next: Option<&Vo
         next.is_some_and(is_same) && (!moved.contains(&lv.uuid) || grows(lv))
     };
     let left = |lv: &LogicalVolume| {
-        let left = world.states.left(old, lv).filter(|_| !stays(lv))?;
+        let left = inventory.states.left(old, lv).filter(|_| !stays(lv))?;
         Some((lv.name.clone(), left.path.clone()))
     };
     let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
@@ -288,7 +288,7 @@ fn check_no_waiting_users(world: &Inventory, old: &VolumeGroup, next: Option<&Vo
 /// The error for an LV that cannot be changed because it was attached when its daemon exited.
 pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
     CommandError::failed(format!(
-        "Logical volume {}/{name} is attached as {}, and its users wait for the node daemon: start plinthd first.",
+        "Logical volume {}/{name} is attached as {}, and its users are waiting for the node daemon. Start plinthd first.",
         group.name,
         path.display()
     ))
@@ -298,8 +298,8 @@ pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Comma
 ///
 /// # Errors
 /// Another program has activated the volume.
-pub fn check_dm_extents_kept(world: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
-    if world.states.is_active_in_dm(group, lv) {
+pub fn check_dm_extents_kept(inventory: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
+    if inventory.states.is_active_in_dm(group, lv) {
         return Err(CommandError::failed(device_mapper::refusal(&group.name, &lv.name)));
     }
     Ok(())

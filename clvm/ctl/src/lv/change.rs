@@ -24,21 +24,21 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
         if session.given.has("resync") {
             return lvs.iter().try_for_each(|lv| {
-                let (_locks, world) = session.begin(&[name])?;
-                let group = session.group(&world, name)?;
-                super::resync::run(session, &world, group, lv)
+                let (_locks, inventory) = session.begin(&[name])?;
+                let group = session.group(&inventory, name)?;
+                super::resync::run(session, &inventory, group, lv)
             });
         }
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
         if changes_lv_metadata(&session.given) {
-            change(session, &world, group, lvs)?;
+            change(session, &inventory, group, lvs)?;
         }
         if session.given.has("refresh") {
-            activate::refresh(session, &world, group, lvs)?;
+            activate::refresh(session, &inventory, group, lvs)?;
         }
         match ActivateArg::of(session) {
-            Some(wanted) => activate::change(session, &world, group, lvs, wanted),
+            Some(wanted) => activate::change(session, &inventory, group, lvs, wanted),
             None => Ok(()),
         }
     })
@@ -47,22 +47,22 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// Changes all the LVs in one commit. An LV that cannot be changed is reported and skipped.
 fn change(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
     let (mut next, mut changed, mut done) = (group.clone(), Vec::new(), Ok(()));
     for lv in lvs {
         match one(session, &next, lv) {
-            Ok(with) => {
-                next = with;
+            Ok(updated) => {
+                next = updated;
                 changed.push(lv);
             }
-            Err(fail) => done = Err(session.print_failure(fail)),
+            Err(error) => done = Err(session.print_failure(error)),
         }
     }
     if !changed.is_empty() {
-        session.commit(world, Some(group), Some(&next))?;
+        session.commit(inventory, Some(group), Some(&next))?;
         changed.iter().for_each(|lv| session.say(&format!("Logical volume {}/{lv} changed.", group.name)));
     }
     done
@@ -140,7 +140,7 @@ fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> Com
         if let Some(discards) = given.value("discards") {
             let found = Discards::ALL.into_iter().find(|known| known.name() == discards);
             pool.discards =
-                found.ok_or_else(|| CommandError::failed("Discards are passdown, nopassdown or ignore."))?;
+                found.ok_or_else(|| CommandError::failed("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
         }
     } else if given.has_any(&["zero", "discards", "errorwhenfull"]) {
         return Err(CommandError::failed(format!("Logical volume {path} is not a thin pool.")));
@@ -156,21 +156,21 @@ fn check_kind(given: &ParsedArgs, group: &VolumeGroup, lv: &LogicalVolume) -> Co
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
     if is_pool && given.has("permission") {
-        let words = format!("Command on LV {path} uses options invalid with LV type thinpool.");
+        let message = format!("Command on LV {path} uses options invalid with LV type thinpool.");
         return Err(CommandError {
             code: 5,
-            lines: vec![words, format!("Command not permitted on LV {path}.")],
+            lines: vec![message, format!("Command not permitted on LV {path}.")],
         });
     }
     if given.has_any(&["alloc", "contiguous", "readahead"])
         && clvm_volume::snapshot::has_snapshots(group, &lv.name)
     {
-        let words = format!(
+        let message = format!(
             "Command on LV {path} uses options that are invalid with LV properties: lv_is_thick_origin ."
         );
         return Err(CommandError {
             code: 5,
-            lines: vec![words, format!("Command not permitted on LV {path}.")],
+            lines: vec![message, format!("Command not permitted on LV {path}.")],
         });
     }
     Ok(())

@@ -29,12 +29,12 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if given.has("repair") {
         return repaired(session);
     }
-    let asked = match (given.value("type"), given.value("mirrors").and_then(number)) {
+    let requested = match (given.value("type"), given.value("mirrors").and_then(number)) {
         (Some("linear"), None | Some((ValueSign::To, 0))) => Some((ValueSign::To, 0)),
         (Some("linear"), Some(_)) => {
             return Err(session.usage("A linear volume has no mirrors. Use --type raid1."));
         }
-        (Some("raid1"), asked) | (None, asked @ Some(_)) => asked,
+        (Some("raid1"), requested) | (None, requested @ Some(_)) => requested,
         (Some(kind), _) => {
             return Err(CommandError::failed(format!(
                 "Conversion to type {kind} is not supported. The supported types are linear and raid1."
@@ -42,23 +42,23 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         (None, None) => return Err(session.syntax()),
     };
-    images(session, asked)
+    images(session, requested)
 }
 
 /// Changes the number of mirrors. `None` asks for a raid1 with any number of them.
-fn images(session: &mut CommandSession<'_, '_>, asked: Option<(ValueSign, u32)>) -> CommandResult {
+fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u32)>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
-    let (_locks, world) = session.begin(&[&group])?;
-    let group = session.group(&world, &group)?;
+    let (_locks, inventory) = session.begin(&[&group])?;
+    let group = session.group(&inventory, &group)?;
     let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     if lv.flags.has(&Flags::LOCKED) {
-        return Err(CommandError::failed(format!("Command not permitted on LV {path}: extents of it move.")));
+        return Err(CommandError::failed(format!("Command not permitted on LV {path}: its extents are being moved.")));
     }
     clvm_volume::unsupported::check(group, &name, "convert")?;
     let old = convert::images(group, &name).len().saturating_sub(1) as u32;
-    let new = match asked {
+    let new = match requested {
         None => old.max(1),
         Some((ValueSign::To, count)) => count,
         Some((ValueSign::More, count)) => old.saturating_add(count),
@@ -81,36 +81,36 @@ fn images(session: &mut CommandSession<'_, '_>, asked: Option<(ValueSign, u32)>)
         session.say(&format!("Logical volume {path} already has {} images.", old + 1));
         return Ok(());
     }
-    let question = format!(
+    let prompt = format!(
         "Are you sure you want to convert {} LV {path} to raid1 with {} images? [y/n]: ",
         kind(old),
         new + 1
     );
-    let question = if new == 0 {
+    let prompt = if new == 0 {
         format!(
             "Are you sure you want to convert raid1 LV {path} to type linear losing all resilience? [y/n]: "
         )
     } else {
-        question
+        prompt
     };
-    if !session.is_sure(&question) {
+    if !session.is_sure(&prompt) {
         return Err(CommandError::failed(format!("Logical volume {path} NOT converted.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let mut next =
-        if new < old { without_images(&world, group, &name, old - new, &pvs)? } else { group.clone() };
+        if new < old { without_images(&inventory, group, &name, old - new, &pvs)? } else { group.clone() };
     for _ in old..new {
         let choice = session.choice(&next, &pvs)?;
-        next = with_policy(session, &next, |group, occasion| add_image(group, &name, &choice, occasion))?;
+        next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
     }
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     session.say(&format!("Logical volume {path} successfully converted."));
     Ok(())
 }
 
 /// Returns the VG, updated with the node daemon's knowledge of which images of an active raid1 are current.
-fn with_live_state(world: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
-    let Some(active) = group.lv(name).and_then(|lv| world.states.active(lv)) else { return group.clone() };
+fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
+    let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else { return group.clone() };
     let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none();
     let all = || (0..convert::images(group, name).len()).collect();
     match active.current_images.clone().or_else(|| is_healthy.then(all)) {
@@ -121,7 +121,7 @@ fn with_live_state(world: &Inventory, group: &VolumeGroup, name: &str) -> Volume
 
 /// Removes `count` images, from the named PVs if there are any. An image that may hold the only current data is never removed.
 fn without_images(
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
     count: u32,
@@ -144,7 +144,7 @@ fn without_images(
         }
         on.extend(named);
     }
-    let live = with_live_state(world, group, name);
+    let live = with_live_state(inventory, group, name);
     let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &on))?;
     // Of two images, the one that stays becomes the volume itself, so find the remaining ones by their extents.
     let remains = |image: &str| {
@@ -155,9 +155,10 @@ fn without_images(
     if (0..images.len()).all(|at| broken.contains(&at) || remains(images[at])) {
         return Ok(next);
     }
-    match world.states.active(crate::operands::lv(group, name)?) {
+    match inventory.states.active(crate::operands::lv(group, name)?) {
         None => Err(CommandError::failed(format!(
-            "{path} must be active for that: only then it is known whether its images are the same."
+            "Unable to extract an image of {path} while it is inactive: activate it first, so that its images can be confirmed to be \
+             in sync."
         ))),
         Some(active) if active.sync.is_some_and(|sync| sync < base::percent::HUNDRED_PERCENT) => {
             Err(CommandError::failed(format!(
@@ -177,37 +178,37 @@ fn without_images(
 fn repaired(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
-    let (_locks, world) = session.begin(&[&group])?;
-    let group = session.group(&world, &group)?;
+    let (_locks, inventory) = session.begin(&[&group])?;
+    let group = session.group(&inventory, &group)?;
     let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
-    let question = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
+    let prompt = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
     if session.given.has("usepolicies") {
         if session.conf.text("activation/raid_fault_policy") != "allocate" {
             session.warn(&format!("Use 'lvconvert --repair {path}' to replace failed device."));
             return Ok(());
         }
-    } else if !session.is_sure(question) {
+    } else if !session.is_sure(prompt) {
         return Err(CommandError::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
     let mut replaced = 0;
-    let next = with_policy(session, &with_live_state(&world, group, &name), |group, occasion| {
-        let (next, count) = repair(group, &name, &choice, occasion)?;
+    let next = with_policy(session, &with_live_state(&inventory, group, &name), |group, context| {
+        let (next, count) = repair(group, &name, &choice, context)?;
         replaced = count;
         Ok(next)
     })?;
     if replaced == 0 {
-        if let Some(problem) = world.states.active(lv).and_then(|active| active.trouble.as_ref()) {
+        if let Some(problem) = inventory.states.active(lv).and_then(|active| active.trouble.as_ref()) {
             return Err(CommandError::failed(format!(
                 "Cannot repair {path}: {problem}, but no PV is missing. Drop the failed image with lvconvert -m-1 {path}, then add one with lvconvert -m+1 {path} PV."
             )));
         }
-        session.say(&format!("{path} does not contain devices that are missing: nothing to repair."));
+        session.say(&format!("Nothing to repair: {path} has no missing devices."));
         return Ok(());
     }
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     session.say(&format!("Faulty devices in {path} successfully replaced."));
     Ok(())
 }
@@ -220,14 +221,14 @@ fn kind(images: u32) -> &'static str {
 fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
         for lv in lvs {
-            let (locks, world) = session.begin(&[name])?;
-            let group = session.group(&world, name)?;
-            merge_one_snapshot(session, &world, group, lv)?;
+            let (locks, inventory) = session.begin(&[name])?;
+            let group = session.group(&inventory, name)?;
+            merge_one_snapshot(session, &inventory, group, lv)?;
             // The daemon needs the locks to complete the merge.
             drop(locks);
             let origin = snapshot_of_cow_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
             let is_watched = !session.given.has("background") && !session.is_test();
-            if let Some(origin) = origin.filter(|origin| is_watched && world.states.active(origin).is_some())
+            if let Some(origin) = origin.filter(|origin| is_watched && inventory.states.active(origin).is_some())
             {
                 watch(session, name, lv, &origin.name)?;
             }
@@ -241,10 +242,10 @@ fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
 fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin: &str) -> CommandResult {
     let interval = Duration::from_secs(session.given.number("interval").unwrap_or(15).max(1).into());
     let path = format!("{group}/{origin}");
-    let mut said: Option<Instant> = None;
+    let mut last_report: Option<Instant> = None;
     loop {
-        let world = session.look()?;
-        let group = session.group(&world, group)?;
+        let inventory = session.look()?;
+        let group = session.group(&inventory, group)?;
         let Some(lv) = group
             .lv(store)
             .filter(|_| snapshot_of_cow_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
@@ -252,39 +253,39 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin:
             session.say(&format!("{path}: Merged: 100.00%"));
             return Ok(());
         };
-        let Some(active) = world.states.active(lv) else {
+        let Some(active) = inventory.states.active(lv) else {
             return Err(CommandError::failed(format!(
-                "{path} is not active any more: the merge goes on at its next activation."
+                "{path} is no longer active. The merge will continue when it is next activated."
             )));
         };
-        if let Some(trouble) = &active.trouble {
-            return Err(CommandError::failed(format!("{path} is not merged: {trouble}.")));
+        if let Some(problem) = &active.trouble {
+            return Err(CommandError::failed(format!("Cannot complete the merge into {path}: {problem}.")));
         }
-        if said.is_none_or(|said| said.elapsed() >= interval) {
+        if last_report.is_none_or(|last_report| last_report.elapsed() >= interval) {
             let share = base::percent::HUNDRED_PERCENT.saturating_sub(active.data.unwrap_or(0));
             session.say(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
-            said = Some(Instant::now());
+            last_report = Some(Instant::now());
         }
-        drop(world);
+        drop(inventory);
         std::thread::sleep(MERGE_POLL_INTERVAL);
     }
 }
 
 fn merge_one_snapshot(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult {
     let lv = crate::operands::lv(group, name)?;
     if let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) {
-        return replace(session, world, group, name, thin.origin.as_deref().unwrap_or_default());
+        return replace(session, inventory, group, name, thin.origin.as_deref().unwrap_or_default());
     }
     let next = merge_snapshot(group, name)?;
     let origin =
         snapshot_of_cow_store(group, name).map(|snapshot| snapshot.origin.clone()).unwrap_or_default();
-    session.commit(world, Some(group), Some(&next))?;
-    let is_active = group.lv(&origin).is_some_and(|lv| world.states.active(lv).is_some());
+    session.commit(inventory, Some(group), Some(&next))?;
+    let is_active = group.lv(&origin).is_some_and(|lv| inventory.states.active(lv).is_some());
     let path = format!("{}/{name}", group.name);
     session.say(&if is_active {
         format!("Merging of volume {path} started.")
@@ -297,20 +298,20 @@ fn merge_one_snapshot(
 /// Merges a thin snapshot. It needs no copying and replaces its origin immediately. Neither volume may be in use.
 fn replace(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
     origin: &str,
 ) -> CommandResult {
     let next = replace_origin(group, name)?;
-    let is_active = |name: &str| group.lv(name).is_some_and(|lv| world.states.active(lv).is_some());
+    let is_active = |name: &str| group.lv(name).is_some_and(|lv| inventory.states.active(lv).is_some());
     let active: Vec<String> =
         [origin, name].into_iter().filter(|name| is_active(name)).map(str::to_owned).collect();
-    activate::deactivate(session, world, group, &active)?;
-    let changed = session.commit(world, Some(group), Some(&next));
+    activate::deactivate(session, inventory, group, &active)?;
+    let changed = session.commit(inventory, Some(group), Some(&next));
     let now = if changed.is_ok() { &next } else { group };
-    let again: Vec<String> = active.into_iter().filter(|name| now.lv(name).is_some()).collect();
-    let done = activate::activate(session, world, now, &again);
+    let to_reactivate: Vec<String> = active.into_iter().filter(|name| now.lv(name).is_some()).collect();
+    let done = activate::activate(session, inventory, now, &to_reactivate);
     changed?;
     session.say(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
     done

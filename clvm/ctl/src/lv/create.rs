@@ -74,44 +74,44 @@ struct LvCreateArgs {
 
 /// `lvcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let mut wish = wish(session)?;
-    check(session, &wish)?;
-    let (_locks, world) = session.begin(&[&wish.group])?;
-    let group = session.group(&world, &wish.group)?;
-    if wish.kind == VolumeKind::ThinSnapshot {
-        wish.pool = Some(pool_of_origin(session, group, &wish)?);
+    let mut request = wish(session)?;
+    check(session, &request)?;
+    let (_locks, inventory) = session.begin(&[&request.group])?;
+    let group = session.group(&inventory, &request.group)?;
+    if request.kind == VolumeKind::ThinSnapshot {
+        request.pool = Some(pool_of_origin(session, group, &request)?);
     }
-    let is_skipped = is_skipped(session, &wish);
+    let is_skipped = is_skipped(session, &request);
     let is_ignored = session.given.has("ignoreactivationskip");
     let is_active = ActivateArg::of(session) != Some(ActivateArg::Inactive) && (!is_skipped || is_ignored);
     if is_active {
-        activate::check(&world, &format!("a new volume of {}", group.name))?;
+        activate::check(&inventory, &format!("a new volume in VG {}", group.name))?;
     }
-    let next = match wish.kind {
-        VolumeKind::PoolAndThin => new_pool(session, group, wish.pool.as_deref(), &wish)?,
+    let next = match request.kind {
+        VolumeKind::PoolAndThin => new_pool(session, group, request.pool.as_deref(), &request)?,
         _ => group.clone(),
     };
-    let next = make(session, &next, &wish)?;
-    let name = made(group, &next, &wish);
+    let next = make(session, &next, &request)?;
+    let name = made(group, &next, &request);
     let next = with_options(session, next, &name, is_skipped)?;
     let is_active = is_active
         && (ActivateArg::of(session) != Some(ActivateArg::Automatic)
             || is_autoactivated(session, &next, &name));
-    let can_be_zeroed = matches!(wish.kind, VolumeKind::Linear | VolumeKind::Raid1);
+    let can_be_zeroed = matches!(request.kind, VolumeKind::Linear | VolumeKind::Raid1);
     let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { WipeOptions::default() };
-    let is_made = is_active && !matches!(world.states.daemon, DaemonState::Unasked);
+    let has_device = is_active && !matches!(inventory.states.daemon, DaemonState::Unasked);
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs
         .iter()
         .filter(is_new)
         .for_each(|lv| super::thin_messages::print_max_pool_size(session, &next, &lv.name));
-    session.commit(&world, Some(group), Some(&next))?;
-    if is_made && !session.is_test() {
-        let world = session.again(world);
-        finish(session, &world, &wish.group, &name, to_wipe)?;
+    session.commit(&inventory, Some(group), Some(&next))?;
+    if has_device && !session.is_test() {
+        let inventory = session.again(inventory);
+        finish(session, &inventory, &request.group, &name, to_wipe)?;
     }
-    if can_be_zeroed && !(is_made && to_wipe.start) && !session.is_test() {
-        session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", wish.group));
+    if can_be_zeroed && !(has_device && to_wipe.start) && !session.is_test() {
+        session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", request.group));
     }
     super::thin_messages::warn_overprovisioned(session, &next, &name);
     session.say(&format!("Logical volume \"{name}\" created."));
@@ -122,15 +122,15 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 fn pool_of_origin(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
-    wish: &LvCreateArgs,
+    request: &LvCreateArgs,
 ) -> CommandResult<String> {
     let origin =
-        wish.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
+        request.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
     match crate::operands::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::Thin(thin)) if wish.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
+        Some(SegmentKind::Thin(thin)) if request.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
             Ok(thin.pool.clone())
         }
-        _ if wish.pool.is_some() => Err(CommandError::failed(format!(
+        _ if request.pool.is_some() => Err(CommandError::failed(format!(
             "{origin} is not in that pool, and external origins are not supported."
         ))),
         _ => Err(session.usage("Please specify either size or extents with snapshots.")),
@@ -169,50 +169,50 @@ pub fn with_policy(
 ) -> CommandResult<VolumeGroup> {
     let policy = session.policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
     let changed = VolumeGroup { allocation: policy.or(group.allocation), ..group.clone() };
-    let next = session.plan(|occasion| plan(&changed, occasion))?;
+    let next = session.plan(|context| plan(&changed, context))?;
     Ok(VolumeGroup { allocation: group.allocation, ..next })
 }
 
 /// Activates a new volume and wipes its start. Removes the volume again if either step fails.
 fn finish(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &str,
     name: &str,
     to_wipe: WipeOptions,
 ) -> CommandResult {
-    let group = session.group(world, group)?;
+    let group = session.group(inventory, group)?;
     let names = [name.to_owned()];
-    let made = activate::change(session, world, group, &names, ActivateArg::Active);
-    let made = made.and_then(|()| wipe(session, world, group, name, to_wipe));
-    let Err(fail) = made else { return Ok(()) };
-    let fail = session.print_failure(fail);
-    let undone = activate::deactivate(session, world, group, &names)
+    let made = activate::change(session, inventory, group, &names, ActivateArg::Active);
+    let made = made.and_then(|()| wipe(session, inventory, group, name, to_wipe));
+    let Err(error) = made else { return Ok(()) };
+    let error = session.print_failure(error);
+    let undone = activate::deactivate(session, inventory, group, &names)
         .and_then(|()| Ok(clvm_volume::remove::remove(group, name)?))
-        .and_then(|next| session.commit(world, Some(group), Some(&next)));
-    if let Err(left) = undone {
-        session.print_failure(left);
-        session.warn(&format!("WARNING: Logical volume {}/{name} was made and is left.", group.name));
+        .and_then(|next| session.commit(inventory, Some(group), Some(&next)));
+    if let Err(undo_error) = undone {
+        session.print_failure(undo_error);
+        session.warn(&format!("WARNING: Logical volume {}/{name} was created, but could not be removed after the failure.", group.name));
     }
-    Err(fail)
+    Err(error)
 }
 
 fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let given = &session.given;
     let operands = given.operands.clone();
-    let has_agreed_size = given.has_any(&["size", "extents"]);
+    let has_size = given.has_any(&["size", "extents"]);
     let Some(kind) = VolumeKind::of(given) else {
         let kind = given.value("type").unwrap_or_default().to_owned();
         if LVM2_SEGMENT_TYPES.contains(&kind.as_str()) {
             return Err(CommandError::failed(format!(
-                "Volumes of type {kind} are not made here: {} are.",
+                "Cannot create volumes of type {kind}. The supported types are {}.",
                 SegmentType::creatable_names().collect::<Vec<_>>().join(", ")
             )));
         }
-        let why = format!("WARNING: Unrecognised segment type {kind}");
-        return Err(session.bad_argument("type", &kind, Some(&why)));
+        let reason = format!("WARNING: Unrecognised segment type {kind}");
+        return Err(session.bad_argument("type", &kind, Some(&reason)));
     };
-    let is_whole = has_agreed_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
+    let is_size_known = has_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
     let name = given.value("name").map(str::to_owned);
     let named = name.as_deref().map(split).transpose()?;
     // The VG may be given as a prefix of the name or of the pool.
@@ -221,7 +221,7 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let Some(first) = operands.first().cloned().or(with_group) else {
         return Err(session.syntax());
     };
-    if !is_whole {
+    if !is_size_known {
         return Err(session.syntax());
     }
     let (group, lv) = split(&first)?;
@@ -229,8 +229,8 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let lv = lv.filter(|_| !operands.is_empty());
     let name = match named {
         Some((other, Some(_))) if other != group => {
-            let words = format!("Inconsistent volume group names given: \"{other}\" and \"{group}\"");
-            return Err(session.usage(words));
+            let message = format!("Inconsistent volume group names given: \"{other}\" and \"{group}\"");
+            return Err(session.usage(message));
         }
         Some((_, Some(name)) | (name, None)) => Some(name),
         None => None,
@@ -254,20 +254,20 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
             None => Ok(first.cloned()),
         }
     };
-    let mut wish =
+    let mut request =
         LvCreateArgs { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
     match kind {
-        VolumeKind::Snapshot | VolumeKind::ThinSnapshot => wish.origin = lv,
-        VolumeKind::Thin | VolumeKind::PoolAndThin => wish.pool = one_pool(&[&lv, &wish.pool])?,
-        VolumeKind::Pool => wish.name = one_pool(&[&lv, &wish.pool, &wish.name])?,
+        VolumeKind::Snapshot | VolumeKind::ThinSnapshot => request.origin = lv,
+        VolumeKind::Thin | VolumeKind::PoolAndThin => request.pool = one_pool(&[&lv, &request.pool])?,
+        VolumeKind::Pool => request.name = one_pool(&[&lv, &request.pool, &request.name])?,
         _ if lv.is_some() => return Err(session.syntax()),
         _ => {}
     }
-    Ok(wish)
+    Ok(request)
 }
 
 /// Runs the checks that do not need the VG. They fail with lvm2's exit code for invalid arguments.
-fn check(session: &mut CommandSession<'_, '_>, wish: &LvCreateArgs) -> CommandResult {
+fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> CommandResult {
     let given = session.given.clone();
     if given.has("size") && given.has("extents") {
         return Err(session.usage("Please specify either size or extents (not both)."));
@@ -281,20 +281,20 @@ fn check(session: &mut CommandSession<'_, '_>, wish: &LvCreateArgs) -> CommandRe
             return Err(session.usage(format!("--{name} may not be zero.")));
         }
         if let Some(text) = given.value(name).filter(|text| text.starts_with('-')).map(str::to_owned) {
-            let why = if name == "size" {
+            let reason = if name == "size" {
                 "Size may not be negative."
             } else {
                 "Percentage or extents may not be negative."
             };
-            return Err(session.bad_argument(name, &text, Some(why)));
+            return Err(session.bad_argument(name, &text, Some(reason)));
         }
     }
-    if let Some(name) = &wish.name
+    if let Some(name) = &request.name
         && let Err(refusal) = clvm_volume::check_lv_name(name)
     {
         return Err(session.usage(refusal.to_string()));
     }
-    if given.has("virtualsize") && wish.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"]) {
+    if given.has("virtualsize") && request.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"]) {
         return Err(session.usage("Please specify either size or virtual size (not both)."));
     }
     if given.value("mirrors").is_some_and(|count| count.starts_with('-')) {
@@ -331,90 +331,90 @@ pub fn check_minor(session: &CommandSession<'_, '_>) -> CommandResult {
 fn amount(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
-    wish: &LvCreateArgs,
+    request: &LvCreateArgs,
 ) -> CommandResult<SizeSpec> {
     if let Some(sectors) = session.given.sectors("size", 'm') {
         return Ok(SizeSpec::Sectors(sectors));
     }
-    let asked = options::extents(session.given.value("extents").unwrap_or_default())
+    let requested = options::extents(session.given.value("extents").unwrap_or_default())
         .map_err(|_| CommandError::said(3))?;
-    Ok(match asked.percent_of {
-        None => SizeSpec::Extents(asked.number),
-        Some("FREE") => SizeSpec::PercentFree(asked.number),
-        Some("PVS") => SizeSpec::PercentPvs(asked.number),
-        Some("VG") => SizeSpec::PercentGroup(asked.number),
+    Ok(match requested.percent_of {
+        None => SizeSpec::Extents(requested.number),
+        Some("FREE") => SizeSpec::PercentFree(requested.number),
+        Some("PVS") => SizeSpec::PercentPvs(requested.number),
+        Some("VG") => SizeSpec::PercentGroup(requested.number),
         Some("ORIGIN") => {
-            let origin = crate::operands::lv(group, wish.origin.as_deref().unwrap_or_default())?.extents();
-            let part = u32::try_from((u64::from(origin) * u64::from(asked.number)).div_ceil(100))
+            let origin = crate::operands::lv(group, request.origin.as_deref().unwrap_or_default())?.extents();
+            let part = u32::try_from((u64::from(origin) * u64::from(requested.number)).div_ceil(100))
                 .unwrap_or(u32::MAX);
             // Add space for the exception table.
-            let most = snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
-            SizeSpec::Extents(most.saturating_sub(origin).saturating_add(part))
+            let max_extents = snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
+            SizeSpec::Extents(max_extents.saturating_sub(origin).saturating_add(part))
         }
         Some(_) => return Err(session.usage("Please express size as %FREE, %PVS, %VG or %ORIGIN.")),
     })
 }
 
-fn chunk(session: &CommandSession<'_, '_>, usual: u32) -> u32 {
+fn chunk(session: &CommandSession<'_, '_>, default: u32) -> u32 {
     session
         .given
         .sectors("chunksize", 'k')
-        .map_or(usual, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX))
+        .map_or(default, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX))
 }
 
 fn make(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
-    wish: &LvCreateArgs,
+    request: &LvCreateArgs,
 ) -> CommandResult<VolumeGroup> {
-    let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
-    let name = wish.name.as_deref();
+    let pvs: Vec<&str> = request.pvs.iter().map(String::as_str).collect();
+    let name = request.name.as_deref();
     let is_read_only = session.given.value("permission") == Some("r");
-    match wish.kind {
-        VolumeKind::Pool => new_pool(session, group, name, wish),
+    match request.kind {
+        VolumeKind::Pool => new_pool(session, group, name, request),
         VolumeKind::Thin | VolumeKind::PoolAndThin | VolumeKind::ThinSnapshot => {
-            let content = match &wish.origin {
+            let content = match &request.origin {
                 Some(origin) => ThinSource::Snapshot(origin),
                 None => {
                     ThinSource::New(SizeSpec::Sectors(session.given.sectors("virtualsize", 'm').unwrap_or(0)))
                 }
             };
-            let pool = wish.pool.as_deref();
+            let pool = request.pool.as_deref();
             let pool = pool.ok_or_else(|| session.usage("Please specify name of existing pool."))?;
             if group.lv(pool).is_none() {
-                let words = format!("Pool {pool} not found in Volume group {}.", group.name);
-                return Err(CommandError::failed(words));
+                let message = format!("Pool {pool} not found in Volume group {}.", group.name);
+                return Err(CommandError::failed(message));
             }
-            let wish = CreateThin { name, pool, content };
-            session.plan(|occasion| create_thin(group, &wish, occasion))
+            let request = CreateThin { name, pool, content };
+            session.plan(|context| create_thin(group, &request, context))
         }
         VolumeKind::Snapshot => {
-            let origin = wish.origin.as_deref().ok_or_else(|| {
+            let origin = request.origin.as_deref().ok_or_else(|| {
                 session.usage("Please specify a logical volume to act as the snapshot origin.")
             })?;
-            let size = amount(session, group, wish)?;
+            let size = amount(session, group, request)?;
             let chunk_size = chunk(session, snapshot::CHUNK_SIZE);
             let choice = session.choice(group, &pvs)?;
-            let wish = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
-            with_policy(session, group, |group, occasion| create_snapshot(group, &wish, occasion))
+            let request = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
+            with_policy(session, group, |group, context| create_snapshot(group, &request, context))
         }
         VolumeKind::Virtual => {
             let size = match session.given.sectors("virtualsize", 'm') {
                 Some(sectors) => SizeSpec::Sectors(sectors),
-                None => amount(session, group, wish)?,
+                None => amount(session, group, request)?,
             };
             let layout = LvLayout::Virtual(if session.given.value("type") == Some(ZERO_SEGMENT_TYPE) {
                 ZERO_SEGMENT_TYPE
             } else {
                 ERROR_SEGMENT_TYPE
             });
-            let wish =
+            let request =
                 CreateLv { name, layout, allocation: session.policy(), ..CreateLv::linear(group, size) };
-            session.plan(|occasion| create(group, &wish, occasion))
+            session.plan(|context| create(group, &request, context))
         }
         VolumeKind::Linear | VolumeKind::Raid1 => {
-            let size = amount(session, group, wish)?;
-            let layout = layout(session, wish);
+            let size = amount(session, group, request)?;
+            let layout = layout(session, request);
             let tags = session
                 .given
                 .values("addtag")
@@ -423,15 +423,15 @@ fn make(
                 .collect();
             let choice = session.choice(group, &pvs)?;
             let allocation = session.policy();
-            let wish = CreateLv { name, size, layout, choice, allocation, tags, is_read_only };
-            session.plan(|occasion| create(group, &wish, occasion))
+            let request = CreateLv { name, size, layout, choice, allocation, tags, is_read_only };
+            session.plan(|context| create(group, &request, context))
         }
     }
 }
 
-fn layout(session: &mut CommandSession<'_, '_>, wish: &LvCreateArgs) -> LvLayout {
+fn layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLayout {
     let given = &session.given;
-    if wish.kind == VolumeKind::Raid1 {
+    if request.kind == VolumeKind::Raid1 {
         let images = given.number("mirrors").unwrap_or(1) as usize + 1;
         let region_size =
             given.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
@@ -459,7 +459,7 @@ fn new_pool(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     name: Option<&str>,
-    wish: &LvCreateArgs,
+    request: &LvCreateArgs,
 ) -> CommandResult<VolumeGroup> {
     let (stripes, stripe_size) = stripes(session);
     let layout = PoolLayout {
@@ -467,31 +467,31 @@ fn new_pool(
         stripe_size,
         has_spare: session.given.is_yes("poolmetadataspare") != Some(false),
     };
-    let size = amount(session, group, wish)?;
-    let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
+    let size = amount(session, group, request)?;
+    let pvs: Vec<&str> = request.pvs.iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
     let given = &session.given;
     let discards = given
         .value("discards")
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
     let discards = Discards::ALL.into_iter().find(|known| known.name() == discards);
-    let discards = discards.ok_or_else(|| session.usage("Discards are passdown, nopassdown or ignore."))?;
+    let discards = discards.ok_or_else(|| session.usage("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
     let set = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
-    let usual_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
+    let default_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
         u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)
     });
-    let wish = CreatePool {
+    let request = CreatePool {
         name,
         size,
         metadata_size: given.sectors("poolmetadatasize", 'm').map(SizeSpec::Sectors),
-        chunk_size: chunk(session, usual_chunk),
+        chunk_size: chunk(session, default_chunk),
         discards,
         zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,
     };
     let fails_when_full = given.is_yes("errorwhenfull") == Some(true);
     let mut next =
-        with_policy(session, group, |group, occasion| create_pool_with(group, &wish, layout, occasion))?;
+        with_policy(session, group, |group, context| create_pool_with(group, &request, layout, context))?;
     for pool in next.lvs.iter_mut().filter(|lv| is_pool(lv) && group.lv(&lv.name).is_none()) {
         pool.flags.set(&Flags::ERROR_WHEN_FULL, fails_when_full);
     }
@@ -503,19 +503,19 @@ fn is_pool(lv: &LogicalVolume) -> bool {
 }
 
 /// Returns the name of the new user-visible volume.
-fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &LvCreateArgs) -> String {
+fn made(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs) -> String {
     let visible = next.visible();
     let mut new =
         next.lvs.iter().zip(visible).filter(|(lv, is_visible)| *is_visible && old.lv(&lv.name).is_none());
-    let found = new.find(|(lv, _)| is_pool(lv) == (wish.kind == VolumeKind::Pool));
-    found.map_or_else(|| wish.name.clone().unwrap_or_default(), |(lv, _)| lv.name.clone())
+    let found = new.find(|(lv, _)| is_pool(lv) == (request.kind == VolumeKind::Pool));
+    found.map_or_else(|| request.name.clone().unwrap_or_default(), |(lv, _)| lv.name.clone())
 }
 
 /// Whether the new volume gets the activation skip flag.
-fn is_skipped(session: &CommandSession<'_, '_>, wish: &LvCreateArgs) -> bool {
-    let is_thin_snapshot = wish.kind == VolumeKind::ThinSnapshot;
-    let usual = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
-    session.given.is_yes("setactivationskip").unwrap_or(usual)
+fn is_skipped(session: &CommandSession<'_, '_>, request: &LvCreateArgs) -> bool {
+    let is_thin_snapshot = request.kind == VolumeKind::ThinSnapshot;
+    let default = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
+    session.given.is_yes("setactivationskip").unwrap_or(default)
 }
 
 /// Applies the options that are common to all LV types.
@@ -546,8 +546,8 @@ fn with_options(
         lv.flags.set(&Flags::FIXED_MINOR, true);
         (lv.major, lv.minor) = (Some(0), i32::try_from(minor).ok());
         if let Some(major) = given.number("major") {
-            let why = "kernel assigns major numbers dynamically. Using major number 0 instead.";
-            session.warn(&format!("WARNING: Ignoring supplied major number {major} - {why}"));
+            let reason = "kernel assigns major numbers dynamically. Using major number 0 instead.";
+            session.warn(&format!("WARNING: Ignoring supplied major number {major} - {reason}"));
         }
     }
     Ok(next)

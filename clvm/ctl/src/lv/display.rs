@@ -18,13 +18,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             if session.given.has("segments") { ReportKind::Segs } else { ReportKind::Lvs },
         );
     }
-    let world = session.look()?;
-    let views: Vec<VgView<'_>> = session.views(&world);
+    let inventory = session.look()?;
+    let views: Vec<VgView<'_>> = session.views(&inventory);
     let has_hidden = session.given.has("all");
     let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     for (view, lvs) in found {
         session.warn_missing_pvs(view.group);
-        let row = ReportRow::of(&world, Some(view));
+        let row = ReportRow::of(&inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
         for row in report::chosen(session, ReportKind::Lvs, rows)? {
             if session.given.has("colon") { print_colon_format(session, &row) } else { full(session, &row) }
@@ -118,7 +118,7 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
         let end = segment.start_extent + segment.extent_count - 1;
         lines.push(format!("Logical extents {} to {end}:", segment.start_extent));
         lines.push(format!("  Type\t\t{}", type_name(segment)));
-        let place = |part: &SegmentArea, indent: &str| {
+        let area_lines = |part: &SegmentArea, indent: &str| {
             let count = segment.part_extents();
             match part {
                 SegmentArea::Pv { pv, extent } => vec![
@@ -135,7 +135,7 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
             }
         };
         match segment.parts() {
-            [one] => lines.extend(place(one, "  ")),
+            [one] => lines.extend(area_lines(one, "  ")),
             parts => {
                 if let SegmentKind::Striped(striped) = &segment.kind {
                     lines.push(format!("  Stripes\t\t{}", parts.len()));
@@ -144,7 +144,7 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
                 }
                 for (number, part) in parts.iter().enumerate() {
                     lines.push(format!("  Stripe {number}:"));
-                    lines.extend(place(part, "    "));
+                    lines.extend(area_lines(part, "    "));
                 }
             }
         }

@@ -26,14 +26,14 @@ type LvNamesByVg = Vec<(String, Vec<String>)>;
 /// Resolves the operands and `--select` to LV names, grouped by VG. The second value is an error if an operand was not found.
 pub fn names(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     has_hidden: bool,
 ) -> CommandResult<(LvNamesByVg, CommandResult)> {
-    let views: Vec<VgView<'_>> = session.views(world);
+    let views: Vec<VgView<'_>> = session.views(inventory);
     let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     let mut all = Vec::new();
     for (view, lvs) in found {
-        let row = report::row::ReportRow::of(world, Some(view));
+        let row = report::row::ReportRow::of(inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| report::row::ReportRow { lv: Some(lv), ..row }).collect();
         let rows = report::chosen(session, ReportKind::Lvs, rows)?;
         let lvs: Vec<String> =
@@ -51,13 +51,13 @@ pub fn each(
     has_hidden: bool,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str, &[String]) -> CommandResult,
 ) -> CommandResult {
-    let world = session.look()?;
-    let (names, mut done) = names(session, &world, has_hidden)?;
-    drop(world);
+    let inventory = session.look()?;
+    let (names, mut done) = names(session, &inventory, has_hidden)?;
+    drop(inventory);
     for (group, lvs) in names {
         session.selected = Some(SelectedObjects::Lvs(group.clone(), lvs.clone()));
-        if let Err(fail) = change(session, &group, &lvs) {
-            done = Err(session.print_failure(fail));
+        if let Err(error) = change(session, &group, &lvs) {
+            done = Err(session.print_failure(error));
         }
     }
     done
@@ -97,22 +97,22 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if let Err(refusal) = clvm_volume::check_lv_name(&new) {
         return Err(session.usage(refusal.to_string()));
     }
-    let (_locks, world) = session.begin(&[&group])?;
-    let group = session.group(&world, &group)?;
+    let (_locks, inventory) = session.begin(&[&group])?;
+    let group = session.group(&inventory, &group)?;
     if group.lv(&old).is_none() {
-        let words = format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
-        return Err(CommandError::failed(words));
+        let message = format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
+        return Err(CommandError::failed(message));
     }
     let next = clvm_volume::rename::rename(group, &old, &new)?;
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     session.say(&format!("Renamed \"{old}\" to \"{new}\" in volume group \"{}\"", group.name));
     Ok(())
 }
 
 /// `lvscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let world = session.look()?;
-    for view in session.views(&world) {
+    let inventory = session.look()?;
+    for view in session.views(&inventory) {
         let group = view.group;
         session.warn_missing_pvs(group);
         if group.flags.has(&Flags::EXPORTED) {
@@ -120,11 +120,11 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
             let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
-            let is_naming = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
-            if !is_visible && (is_naming || !session.given.has("all")) {
+            let is_link = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
+            if !is_visible && (is_link || !session.given.has("all")) {
                 continue;
             }
-            let state = if world.states.is_active(group, lv) { "ACTIVE  " } else { "inactive" };
+            let state = if inventory.states.is_active(group, lv) { "ACTIVE  " } else { "inactive" };
             let role = if clvm_volume::snapshot::has_snapshots(group, &lv.name) {
                 "Original"
             } else if clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some() {

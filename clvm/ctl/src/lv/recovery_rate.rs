@@ -15,23 +15,23 @@ pub fn set(given: &ParsedArgs, lv: &mut LogicalVolume, path: &str) -> CommandRes
         let sectors = given.sectors(name, 'k');
         sectors.map(|sectors| u32::try_from(sectors / 2).unwrap_or(u32::MAX))
     };
-    let (least, most) = (rate("minrecoveryrate"), rate("maxrecoveryrate"));
-    if least.or(most).is_none() {
+    let (min_rate, max_rate) = (rate("minrecoveryrate"), rate("maxrecoveryrate"));
+    if min_rate.or(max_rate).is_none() {
         return Ok(());
     }
     let mut is_raid = false;
     for segment in &mut lv.segments {
         let SegmentKind::Raid(raid) = &mut segment.kind else { continue };
         is_raid = true;
-        for (rate, place) in [(least, &mut raid.min_recovery_rate), (most, &mut raid.max_recovery_rate)] {
+        for (rate, field) in [(min_rate, &mut raid.min_recovery_rate), (max_rate, &mut raid.max_recovery_rate)] {
             if let Some(rate) = rate {
-                *place = Some(rate).filter(|rate| *rate > 0);
+                *field = Some(rate).filter(|rate| *rate > 0);
             }
         }
-        if raid.max_recovery_rate.is_some_and(|most| raid.min_recovery_rate > Some(most)) {
+        if raid.max_recovery_rate.is_some_and(|max_rate| raid.min_recovery_rate > Some(max_rate)) {
             return Err(CommandError::failed("Minimum recovery rate cannot be higher than maximum."));
         }
     }
-    let words = format!("Unable to change the recovery rate of non-RAID logical volume {path}.");
-    if is_raid { Ok(()) } else { Err(CommandError::failed(words)) }
+    let message = format!("Unable to change the recovery rate of non-RAID logical volume {path}.");
+    if is_raid { Ok(()) } else { Err(CommandError::failed(message)) }
 }

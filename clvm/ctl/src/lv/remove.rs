@@ -22,28 +22,28 @@ pub struct RemovalPlan {
 /// `lvremove`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
         let mut done = Ok(());
-        let mut sure = Vec::new();
+        let mut confirmed = Vec::new();
         for lv in lvs {
-            match is_sure(session, &world, group, lv) {
-                Ok(()) => sure.push(lv.clone()),
-                Err(fail) => done = Err(session.print_failure(fail)),
+            match is_sure(session, &inventory, group, lv) {
+                Ok(()) => confirmed.push(lv.clone()),
+                Err(error) => done = Err(session.print_failure(error)),
             }
         }
-        if sure.is_empty() {
+        if confirmed.is_empty() {
             return done;
         }
-        let taken = plan_lv_removals(session, &world, group, &sure)?;
+        let plan = plan_lv_removals(session, &inventory, group, &confirmed)?;
         // A volume that could not be removed was reported, and must also fail the command.
-        if !sure.iter().all(|lv| taken.gone.contains(lv)) {
+        if !confirmed.iter().all(|lv| plan.gone.contains(lv)) {
             done = Err(CommandError::said(5));
         }
-        session.check_change(&world, Some(group), Some(&taken.next))?;
-        deactivate(session, &world, group, &taken.active)?;
-        session.commit(&world, Some(group), Some(&taken.next))?;
-        taken
+        session.check_change(&inventory, Some(group), Some(&plan.next))?;
+        deactivate(session, &inventory, group, &plan.active)?;
+        session.commit(&inventory, Some(group), Some(&plan.next))?;
+        plan
             .gone
             .iter()
             .for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
@@ -54,7 +54,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// Refuses an LV that is in use. Asks for confirmation if the LV is active or has dependent volumes.
 fn is_sure(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult {
@@ -66,7 +66,7 @@ fn is_sure(
     // A pool's volumes are removed with it, so check their users instead of the pool's.
     let used = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));
     if let Some(active) =
-        used.filter_map(|lv| world.states.active(lv)).find(|active| !active.users.is_empty())
+        used.filter_map(|lv| inventory.states.active(lv)).find(|active| !active.users.is_empty())
     {
         return Err(CommandError::failed(format!(
             "Logical volume {}/{} in use: {}.",
@@ -79,25 +79,25 @@ fn is_sure(
         *other != name && clvm_volume::snapshot::snapshot_of_cow_store(group, other).is_some()
     };
     let snapshots = dependents.iter().filter(is_snapshot).count();
-    if !is_pool && snapshots > 0 && world.states.active(lv).is_none() && !is_forced {
-        let question = format!(
+    if !is_pool && snapshots > 0 && inventory.states.active(lv).is_none() && !is_forced {
+        let prompt = format!(
             "Do you really want to remove logical volume origin {path} with {snapshots} snapshot(s)? [y/n]: "
         );
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
     let dependents = dependents.len();
     if is_pool && dependents > 0 && !is_forced {
-        let question =
+        let prompt =
             format!("Removing pool {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
-    if world.states.active(lv).is_some() && !is_forced {
-        let question = format!("Do you really want to remove active logical volume {path}? [y/n]: ");
-        if !session.is_sure(&question) {
+    if inventory.states.active(lv).is_some() && !is_forced {
+        let prompt = format!("Do you really want to remove active logical volume {path}? [y/n]: ");
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
@@ -110,25 +110,25 @@ fn is_sure(
 /// Another program has activated one of the LVs.
 pub fn plan_lv_removals(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult<RemovalPlan> {
-    let mut taken = RemovalPlan { next: group.clone(), gone: Vec::new(), active: Vec::new() };
+    let mut plan = RemovalPlan { next: group.clone(), gone: Vec::new(), active: Vec::new() };
     for name in lvs.iter().filter(|name| group.lv(name).is_some()) {
-        if taken.gone.contains(name) {
+        if plan.gone.contains(name) {
             continue;
         }
-        let all: Vec<String> = dependents(&taken.next, name).into_iter().chain([name.clone()]).collect();
+        let all: Vec<String> = dependents(&plan.next, name).into_iter().chain([name.clone()]).collect();
         let known = all.iter().filter_map(|name| group.lv(name));
-        known.clone().try_for_each(|lv| check_dm_extents_kept(world, group, lv))?;
-        match remove(&taken.next, name) {
+        known.clone().try_for_each(|lv| check_dm_extents_kept(inventory, group, lv))?;
+        match remove(&plan.next, name) {
             Ok(next) => {
-                taken
+                plan
                     .active
-                    .extend(known.filter(|lv| world.states.active(lv).is_some()).map(|lv| lv.name.clone()));
-                taken.next = next;
-                taken.gone.extend(all);
+                    .extend(known.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()));
+                plan.next = next;
+                plan.gone.extend(all);
             }
             Err(clvm_volume::VgChangeError::Locked(what, name)) => {
                 session.warn(&format!("Can't {what} locked logical volume {}/{name}.", group.name));
@@ -136,5 +136,5 @@ pub fn plan_lv_removals(
             Err(refusal) => drop(session.print_failure(refusal.into())),
         }
     }
-    if taken.gone.is_empty() && !lvs.is_empty() { Err(CommandError::said(5)) } else { Ok(taken) }
+    if plan.gone.is_empty() && !lvs.is_empty() { Err(CommandError::said(5)) } else { Ok(plan) }
 }

@@ -36,7 +36,7 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     run(session, ResizeDirection::Any)
 }
 
-fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandResult {
+fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> CommandResult {
     let operands = session.given.operands.clone();
     let given = &session.given;
     let is_sized = given.has_any(&["size", "extents", "poolmetadatasize", "usepolicies"]);
@@ -47,23 +47,23 @@ fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandRes
         return Err(session.usage("Please specify either size or extents (not both)."));
     }
     let (group, name) = super::one(session, operand)?;
-    let (_locks, world) = session.begin(&[&group])?;
-    let group = session.group(&world, &group)?;
+    let (_locks, inventory) = session.begin(&[&group])?;
+    let group = session.group(&inventory, &group)?;
     let missing =
         || CommandError::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
     let lv = group.lv(&name).ok_or_else(missing)?;
     check_layout(session, group, lv)?;
     let policy = FsPolicy::of(session, group, lv);
     let file_system = match policy {
-        FsPolicy::Resize if !session.is_test() => Some(ResizableFs::of(session, &world, group, lv)?),
+        FsPolicy::Resize if !session.is_test() => Some(ResizableFs::of(session, &inventory, group, lv)?),
         _ => None,
     };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     // The volumes to resize: the named one, its pool metadata, or both.
     let mut targets = Vec::new();
     if session.given.has_any(&["size", "extents"]) || !session.given.has("poolmetadatasize") {
-        let Some(wish) = wish(session, &world, group, lv, sized(group, lv))? else { return Ok(()) };
-        targets.push((name, wish));
+        let Some(request) = wish(session, &inventory, group, lv, sized(group, lv))? else { return Ok(()) };
+        targets.push((name, request));
     }
     if let Some(size) = session.given.value("poolmetadatasize") {
         let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
@@ -73,33 +73,33 @@ fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandRes
         ));
     }
     let mut next = group.clone();
-    for (name, wish) in &targets {
-        next = plan(session, &world, &next, (name, wish), way, &pvs)?;
+    for (name, request) in &targets {
+        next = plan(session, &inventory, &next, (name, request), direction, &pvs)?;
     }
     let extents = |group: &VolumeGroup, name: &str| group.lv(name).map_or(0, |lv| sized(group, lv));
     let sectors = u64::from(extents(&next, &lv.name)) * u64::from(group.extent_size);
-    let is_less = extents(&next, &lv.name) < sized(group, lv);
-    if is_less {
-        session.check_change(&world, Some(group), Some(&next))?;
-        check_reduction(session, &world, group, lv, sectors, policy)?;
+    let is_reduction = extents(&next, &lv.name) < sized(group, lv);
+    if is_reduction {
+        session.check_change(&inventory, Some(group), Some(&next))?;
+        check_reduction(session, &inventory, group, lv, sectors, policy)?;
         file_system.iter().try_for_each(|file_system| file_system.shrink(sectors))?;
     }
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
     for (name, _) in &targets {
         let (old, new) = (extents(group, name), extents(&next, name));
-        let how = match new == old {
+        let change = match new == old {
             true => format!("unchanged from {} ({old} extents)", size(old)),
             false => format!("changed from {} ({old} extents) to {} ({new} extents)", size(old), size(new)),
         };
-        session.say(&format!("Size of logical volume {}/{name} {how}.", group.name));
+        session.say(&format!("Size of logical volume {}/{name} {change}.", group.name));
     }
     let name = targets.first().map_or(&lv.name, |(name, _)| name);
-    if !is_less {
+    if !is_reduction {
         super::thin_messages::warn_overprovisioned(session, &next, name);
     }
     session.say(&format!("Logical volume {}/{name} successfully resized.", group.name));
-    file_system.filter(|_| !is_less).map_or(Ok(()), |file_system| file_system.grow(sectors))
+    file_system.filter(|_| !is_reduction).map_or(Ok(()), |file_system| file_system.grow(sectors))
 }
 
 /// What happens to the file system on the volume.
@@ -154,7 +154,7 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
         session.given.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
     {
         return Err(CommandError::failed(format!(
-            "Cannot extend {path} with segment type {wanted}: it has another type."
+            "Cannot extend {path} with segment type {wanted}: the volume has a different type."
         )));
     }
     let mirrors = clvm_volume::convert::images(group, &extended.name).len().saturating_sub(1);
@@ -169,43 +169,43 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
 /// Plans the new size of one volume.
 fn plan(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
-    (name, wish): (&str, &RequestedSize),
-    way: ResizeDirection,
+    (name, request): (&str, &RequestedSize),
+    direction: ResizeDirection,
     pvs: &[&str],
 ) -> CommandResult<VolumeGroup> {
     let lv = crate::operands::lv(group, name)?;
     let (extents, choice) = (sized(group, lv), session.choice(group, pvs)?);
-    let is_less = match (way, wish.sign) {
+    let is_reduction = match (direction, request.sign) {
         (ResizeDirection::Up, ValueSign::Less) | (ResizeDirection::Down, ValueSign::More) => {
             return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));
         }
         (ResizeDirection::Up, _) | (_, ValueSign::More) => false,
         (ResizeDirection::Down, _) | (_, ValueSign::Less) => true,
-        (ResizeDirection::Any, ValueSign::To) => wish.extents(session, (group, lv), &choice)? < extents,
+        (ResizeDirection::Any, ValueSign::To) => request.extents(session, (group, lv), &choice)? < extents,
     };
-    if is_less {
+    if is_reduction {
         if !pvs.is_empty() {
             session.warn("WARNING: Ignoring PVs on command line when reducing.");
         }
-        let asked = wish.extents(session, (group, lv), &choice)?;
-        return less(world, group, lv, (wish.sign, asked), extents);
+        let requested = request.extents(session, (group, lv), &choice)?;
+        return less(inventory, group, lv, (request.sign, requested), extents);
     }
     // If both sizes are given, --stripes applies only to the pool's data.
     let is_second = session.given.has("poolmetadatasize")
         && session.given.has_any(&["size", "extents"])
         && name.ends_with("_tmeta");
     let stripes = stripes(session, extended(group, lv)).filter(|_| !is_second);
-    let wish = ExtendLv {
+    let request = ExtendLv {
         name,
-        size: wish.amount,
-        is_added: wish.sign == ValueSign::More,
+        size: request.amount,
+        is_added: request.sign == ValueSign::More,
         stripes,
         choice,
         allocation: session.policy(),
     };
-    session.plan(|occasion| match grow(group, &wish, occasion) {
+    session.plan(|context| match grow(group, &request, context) {
         Err(VgChangeError::LargestStore(_)) => Ok(group.clone()),
         grown => grown,
     })
@@ -222,16 +222,16 @@ fn stripes(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> Option<(usiz
 /// Checks that reducing `lv` to `sectors` loses nothing, or that the user accepts the loss.
 fn check_reduction(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     sectors: u64,
     policy: FsPolicy,
 ) -> CommandResult {
     if policy == FsPolicy::CheckSize {
-        super::check_size::check_contents_fit(world, group, lv, sectors * SECTOR_BYTES)?;
+        super::check_size::check_contents_fit(inventory, group, lv, sectors * SECTOR_BYTES)?;
     }
-    if world.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
+    if inventory.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
         return Ok(());
     }
     let (path, size) = (format!("{}/{}", group.name, lv.name), Units::usual().long(sectors));
@@ -282,7 +282,7 @@ impl RequestedSize {
             SizeSpec::Extents(extents) => Ok(extents),
             SizeSpec::Sectors(sectors) => Ok(whole_extents(self.sign, sectors, group.extent_size.into())),
             share => {
-                let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
+                let all = session.plan(|context| share.new_extents(group, choice, context))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
                     // A percentage covers all images together.
                     Some(SegmentKind::Raid(raid)) => (all / raid.legs.len().max(1) as u32).max(1),
@@ -296,7 +296,7 @@ impl RequestedSize {
 /// Returns the requested size change, or `None` if `--usepolicies` finds the usage within lvm.conf's threshold.
 fn wish(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     extents: u32,
@@ -307,21 +307,21 @@ fn wish(
         return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
     if let Some(text) = given.value("extents") {
-        let asked = options::extents(text).map_err(|_| CommandError::said(3))?;
+        let requested = options::extents(text).map_err(|_| CommandError::said(3))?;
         let of_extents = |extents: u32| {
-            SizeSpec::Extents(whole_extents(asked.sign, u64::from(extents) * u64::from(asked.number), 100))
+            SizeSpec::Extents(whole_extents(requested.sign, u64::from(extents) * u64::from(requested.number), 100))
         };
         let origin = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
             .and_then(|snapshot| group.lv(&snapshot.origin));
-        let amount = match asked.percent_of {
-            None => SizeSpec::Extents(asked.number),
-            Some("FREE") => SizeSpec::PercentFree(asked.number),
-            Some("PVS") => SizeSpec::PercentPvs(asked.number),
-            Some("VG") => SizeSpec::PercentGroup(asked.number),
+        let amount = match requested.percent_of {
+            None => SizeSpec::Extents(requested.number),
+            Some("FREE") => SizeSpec::PercentFree(requested.number),
+            Some("PVS") => SizeSpec::PercentPvs(requested.number),
+            Some("VG") => SizeSpec::PercentGroup(requested.number),
             Some("ORIGIN") => of_extents(origin.map_or(0, LogicalVolume::extents)),
             Some(_) => of_extents(extents),
         };
-        return Ok(Some(RequestedSize { sign: asked.sign, amount }));
+        return Ok(Some(RequestedSize { sign: requested.sign, amount }));
     }
     if !given.has("usepolicies") {
         // With only PVs given, use all of their free space.
@@ -334,29 +334,29 @@ fn wish(
         Ok(u32::try_from(set).unwrap_or(0))
     };
     let policy = AutoextendPolicy { threshold: percent("threshold")?, percent: percent("percent")? };
-    let full = world.states.active(lv).and_then(|active| active.data).unwrap_or(0);
+    let full = inventory.states.active(lv).and_then(|active| active.data).unwrap_or(0);
     Ok(policy
         .size(extents, full)
         .map(|size| RequestedSize { sign: ValueSign::To, amount: SizeSpec::Extents(size) }))
 }
 
 fn less(
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    (sign, asked): (ValueSign, u32),
+    (sign, requested): (ValueSign, u32),
     extents: u32,
 ) -> CommandResult<VolumeGroup> {
     let path = format!("{}/{}", group.name, lv.name);
     let new = match sign {
-        ValueSign::To => asked,
-        _ if asked >= extents => {
+        ValueSign::To => requested,
+        _ if requested >= extents => {
             return Err(CommandError::failed(format!("Unable to reduce {path} below 1 extent.")));
         }
-        _ => extents - asked,
+        _ => extents - requested,
     };
-    crate::vg_commit::check_dm_extents_kept(world, group, lv)?;
-    let active = world.states.active(lv);
+    crate::vg_commit::check_dm_extents_kept(inventory, group, lv)?;
+    let active = inventory.states.active(lv);
     let used = active.and_then(|active| active.held_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
     Ok(shrink(group, &lv.name, new, used)?)
 }

@@ -55,13 +55,13 @@ impl ExclusiveActivation {
     /// Fails if another node has the volume active, because that node may have the file system mounted.
     fn take(
         session: &CommandSession<'_, '_>,
-        world: &Inventory,
+        inventory: &Inventory,
         group: &VolumeGroup,
         lv: &LogicalVolume,
     ) -> CommandResult<Self> {
         let request =
-            |share| crate::activate::request(session, world, group, std::slice::from_ref(&lv.name), share);
-        world.states.daemon.request::<api::Activate>(&request(ClusterActivation::Exclusive)).map_err(
+            |share| crate::activate::request(session, inventory, group, std::slice::from_ref(&lv.name), share);
+        inventory.states.daemon.request::<api::Activate>(&request(ClusterActivation::Exclusive)).map_err(
             |e| {
                 let advice = "Resize it where it is mounted, or deactivate the volume on the other nodes.";
                 CommandError {
@@ -70,7 +70,7 @@ impl ExclusiveActivation {
                 }
             },
         )?;
-        let was_shared = world.states.active(lv).is_some_and(|active| active.is_shared);
+        let was_shared = inventory.states.active(lv).is_some_and(|active| active.is_shared);
         Ok(ExclusiveActivation {
             root: session.t.root.clone(),
             restore: was_shared.then(|| request(ClusterActivation::Local)),
@@ -97,17 +97,17 @@ impl Drop for ResizableFs {
     }
 }
 
-fn failed(what: &str, why: impl Display) -> CommandError {
-    CommandError::failed(format!("{what}: {why}"))
+fn failed(what: &str, reason: impl Display) -> CommandError {
+    CommandError::failed(format!("{what}: {reason}"))
 }
 
-/// Runs a program whose output goes directly to the user. `good` lists the exit codes that mean success.
-fn run(program: &str, arguments: &[&str], good: &[i32]) -> CommandResult {
+/// Runs a program whose output goes directly to the user. `success_codes` lists the exit codes that mean success.
+fn run(program: &str, arguments: &[&str], success_codes: &[i32]) -> CommandResult {
     let status = Command::new(program).args(arguments).stdin(Stdio::null()).status();
     match status {
-        Ok(status) if status.code().is_some_and(|code| good.contains(&code)) => Ok(()),
+        Ok(status) if status.code().is_some_and(|code| success_codes.contains(&code)) => Ok(()),
         Ok(status) => Err(failed(&format!("{program} {}", arguments.join(" ")), status)),
-        Err(e) => Err(failed(program, format!("{e}: it is needed for this file system"))),
+        Err(e) => Err(failed(program, format!("{e}. This program is required to resize the file system."))),
     }
 }
 
@@ -118,9 +118,9 @@ fn kind(device: &Path, path: &str) -> CommandResult<FileSystemKind> {
     match String::from_utf8_lossy(&found.stdout).trim() {
         "ext2" | "ext3" | "ext4" => Ok(FileSystemKind::Ext),
         "xfs" => Ok(FileSystemKind::Xfs),
-        "" => Err(CommandError::failed(format!("No file system was found on {path}: leave --resizefs out."))),
+        "" => Err(CommandError::failed(format!("No file system found on {path}. Omit --resizefs."))),
         other => Err(CommandError::failed(format!(
-            "{path} has {other}: only ext2, ext3, ext4 and XFS are resized here."
+            "Cannot resize {other} on {path}: only ext2, ext3, ext4 and XFS are supported."
         ))),
     }
 }
@@ -140,21 +140,21 @@ impl ResizableFs {
     /// The volume has no resizable file system, or is not active.
     pub fn of(
         session: &CommandSession<'_, '_>,
-        world: &Inventory,
+        inventory: &Inventory,
         group: &VolumeGroup,
         lv: &LogicalVolume,
     ) -> CommandResult<ResizableFs> {
         let path = format!("{}/{}", group.name, lv.name);
-        if world.states.active(lv).is_none() {
+        if inventory.states.active(lv).is_none() {
             return Err(CommandError::failed(format!(
                 "Logical volume {path} must be activated before resizing filesystem."
             )));
         }
         let (t, name) = (&session.t, format!("/dev/{path}"));
         let all: Vec<Attachment> = t.ask("attachments", &(), tool::SHORT_REQUEST_TIMEOUT)?;
-        let there = all.into_iter().find(|attached| attached.name == name);
-        let is_made = there.is_none();
-        let attached = match there {
+        let existing = all.into_iter().find(|attached| attached.name == name);
+        let is_temporary = existing.is_none();
+        let attached = match existing {
             Some(attached) => attached,
             None => t.ask("attach", &json!({ "name": name }), tool::LONG_REQUEST_TIMEOUT)?,
         };
@@ -166,12 +166,12 @@ impl ResizableFs {
             mounted: mounted(&mounts, &attached.path),
             device: attached.path,
             is_unchecked: session.given.has("nofsck"),
-            temp_attachment_root: is_made.then(|| t.root.clone()),
+            temp_attachment_root: is_temporary.then(|| t.root.clone()),
             exclusive: None,
         };
         // e2fsck and an offline resize need exclusive use of the volume. An existing attachment counts as one user.
-        let users = world.states.active(lv).map_or(&[][..], |active| &active.users[..]);
-        if found.mounted.is_none() && users.len() > usize::from(!is_made) {
+        let users = inventory.states.active(lv).map_or(&[][..], |active| &active.users[..]);
+        if found.mounted.is_none() && users.len() > usize::from(!is_temporary) {
             return Err(CommandError::failed(format!(
                 "Cannot resize the file system of {path}, which is in use: {}. Resize it where it is mounted.",
                 users.join(", ")
@@ -193,7 +193,7 @@ impl ResizableFs {
             _ => {}
         }
         if found.mounted.is_none() && clvm_engine::is_clustered(group) {
-            found.exclusive = Some(ExclusiveActivation::take(session, world, group, lv)?);
+            found.exclusive = Some(ExclusiveActivation::take(session, inventory, group, lv)?);
         }
         Ok(found)
     }
@@ -218,12 +218,12 @@ impl ResizableFs {
     pub fn check_shrinkable(&self) -> CommandResult {
         match (self.kind, &self.mounted) {
             (FileSystemKind::Xfs, _) => {
-                Err(CommandError::failed(format!("{}: XFS cannot be made smaller.", self.name)))
+                Err(CommandError::failed(format!("Cannot reduce {}: XFS cannot be shrunk.", self.name)))
             }
             (FileSystemKind::Ext, Some(at)) => {
                 let at = at.display();
                 Err(CommandError::failed(format!(
-                    "{} is mounted at {at}: ext is made smaller while it is not mounted.",
+                    "Cannot reduce {} while it is mounted at {at}. Unmount it to shrink the ext file system.",
                     self.name
                 )))
             }
@@ -259,15 +259,15 @@ impl ResizableFs {
 
     /// Mounts an XFS file system temporarily, because XFS can grow only while mounted.
     fn grow_unmounted(&self) -> CommandResult {
-        let folder = std::env::temp_dir().join(format!("plinth-resize.{}", std::process::id()));
-        std::fs::create_dir(&folder).map_err(|e| failed(&folder.display().to_string(), e))?;
-        let at = folder.to_str().unwrap_or_default();
+        let directory = std::env::temp_dir().join(format!("plinth-resize.{}", std::process::id()));
+        std::fs::create_dir(&directory).map_err(|e| failed(&directory.display().to_string(), e))?;
+        let at = directory.to_str().unwrap_or_default();
         let done = run("mount", &["-t", "xfs", self.device(), at], &[0]).and_then(|()| {
             let grown = run("xfs_growfs", &[at], &[0]);
             run("umount", &[at], &[0]).and(grown)
         });
         // This fails, leaving the directory, if the file system is still mounted.
-        let _ = std::fs::remove_dir(&folder);
+        let _ = std::fs::remove_dir(&directory);
         done
     }
 
@@ -282,7 +282,7 @@ impl ResizableFs {
                 return Ok(());
             }
             if Instant::now() >= until {
-                return Err(failed(self.device(), "the kernel does not take its new size"));
+                return Err(failed(self.device(), "timed out waiting for the kernel to see the new size"));
             }
             std::thread::sleep(SIZE_POLL_INTERVAL);
         }

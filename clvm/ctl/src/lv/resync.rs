@@ -15,7 +15,7 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// The LV is not a raid1, is in use, or its first image may be out of date.
 pub fn run(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
 ) -> CommandResult {
@@ -25,18 +25,18 @@ pub fn run(
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
         _ => {
             return Err(CommandError::failed(format!(
-                "Command not permitted on LV {path}: only a raid1 has images to copy."
+                "Command not permitted on LV {path}: only raid1 volumes can be resynced."
             )));
         }
     };
     clvm_volume::group::check_no_missing_pvs(group)?;
-    if !world
+    if !inventory
         .states
         .active(lv)
         .is_some_and(|active| active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none())
     {
-        let why = "only then it is known that its first image has all data";
-        return Err(CommandError::failed(format!("{path} must be active and in sync for that: {why}.")));
+        let reason = "otherwise its first image may be out of date";
+        return Err(CommandError::failed(format!("{path} must be active and in sync before a resync: {reason}.")));
     }
     if !session
         .is_sure(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))
@@ -48,13 +48,13 @@ pub fn run(
         lv.flags.set(&Flags::NOTSYNCED, false);
     }
     let names = [name.to_owned()];
-    deactivate(session, world, group, &names)?;
+    deactivate(session, inventory, group, &names)?;
     // An image whose log is zeroed is treated as new.
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
-    let done = session.commit(world, Some(group), Some(&next)).and_then(|()| {
-        zero_stripe_starts(&world.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
+    let done = session.commit(inventory, Some(group), Some(&next)).and_then(|()| {
+        zero_stripe_starts(&inventory.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
     });
-    let again = activate_as(session, world, group, &names, ClusterActivation::Exclusive);
-    done.and(again)
+    let reactivated = activate_as(session, inventory, group, &names, ClusterActivation::Exclusive);
+    done.and(reactivated)
 }

@@ -15,14 +15,14 @@ pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeG
     if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
         let units = Units::usual();
         let chunk = u64::from(pool.chunk_size);
-        let (chunk, most) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
-        session.say(&format!("Thin pool volume with chunk size {chunk} can address at most {most} of data."));
+        let (chunk, max_size) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
+        session.say(&format!("Thin pool volume with chunk size {chunk} can address at most {max_size} of data."));
     }
 }
 
 /// Warns about over-provisioning if `lv` is a thin volume or a pool.
 pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &str) {
-    let own = match kind(group, lv) {
+    let pool_name = match kind(group, lv) {
         Some(SegmentKind::Thin(thin)) => thin.pool.as_str(),
         Some(SegmentKind::ThinPool(_)) => lv,
         _ => return,
@@ -30,36 +30,36 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     let extent = u64::from(group.extent_size);
     let sectors = |lv: &clvm_metadata::LogicalVolume| u64::from(lv.extents()) * extent;
     // The total size of the selected pools, and the total virtual size of their volumes.
-    let sums = |is_meant: &dyn Fn(&str) -> bool| {
+    let sums = |is_selected: &dyn Fn(&str) -> bool| {
         let mut sums = (0, 0);
         for lv in &group.lvs {
             match lv.segments.first().map(|segment| &segment.kind) {
-                Some(SegmentKind::ThinPool(_)) if is_meant(&lv.name) => sums.0 += sectors(lv),
-                Some(SegmentKind::Thin(thin)) if is_meant(&thin.pool) => sums.1 += sectors(lv),
+                Some(SegmentKind::ThinPool(_)) if is_selected(&lv.name) => sums.0 += sectors(lv),
+                Some(SegmentKind::Thin(thin)) if is_selected(&thin.pool) => sums.1 += sectors(lv),
                 _ => {}
             }
         }
         sums
     };
-    let (has, promised) = sums(&|pool| pool == own);
-    if promised <= has {
+    let (pool_size, virtual_size) = sums(&|pool| pool == pool_name);
+    if virtual_size <= pool_size {
         return;
     }
-    let (has, promised) = sums(&|_| true);
-    if promised <= has {
+    let (pool_size, virtual_size) = sums(&|_| true);
+    if virtual_size <= pool_size {
         return;
     }
-    let percent = |name: &str, usual: u64| session.conf.text(name).parse().unwrap_or(usual);
-    let is_late = percent("activation/thin_pool_autoextend_threshold", 100) > 99;
-    let is_still = percent("activation/thin_pool_autoextend_percent", 20) == 0;
+    let percent = |name: &str, default: u64| session.conf.text(name).parse().unwrap_or(default);
+    let has_no_threshold = percent("activation/thin_pool_autoextend_threshold", 100) > 99;
+    let has_no_increment = percent("activation/thin_pool_autoextend_percent", 20) == 0;
     let view = VgView::of(group);
     let (all, free) = (view.sectors(view.extents()), view.sectors(view.free()));
-    let (also, size) = if all < promised {
+    let (also, size) = if all < virtual_size {
         (" and the size of whole volume group", all)
-    } else if free < promised {
+    } else if free < virtual_size {
         (if free == 0 { "" } else { " and the amount of free space in volume group" }, free)
-    } else if is_late || is_still {
-        ("", has)
+    } else if has_no_threshold || has_no_increment {
+        ("", pool_size)
     } else {
         return;
     };
@@ -70,22 +70,22 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     let pools = if group.lvs.iter().filter(is_pool).count() > 1 {
         "pools".to_owned()
     } else {
-        format!("pool {}/{own}", group.name)
+        format!("pool {}/{pool_name}", group.name)
     };
     session.warn(&format!(
         "WARNING: Sum of all thin volume sizes ({}) exceeds the size of thin {pools}{also} ({size}).",
-        units.long(promised)
+        units.long(virtual_size)
     ));
-    if is_late || is_still {
+    if has_no_threshold || has_no_increment {
         session.say("WARNING: You have not turned on protection against thin pools running out of space.");
     }
-    if is_late {
+    if has_no_threshold {
         session.say(
             "WARNING: Set activation/thin_pool_autoextend_threshold below 100 to trigger automatic extension of thin pools before they get \
              full.",
         );
     }
-    if is_still {
+    if has_no_increment {
         session.say(
             "WARNING: Set activation/thin_pool_autoextend_percent above 0 to specify by how much to extend thin pools reaching the threshold.",
         );

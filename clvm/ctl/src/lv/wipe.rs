@@ -13,8 +13,8 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 const ZEROED_BYTES: usize = 4096;
 
 /// The device of an active volume, if a node daemon runs.
-pub fn device(world: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
-    let DaemonState::Runs(root) = &world.states.daemon else { return None };
+pub fn device(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
+    let DaemonState::Runs(root) = &inventory.states.daemon else { return None };
     let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
     let name = format!("/dev/{}/{name}", group.name);
     let device =
@@ -37,34 +37,34 @@ pub struct WipeOptions {
 /// The user declines to wipe a signature, or the volume cannot be written.
 pub fn wipe(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
-    what: WipeOptions,
+    options: WipeOptions,
 ) -> CommandResult {
-    let Some(device) = device(world, group, name).filter(|_| what != WipeOptions::default()) else {
+    let Some(device) = device(inventory, group, name).filter(|_| options != WipeOptions::default()) else {
         return Ok(());
     };
     let (path, size) = (device.name(), device.size_bytes());
     let failed =
         |e: std::io::Error| CommandError::failed(format!("Failed to wipe start of new LV {path}: {e}"));
-    if what.signatures {
+    if options.signatures {
         let found = signatures::find(&device).map_err(failed)?;
         for signature in &found {
-            let signs =
+            let detected =
                 format!("{} signature detected on {path} at offset {}", signature.name, signature.offset);
-            if !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: ")) {
-                let words = format!("Aborted wiping of {}.", signature.name);
+            if !session.is_sure(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
+                let message = format!("Aborted wiping of {}.", signature.name);
                 return Err(CommandError {
                     code: 5,
-                    lines: vec![words, "Aborting. Failed to wipe start of new LV.".to_owned()],
+                    lines: vec![message, "Aborting. Failed to wipe start of new LV.".to_owned()],
                 });
             }
             session.say(&format!("Wiping {} signature on {path}.", signature.name));
         }
         signatures::wipe(&device, &found).map_err(failed)?;
     }
-    if !what.start {
+    if !options.start {
         return device.flush().map_err(failed);
     }
     let zeroes = vec![0; ZEROED_BYTES.min(usize::try_from(size).unwrap_or(ZEROED_BYTES))];

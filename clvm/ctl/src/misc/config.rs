@@ -47,18 +47,18 @@ fn output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
 }
 
 fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let idle: Vec<String> = session.conf.idle().into_iter().map(str::to_owned).collect();
+    let ineffective: Vec<String> = session.conf.idle().into_iter().map(str::to_owned).collect();
     let unknown: Vec<String> = session.conf.unknown().into_iter().map(str::to_owned).collect();
-    if !idle.is_empty() {
-        session.say(&format!("Without an effect here: {}", idle.join(", ")));
+    if !ineffective.is_empty() {
+        session.say(&format!("Settings that have no effect in Plinth: {}", ineffective.join(", ")));
     }
     let unsupported = session.conf.unsupported();
     for (name, _, hint) in &unsupported {
         session.warn(&format!("Configuration setting \"{name}\" is not supported with this value: {hint}."));
     }
     for name in &unknown {
-        let why = if name.contains('/') { "Not known to lvm2." } else { "It's not part of any section." };
-        session.warn(&format!("Configuration setting \"{name}\" invalid. {why}"));
+        let reason = if name.contains('/') { "It is not an lvm2 setting." } else { "It's not part of any section." };
+        session.warn(&format!("Configuration setting \"{name}\" invalid. {reason}"));
     }
     if unknown.is_empty() && unsupported.is_empty() {
         session.say("LVM configuration valid.");
@@ -76,14 +76,14 @@ fn value(value: &Value<'_>) -> String {
 }
 
 /// Formats a setting as `name=value`.
-fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
-    let equals = if has_blanks { " = " } else { "=" };
+fn line(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
+    let equals = if has_spaces { " = " } else { "=" };
     let values = match item {
         Item::Value(one) => value(one),
-        Item::List { values, .. } if values.len() == 1 && !has_blanks => value(&values[0]),
+        Item::List { values, .. } if values.len() == 1 && !has_spaces => value(&values[0]),
         Item::List { values, .. } => {
             let all: Vec<String> = values.iter().map(value).collect();
-            if has_blanks { format!("[ {} ]", all.join(", ")) } else { format!("[{}]", all.join(",")) }
+            if has_spaces { format!("[ {} ]", all.join(", ")) } else { format!("[{}]", all.join(",")) }
         }
         Item::Section(_) => String::new(),
     };
@@ -92,7 +92,7 @@ fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
 
 /// Prints the named settings or sections.
 fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> CommandResult {
-    let has_blanks = session.given.has("withspaces");
+    let has_spaces = session.given.has("withspaces");
     let (mut text, mut done) = (String::new(), Ok(()));
     for name in names {
         let set = session.conf.set().iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
@@ -103,7 +103,7 @@ fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> 
         };
         let key = name.rsplit('/').next().unwrap_or(name);
         if let Some(item) = found {
-            let shown = line(key, &item, has_blanks);
+            let shown = line(key, &item, has_spaces);
             text.push_str(&format!("{shown}\n"));
         } else if session.conf.sections().contains(name) {
             text.push_str(&section(session, name, kind == "diff"));
@@ -117,13 +117,13 @@ fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> 
 }
 
 fn section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> String {
-    let has_blanks = session.given.has("withspaces");
+    let has_spaces = session.given.has("withspaces");
     let prefix = format!("{name}/");
     let mut text = format!("{name} {{\n");
     for (set, item) in session.conf.set() {
         let Some(key) = set.strip_prefix(&prefix).filter(|key| !key.contains('/')) else { continue };
         if !is_diff || default(set).as_ref() != Some(item) {
-            text.push_str(&format!("\t{}\n", line(key, item, has_blanks)));
+            text.push_str(&format!("\t{}\n", line(key, item, has_spaces)));
         }
     }
     text + "}\n"
@@ -141,7 +141,7 @@ fn current(session: &CommandSession<'_, '_>, is_diff: bool) -> String {
 
 /// Formats every setting that has a value.
 fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
-    let has_blanks = session.given.has("withspaces");
+    let has_spaces = session.given.has("withspaces");
     let mut text = String::new();
     for (section, keys) in all() {
         text.push_str(&format!("{section} {{\n"));
@@ -150,7 +150,7 @@ fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
             let item = if is_full { session.conf.get(&name) } else { default(&name) };
             if let Some(item) = item {
                 let mark = if is_full { "" } else { "# " };
-                text.push_str(&format!("\t{mark}{}\n", line(key, &item, has_blanks)));
+                text.push_str(&format!("\t{mark}{}\n", line(key, &item, has_spaces)));
             }
         }
         text.push_str("}\n");

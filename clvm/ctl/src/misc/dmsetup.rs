@@ -18,7 +18,8 @@ const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
 const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
-    Lists active volumes, or the disks below one, as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
+    Lists active volumes, or the disks that underlie one, like dmsetup. Other calls, and queries that match no Plinth volume, are \
+    passed to the host's dmsetup.\n";
 
 /// The volumes that a `dmsetup info` query selects.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,15 +29,15 @@ struct InfoQuery<'a> {
 }
 
 fn question(args: &[String]) -> Option<InfoQuery<'_>> {
-    let (mut words, mut select) = (args.iter().map(String::as_str), None);
+    let (mut remaining, mut select) = (args.iter().map(String::as_str), None);
     let [mut is_info, mut has_columns, mut is_bare] = [false; 3];
-    while let Some(word) = words.next() {
-        match word {
+    while let Some(arg) = remaining.next() {
+        match arg {
             "info" => is_info = true,
             "-c" | "-C" | "--columns" => has_columns = true,
             "--noheadings" => is_bare = true,
             "--noflush" => {}
-            "-S" | "--select" => select = words.next(),
+            "-S" | "--select" => select = remaining.next(),
             _ => return None,
         }
     }
@@ -56,12 +57,12 @@ fn question(args: &[String]) -> Option<InfoQuery<'_>> {
 /// Parses `deps -o blkdevname NAME` into VG and LV names. Only names can be listed, because the daemon's disks have no device
 /// numbers.
 fn dependent(args: &[String]) -> Option<(String, String)> {
-    let (mut words, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
-    while let Some(word) = words.next() {
-        match word {
-            "-o" | "--options" => by = words.next(),
-            _ if word.starts_with('-') => by = Some(word.strip_prefix("-o")?),
-            _ => operands.push(word),
+    let (mut remaining, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
+    while let Some(arg) = remaining.next() {
+        match arg {
+            "-o" | "--options" => by = remaining.next(),
+            _ if arg.starts_with('-') => by = Some(arg.strip_prefix("-o")?),
+            _ => operands.push(arg),
         }
     }
     let (["deps", name], Some("blkdevname" | "devname")) = (&operands[..], by) else { return None };
@@ -90,8 +91,8 @@ fn line(volume: &ActiveVolume) -> String {
 }
 
 /// A volume whose users are waiting for the next node daemon still counts as active on this node.
-fn waiting(left: &Attachment) -> Option<ActiveVolume> {
-    let (group, name) = left.name.strip_prefix("/dev/")?.split_once('/')?;
+fn waiting(attachment: &Attachment) -> Option<ActiveVolume> {
+    let (group, name) = attachment.name.strip_prefix("/dev/")?.split_once('/')?;
     Some(ActiveVolume { group: group.to_owned(), name: name.to_owned(), ..ActiveVolume::default() })
 }
 
@@ -106,31 +107,31 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(&line);
             return 0;
         }
-        Err(why) => return report_unknown_state(&why.to_string(), t),
+        Err(reason) => return report_unknown_state(&reason.to_string(), t),
     }
-    let question = question(&args[1..]);
-    if let Some(InfoQuery { group, volume }) = question {
+    let query = question(&args[1..]);
+    if let Some(InfoQuery { group, volume }) = query {
         let active = match DaemonState::find(&t.root).map_err(|error| error.to_string()) {
-            Ok((DaemonState::Silent(why), ..)) | Err(why) => return report_unknown_state(&why, t),
+            Ok((DaemonState::Silent(reason), ..)) | Err(reason) => return report_unknown_state(&reason, t),
             Ok((DaemonState::Runs(_), active, _)) => active,
             Ok(_) => attach::left(&t.root).iter().filter_map(waiting).collect(),
         };
-        let is_meant =
+        let is_selected =
             |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);
-        let lines: String = active.iter().filter(is_meant).map(line).collect();
+        let lines: String = active.iter().filter(is_selected).map(line).collect();
         if !lines.is_empty() {
             t.print(&lines);
             return 0;
         }
     }
-    let place = DMSETUP_PATHS
+    let path = DMSETUP_PATHS
         .into_iter()
-        .map(|place| t.root.join(place.trim_start_matches('/')))
+        .map(|path| t.root.join(path.trim_start_matches('/')))
         .find(|p| is_program(p));
-    match (place, question) {
-        (Some(place), _) => {
-            let error = Command::new(&place).args(&args[1..]).exec();
-            t.complain(&format!("dmsetup: {}: {error}\n", place.display()));
+    match (path, query) {
+        (Some(path), _) => {
+            let error = Command::new(&path).args(&args[1..]).exec();
+            t.complain(&format!("dmsetup: {}: {error}\n", path.display()));
             1
         }
         (None, Some(_)) => {
@@ -138,15 +139,15 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         (None, None) => {
-            t.complain(&format!("dmsetup: the machine has none for this call\n{USAGE}"));
+            t.complain(&format!("dmsetup: unsupported call, and the host has no dmsetup to pass it to\n{USAGE}"));
             1
         }
     }
 }
 
 /// Reports that the daemon could not be queried, and returns the exit code.
-fn report_unknown_state(why: &str, t: &mut Terminal<'_>) -> i32 {
-    t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
+fn report_unknown_state(reason: &str, t: &mut Terminal<'_>) -> i32 {
+    t.complain(&format!("dmsetup: cannot determine which volumes are active: {reason}\n"));
     unknown_state_code(t.variable(UNKNOWN_STATE_VARIABLE))
 }
 
@@ -176,8 +177,8 @@ mod tests {
     #[test]
     fn only_fully_supported_queries_are_handled() {
         let args = |line: &str| line.split(';').map(str::to_owned).collect::<Vec<_>>();
-        let asked = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
-        assert_eq!(question(&asked), Some(InfoQuery { group: "a-b", volume: Some("c") }));
+        let query_args = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
+        assert_eq!(question(&query_args), Some(InfoQuery { group: "a-b", volume: Some("c") }));
         for other in ["ls", "remove;a", "info;-c;-S;vg_name=a", "info;-c;--noheadings;-S;vg_name=a && open=0"]
         {
             assert_eq!(question(&args(other)), None, "{other}");

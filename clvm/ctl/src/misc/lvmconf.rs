@@ -20,12 +20,12 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             (true, false) => 3,
             (false, true) => 1,
             _ => return Err(session.usage(
-                "One of --enable-cluster, --disable-cluster, --enable-halvm and --disable-halvm is needed.",
+                "Specify one of --enable-cluster, --disable-cluster, --enable-halvm or --disable-halvm.",
             )),
         };
     let path = session.given.value("file").map_or_else(|| session.conf.dir().join("lvm.conf"), PathBuf::from);
-    let failed = |why: &dyn std::fmt::Display| {
-        CommandError::failed(format!("{} is not changed: {why}", path.display()))
+    let failed = |reason: &dyn std::fmt::Display| {
+        CommandError::failed(format!("Cannot change {}: {reason}", path.display()))
     };
     // Edit the target of a symbolic link, so that the link is preserved.
     let real = path.canonicalize().unwrap_or_else(|_| path.clone());
@@ -34,9 +34,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         Err(e) if e.kind() == io::ErrorKind::NotFound && !session.given.has("file") => (Vec::new(), None),
         read => read.map_err(|e| failed(&e))?,
     };
-    let own = session.conf.dir().join("lvm.conf");
-    if real == own.canonicalize().unwrap_or(own) {
-        check_local_override(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|why| failed(&why))?;
+    let default_path = session.conf.dir().join("lvm.conf");
+    if real == default_path.canonicalize().unwrap_or(default_path) {
+        check_local_override(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|reason| failed(&reason))?;
     }
     // Map each byte to one character, which preserves any encoding.
     let new = with_locking_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
@@ -44,11 +44,11 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut conf = LvmConf::default();
     conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&new)).map_err(|e| failed(&e))?;
     if conf.text(LOCKING_TYPE_SETTING) != kind.to_string() {
-        return Err(failed(&format!("write locking_type = {kind} into its section global with an editor")));
+        return Err(failed(&format!("set locking_type = {kind} in its global section manually")));
     }
     if new != old && !session.is_test() {
-        let made = real.parent().map_or(Ok(()), state::make_dir);
-        made.and_then(|()| replace(&real, &new, before.as_ref())).map_err(|e| failed(&e))?;
+        let created = real.parent().map_or(Ok(()), state::make_dir);
+        created.and_then(|()| replace(&real, &new, before.as_ref())).map_err(|e| failed(&e))?;
     }
     Ok(())
 }
@@ -61,10 +61,10 @@ fn check_local_override(path: &Path, kind: u8) -> anyhow::Result<()> {
     };
     let (mut conf, name) = (LvmConf::default(), path.display());
     conf.add(&name.to_string(), &String::from_utf8_lossy(&text))?;
-    let said = conf.text(LOCKING_TYPE_SETTING);
-    if conf.set().iter().any(|(set, _)| set == LOCKING_TYPE_SETTING) && said != kind.to_string() {
+    let configured = conf.text(LOCKING_TYPE_SETTING);
+    if conf.set().iter().any(|(set, _)| set == LOCKING_TYPE_SETTING) && configured != kind.to_string() {
         return Err(anyhow::anyhow!(
-            "{name} says locking_type = {said}, and counts before it. --file {name} changes that one."
+            "{name} overrides it with locking_type = {configured}. Use --file {name} to change that file."
         ));
     }
     Ok(())

@@ -11,11 +11,12 @@ use crate::session::{CommandResult, CommandSession};
 pub fn devices(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = ["adddev", "deldev", "addpvid", "delpvid", "update", "check"];
     if session.given.has_any(&options) {
-        let words = "There is no devices file here: devices/filter and global_filter of lvm.conf say which devices are looked at.";
-        return Err(crate::session::CommandError::failed(words));
+        let message = "Cannot check or edit the devices file with this command. Use devices/filter and global_filter in lvm.conf to select \
+                 devices.";
+        return Err(crate::session::CommandError::failed(message));
     }
-    let world = session.look()?;
-    for (device, found) in world.looked.devices.iter().zip(&world.looked.found) {
+    let inventory = session.look()?;
+    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
         let Some(found) = found else { continue };
         let name = device.name();
         session.say(&format!(
@@ -33,9 +34,9 @@ fn plain(uuid: clvm_metadata::Uuid) -> String {
 /// Returns the version text: the lvm2 version that is emulated, and Plinth's own.
 pub fn version(has_library: bool) -> String {
     let library = if has_library { "  Library version: 1.02.187 (2022-11-10)\n" } else { "" };
-    let own = env!("CARGO_PKG_VERSION");
+    let plinth_version = env!("CARGO_PKG_VERSION");
     format!(
-        "  LVM version:     {}\n{library}  Configuration:   Plinth {own}, without device-mapper\n",
+        "  LVM version:     {}\n{library}  Configuration:   Plinth {plinth_version}, without device-mapper\n",
         crate::session::LVM2_VERSION
     )
 }

@@ -25,7 +25,7 @@ pub enum VolumeKind {
 impl VolumeKind {
     /// `None` if `--type` names a type that is not supported.
     pub fn of(given: &ParsedArgs) -> Option<VolumeKind> {
-        let has_agreed_size = given.has_any(&["size", "extents"]);
+        let has_size = given.has_any(&["size", "extents"]);
         let segment_type = match given.value("type") {
             Some(name) => name,
             None if given.has("snapshot") => "snapshot",
@@ -37,11 +37,11 @@ impl VolumeKind {
         Some(match segment_type {
             "linear" | "striped" => VolumeKind::Linear,
             "raid1" => VolumeKind::Raid1,
-            "snapshot" if has_agreed_size => VolumeKind::Snapshot,
+            "snapshot" if has_size => VolumeKind::Snapshot,
             "snapshot" => VolumeKind::ThinSnapshot,
             "thin-pool" => VolumeKind::Pool,
             "thin" if !given.has("virtualsize") => VolumeKind::ThinSnapshot,
-            "thin" if has_agreed_size => VolumeKind::PoolAndThin,
+            "thin" if has_size => VolumeKind::PoolAndThin,
             "thin" => VolumeKind::Thin,
             "zero" | "error" => VolumeKind::Virtual,
             _ => return None,

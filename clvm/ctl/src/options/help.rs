@@ -26,12 +26,12 @@ pub fn help(command: &LvmCommand) -> String {
                 }
                 OptionSupport::Harmless(_) => ignored.push(opt),
                 OptionSupport::Only(values, _) => {
-                    text.push_str(&format!("\t{:<44} only {}\n", shown(opt), values[0]));
+                    text.push_str(&format!("\t{:<44} Only {} is supported\n", shown(opt), values[0]));
                 }
                 OptionSupport::Unsupported(_) => rejected.push(opt),
             }
         }
-        for (title, options) in [("Accepted, without an effect here", ignored), ("Not supported", rejected)] {
+        for (title, options) in [("Accepted, but ignored", ignored), ("Not supported", rejected)] {
             if !options.is_empty() {
                 let names: Vec<String> = options.into_iter().map(|opt| format!("--{}", opt.name())).collect();
                 text.push_str(&format!("\t{title}: {}\n", names.join(" ")));

@@ -75,9 +75,9 @@ impl ParsedArgs {
         self.value(name).map(|value| value == "y" || value == "1")
     }
 
-    /// Returns the option's argument as a size in sectors. `usual` is the default unit.
-    pub fn sectors(&self, name: &str, usual: char) -> Option<u64> {
-        self.value(name).and_then(|text| size(text, usual).ok()).map(|(_, sectors)| sectors)
+    /// Returns the option's argument as a size in sectors. A number without a unit is in `default_unit`.
+    pub fn sectors(&self, name: &str, default_unit: char) -> Option<u64> {
+        self.value(name).and_then(|text| size(text, default_unit).ok()).map(|(_, sectors)| sectors)
     }
 
     /// Returns the option's argument as a number.
@@ -144,10 +144,10 @@ pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Opti
             ParsedOption::Option(code, value) => {
                 let Some((_, opt)) = built.options.iter().find(|(other, _)| *other == code) else { continue };
                 let value = value.unwrap_or_default();
-                if let Err(why) = check(opt.takes, &value) {
-                    let why: String = why.iter().map(|line| format!("  {line}\n")).collect();
+                if let Err(reason) = check(opt.takes, &value) {
+                    let reason: String = reason.iter().map(|line| format!("  {line}\n")).collect();
                     let what = format!("  Invalid argument for --{}: {value}\n", opt.name());
-                    t.complain(&format!("{why}{what}  Error during parsing of command line.\n"));
+                    t.complain(&format!("{reason}{what}  Error during parsing of command line.\n"));
                     return None;
                 }
                 given.options.push((opt.key, value));
@@ -159,10 +159,10 @@ pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Opti
 
 /// Removes hyphens within long options: as in lvm2, `--use-policies` means `--usepolicies`.
 fn without_hyphens(args: &[String]) -> Vec<String> {
-    let mut is_over = false;
+    let mut is_past_options = false;
     let one = |arg: &String| {
-        is_over |= arg == "--";
-        let Some(long) = arg.strip_prefix("--").filter(|_| !is_over) else { return arg.clone() };
+        is_past_options |= arg == "--";
+        let Some(long) = arg.strip_prefix("--").filter(|_| !is_past_options) else { return arg.clone() };
         let (name, value) = long.split_at(long.find('=').unwrap_or(long.len()));
         if OPTIONS.iter().any(|opt| opt.name() == name) {
             return arg.clone();
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn parse_errors_match_lvm2() {
         let end = "  Error during parsing of command line.\n";
-        for (line, words) in [
+        for (line, message) in [
             ("pvs --zork", "pvs: unrecognized option '--zork'\n"),
             (
                 "pvs --no",
@@ -214,7 +214,7 @@ mod tests {
         ] {
             let (given, err) = said(line);
             assert!(given.is_none());
-            assert_eq!(err, format!("{words}{end}"));
+            assert_eq!(err, format!("{message}{end}"));
         }
     }
 

@@ -30,34 +30,34 @@ pub struct ExtentsArg {
 
 /// Validates an option's argument. The error holds the lines that explain why it is invalid.
 pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
-    let wrong = |is_good: bool| if is_good { Ok(()) } else { Err(Vec::new()) };
+    let require = |is_valid: bool| if is_valid { Ok(()) } else { Err(Vec::new()) };
     match takes {
         // Units are validated later.
         ArgumentType::Nothing | ArgumentType::Text | ArgumentType::Units => Ok(()),
         ArgumentType::OneOf(words) if words.contains(&text) => Ok(()),
         ArgumentType::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
-        ArgumentType::Copies => wrong(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
-        ArgumentType::YesNo => wrong(["y", "n", "0", "1"].contains(&text)),
-        ArgumentType::Number => wrong(text.parse::<u32>().is_ok()),
-        ArgumentType::SignedNumber => wrong(number(text).is_some()),
+        ArgumentType::Copies => require(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
+        ArgumentType::YesNo => require(["y", "n", "0", "1"].contains(&text)),
+        ArgumentType::Number => require(text.parse::<u32>().is_ok()),
+        ArgumentType::SignedNumber => require(number(text).is_some()),
         ArgumentType::Size(unit) => match size(text, unit) {
             Ok((ValueSign::Less, _)) => Err(vec!["Size may not be negative.".to_owned()]),
             Ok(_) => Ok(()),
-            Err(why) => Err(vec![why.to_string()]),
+            Err(reason) => Err(vec![reason.to_string()]),
         },
-        ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why.to_string()]),
-        ArgumentType::Extents => extents(text).map(|_| ()).map_err(|why| why.into_iter().collect()),
+        ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|reason| vec![reason.to_string()]),
+        ArgumentType::Extents => extents(text).map(|_| ()).map_err(|reason| reason.into_iter().collect()),
         ArgumentType::Tag => {
-            let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
+            let is_tag_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
             let tag = text.strip_prefix('@').unwrap_or(text);
-            wrong(!tag.is_empty() && tag.bytes().all(is_uuid_char) && !tag.starts_with('-'))
+            require(!tag.is_empty() && tag.bytes().all(is_tag_char) && !tag.starts_with('-'))
         }
         ArgumentType::Policy => match text.parse::<Allocation>() {
             Ok(_) => Ok(()),
             Err(()) => Err(vec![format!("Unrecognised allocation policy {text}")]),
         },
-        ArgumentType::Permission => wrong(["r", "rw"].contains(&text)),
-        ArgumentType::Activation => wrong(
+        ArgumentType::Permission => require(["r", "rw"].contains(&text)),
+        ArgumentType::Activation => require(
             ["y", "n", "ay", "e", "ey", "en", "s", "sy", "sn", "l", "ly", "ln", "0", "1"].contains(&text),
         ),
     }
@@ -90,18 +90,18 @@ pub enum SizeError {
     TooBig,
 }
 
-/// Parses a size such as `1.5g`, `8192s` or `4` into sectors. `usual` is the default unit.
+/// Parses a size such as `1.5g`, `8192s` or `4` into sectors. A number without a unit is in `default_unit`.
 ///
 /// # Errors
 /// The size is invalid.
-pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), SizeError> {
+pub fn size(text: &str, default_unit: char) -> Result<(ValueSign, u64), SizeError> {
     let (sign, rest) = signed(text);
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
     let Ok(number) = rest[..end].parse::<f64>() else {
         return Err(SizeError::NoNumber);
     };
     let unit = match rest[end..].to_ascii_lowercase().as_str() {
-        "" => usual,
+        "" => default_unit,
         "b" => 'b',
         unit => {
             let mut letters = unit.chars();
@@ -176,13 +176,13 @@ mod tests {
         }
         assert_eq!(size("-4", 'k'), Ok((ValueSign::Less, 8)));
         assert_eq!(size("+4", 'k'), Ok((ValueSign::More, 8)));
-        for (text, why) in [
+        for (text, reason) in [
             ("x", "Size requires"),
             ("4x", "Can't parse"),
             ("99999999999g", "Size is too big"),
             ("5b", "Size is not"),
         ] {
-            assert!(size(text, 'm').unwrap_err().to_string().starts_with(why), "{text}");
+            assert!(size(text, 'm').unwrap_err().to_string().starts_with(reason), "{text}");
         }
     }
 

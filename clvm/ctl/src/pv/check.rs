@@ -10,26 +10,26 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut done = Ok(());
     for name in session.given.operands.clone() {
-        if let Err(fail) = one(session, &name) {
-            done = Err(session.print_failure(fail));
+        if let Err(error) = one(session, &name) {
+            done = Err(session.print_failure(error));
         }
     }
     done
 }
 
 fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let world = session.look()?;
-    let at = world
+    let inventory = session.look()?;
+    let at = inventory
         .looked
         .device(name)
         .ok_or_else(|| CommandError::failed(format!("Cannot access device {name}.")))?;
-    let device: &dyn Device = &*world.looked.devices[at];
+    let device: &dyn Device = &*inventory.looked.devices[at];
     let found =
         clvm_store::scanner::scan(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
     if session.given.has("repair") {
         return Err(CommandError::failed(
-            "vgck --updatemetadata VG writes the metadata of a group again where they are stale or damaged.",
+            "pvck cannot repair metadata. Run vgck --updatemetadata VG to rewrite stale or corrupt copies.",
         ));
     }
     match session.given.value("dump") {
@@ -37,7 +37,7 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
         Some("headers") => headers(session, device, &found),
         Some("metadata") => metadata(session, &found),
         Some("metadata_all" | "metadata_search") => history(session, device, &found),
-        Some(_) => Err(session.usage("--dump takes headers, metadata, metadata_all or metadata_search.")),
+        Some(_) => Err(session.usage("Invalid --dump value. Use headers, metadata, metadata_all or metadata_search.")),
     }
 }
 
@@ -47,10 +47,10 @@ fn summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) ->
     let mut done = Ok(());
     for FoundArea { area, header, committed, .. } in &found.areas {
         session.say(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
-        let damage = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
-        if let Some(damage) = damage {
+        let corruption = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
+        if let Some(corruption) = corruption {
             done = Err(session.print_failure(CommandError::failed(format!(
-                "{name}: the metadata area at {}: {damage}.",
+                "{name}: bad metadata area at offset {}: {corruption}.",
                 area.offset
             ))));
         }
@@ -136,9 +136,9 @@ fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
             lines.push(format!("{owner}.flags 0x{:x}", number(&bytes, at + 20, 4)));
         }
         match (&found.header, &found.committed) {
-            (Err(damage), _) | (_, Some(Err(damage))) => {
+            (Err(corruption), _) | (_, Some(Err(corruption))) => {
                 done = Err(session.print_failure(CommandError::failed(format!(
-                    "CHECK: the metadata area at {offset}: {damage}"
+                    "CHECK: bad metadata area at offset {offset}: {corruption}"
                 ))));
             }
             (Ok(_), Some(Ok(copy))) => {

@@ -30,16 +30,16 @@ impl PvCreateOptions {
     /// The options are inconsistent.
     pub fn of(session: &CommandSession<'_, '_>) -> CommandResult<PvCreateOptions> {
         let given = &session.given;
-        let bytes = |name: &str, usual: char| given.sectors(name, usual).map(|sectors| sectors * 512);
-        let usual = PvLayout::default();
+        let bytes = |name: &str, default: char| given.sectors(name, default).map(|sectors| sectors * 512);
+        let default = PvLayout::default();
         let copies = given.value("pvmetadatacopies").or(given.value("metadatacopies"));
         let copies = copies.map_or_else(|| session.conf.text("metadata/pvmetadatacopies"), str::to_owned);
         let mut plan = PvLayout {
-            metadata_bytes: bytes("metadatasize", 'm').unwrap_or(usual.metadata_bytes),
+            metadata_bytes: bytes("metadatasize", 'm').unwrap_or(default.metadata_bytes),
             copies: copies
                 .parse()
                 .map_err(|_| session.usage(format!("Invalid number of metadata copies: {copies}")))?,
-            alignment: bytes("dataalignment", 'k').filter(|bytes| *bytes > 0).unwrap_or(usual.alignment),
+            alignment: bytes("dataalignment", 'k').filter(|bytes| *bytes > 0).unwrap_or(default.alignment),
             alignment_offset: bytes("dataalignmentoffset", 'k').unwrap_or(0),
             bootloader_bytes: bytes("bootloaderareasize", 'm').unwrap_or(0),
         };
@@ -81,52 +81,52 @@ impl PvCreateOptions {
 
 /// `pvcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let wish = PvCreateOptions::of(session)?;
+    let options = PvCreateOptions::of(session)?;
     let _lock = session.lock_global()?;
-    let world = session.look()?;
+    let inventory = session.look()?;
     let (mut done, mut names) = (Ok(()), Vec::new());
     for name in session.given.operands.clone() {
-        match check(session, &world, &name, &wish) {
+        match check(session, &inventory, &name, &options) {
             Ok(()) if names.contains(&name) => {}
             Ok(()) => names.push(name),
-            Err(fail) => done = Err(session.print_failure(fail)),
+            Err(error) => done = Err(session.print_failure(error)),
         }
     }
     // As in lvm2, create either all PVs or none.
     done?;
-    let planned = plan(session, &world, &names, &wish)?;
-    write(session, &world, &planned)
+    let planned = plan(session, &inventory, &names, &options)?;
+    write(session, &inventory, &planned)
 }
 
 fn check(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     name: &str,
-    wish: &PvCreateOptions,
+    options: &PvCreateOptions,
 ) -> CommandResult {
-    let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
-    let refused = |words: Option<String>| {
+    let looked = &inventory.looked;
+    let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
+    let refused = |message: Option<String>| {
         let last = format!("{name}: physical volume not initialized.");
-        Err(CommandError { code: 5, lines: words.into_iter().chain([last]).collect() })
+        Err(CommandError { code: 5, lines: message.into_iter().chain([last]).collect() })
     };
-    if let Some(other) = wish.uuid.and_then(|uuid| looked.place(uuid)).filter(|other| *other != at) {
-        let uuid = wish.uuid.unwrap_or(Uuid::NONE);
+    if let Some(other) = options.uuid.and_then(|uuid| looked.place(uuid)).filter(|other| *other != at) {
+        let uuid = options.uuid.unwrap_or(Uuid::NONE);
         return Err(CommandError::failed(format!(
             "UUID {uuid} already in use on \"{}\".",
             looked.devices[other].name()
         )));
     }
-    if let Some(owner) = owner_name(world, at) {
+    if let Some(owner) = owner_name(inventory, at) {
         if session.given.count("force") < 2 {
             return refused(Some(format!(
                 "Can't initialize physical volume \"{name}\" of volume group \"{owner}\" without -ff"
             )));
         }
-        check_inactive(world, at)?;
-        let question =
+        check_inactive(inventory, at)?;
+        let prompt =
             format!("Really INITIALIZE physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return refused(None);
         }
         session.warn(&format!(
@@ -134,7 +134,7 @@ fn check(
         ));
     }
     let real = looked.devices[at].size_bytes();
-    if let Some(bytes) = wish.bytes.filter(|bytes| *bytes != real) {
+    if let Some(bytes) = options.bytes.filter(|bytes| *bytes != real) {
         let long = |bytes: u64| Units::usual().long(bytes / 512);
         let sizes = format!("device size {} does not match requested size {}", long(real), long(bytes));
         if !session.is_sure(&format!("WARNING: {name}: {sizes}. Proceed? [y/n]: ")) {
@@ -150,24 +150,24 @@ pub const UNKNOWN_GROUP: &str = "[unknown]";
 
 /// Returns the name of the VG that owns the PV on a device. A label may be marked as in use even if no metadata of its VG is
 /// visible.
-pub fn owner_name(world: &Inventory, at: usize) -> Option<String> {
-    let label = world.looked.label(at)?;
-    let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
+pub fn owner_name(inventory: &Inventory, at: usize) -> Option<String> {
+    let label = inventory.looked.label(at)?;
+    let owner = inventory.looked.owner(label.uuid).map(|group| group.name.clone());
     owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
 }
 
 /// Refuses a PV that holds active volumes, even with `-ff`. An ignored duplicate holds none.
-fn check_inactive(world: &Inventory, at: usize) -> CommandResult {
-    let Some(pv) = world.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
-    let Some(group) = world.looked.owner(pv) else { return Ok(()) };
-    let name = world.looked.devices[at].name();
-    if let DaemonState::Silent(why) = &world.states.daemon {
-        return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {why}")));
+fn check_inactive(inventory: &Inventory, at: usize) -> CommandResult {
+    let Some(pv) = inventory.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
+    let Some(group) = inventory.looked.owner(pv) else { return Ok(()) };
+    let name = inventory.looked.devices[at].name();
+    if let DaemonState::Silent(reason) = &inventory.states.daemon {
+        return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {reason}")));
     }
-    let on_it = || group.lvs.iter().filter(|lv| clvm_volume::mapping::pvs(group, &lv.name).contains(&pv));
+    let lvs_on_pv = || group.lvs.iter().filter(|lv| clvm_volume::mapping::pvs(group, &lv.name).contains(&pv));
     let vg = &group.name;
-    let Some(lv) = on_it().find(|lv| world.states.active(lv).is_some()) else {
-        let Some(lv) = on_it().next().filter(|_| group.is_shared()) else { return Ok(()) };
+    let Some(lv) = lvs_on_pv().find(|lv| inventory.states.active(lv).is_some()) else {
+        let Some(lv) = lvs_on_pv().next().filter(|_| group.is_shared()) else { return Ok(()) };
         return Err(CommandError::failed(format!(
             "Cannot use {name}: {vg}/{} may be active on another node. Run `vgremove {vg}`, or `wipefs -a {name}` if that cluster is gone.",
             lv.name
@@ -180,8 +180,8 @@ fn check_inactive(world: &Inventory, at: usize) -> CommandResult {
 }
 
 /// Refuses a device whose label has changed since the scan: a host that does not take the global lock may have written it.
-fn check_unchanged(world: &Inventory, at: usize) -> CommandResult {
-    let (device, scanned) = (&world.looked.devices[at], world.looked.label(at));
+fn check_unchanged(inventory: &Inventory, at: usize) -> CommandResult {
+    let (device, scanned) = (&inventory.looked.devices[at], inventory.looked.label(at));
     let name = device.name();
     let now = scanner::scan(&**device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?.ok();
     // The scan ignores the label on a RAID array member.
@@ -203,8 +203,8 @@ fn check_unchanged(world: &Inventory, at: usize) -> CommandResult {
 fn check_free(name: &str) -> CommandResult {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
-            let words = format!("Can't open {name} exclusively.  Mounted filesystem?");
-            Err(CommandError { code: 5, lines: vec![words, format!("Cannot use {name}: device is in use")] })
+            let message = format!("Can't open {name} exclusively.  Mounted filesystem?");
+            Err(CommandError { code: 5, lines: vec![message, format!("Cannot use {name}: device is in use")] })
         }
         // The check fails for the node daemon's devices, which have no device file.
         _ => Ok(()),
@@ -226,25 +226,25 @@ pub struct PlannedPv {
 /// A device has a signature that the user wants to keep, or is too small.
 pub fn plan(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     names: &[String],
-    wish: &PvCreateOptions,
+    options: &PvCreateOptions,
 ) -> CommandResult<Vec<PlannedPv>> {
     names.iter().try_for_each(|name| check_free(name))?;
     let mut planned = Vec::new();
     for name in names {
-        let at = world.looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
-        let device = &*world.looked.devices[at];
+        let at = inventory.looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
+        let device = &*inventory.looked.devices[at];
         let found = signatures::find(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
         // An existing PV label needs no wiping, because the new label overwrites it.
         let found: Vec<Signature> =
             found.into_iter().filter(|signature| signature.name != "LVM2_member").collect();
         for signature in &found {
-            let signs =
+            let detected =
                 format!("{} signature detected on {name} at offset {}", signature.name, signature.offset);
             // lvm2 does not accept a partitioned disk, even with --force.
             let is_forced = session.given.has("force") && !["dos", "gpt"].contains(&signature.name);
-            if !is_forced && !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: ")) {
+            if !is_forced && !session.is_sure(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
                 let lines = [
                     format!("Aborted wiping of {}.", signature.name),
                     "1 existing signature left on the device.".to_owned(),
@@ -258,18 +258,18 @@ pub fn plan(
                 });
             }
         }
-        let uuid = wish.uuid.unwrap_or_else(|| Uuid::random(&mut reactor::SystemEntropy));
-        let bytes = wish.bytes.unwrap_or(device.size_bytes());
-        let least = session.conf.number("devices/pv_min_size")?.unsigned_abs() * 1024;
-        if device.size_bytes() < least {
+        let uuid = options.uuid.unwrap_or_else(|| Uuid::random(&mut reactor::SystemEntropy));
+        let bytes = options.bytes.unwrap_or(device.size_bytes());
+        let min_bytes = session.conf.number("devices/pv_min_size")?.unsigned_abs() * 1024;
+        if device.size_bytes() < min_bytes {
             return Err(CommandError::failed(format!(
                 "Cannot use {name}: device is too small (pv_min_size)"
             )));
         }
-        let label = Label::plan(uuid, bytes, &wish.plan)
+        let label = Label::plan(uuid, bytes, &options.plan)
             .map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
         let data = label.data_area();
-        if let Some(Range { start, end }) = wish.restored_extents
+        if let Some(Range { start, end }) = options.restored_extents
             && (data.offset != start || data.end() < end)
         {
             return Err(CommandError::failed(format!(
@@ -290,12 +290,12 @@ pub fn plan(
 /// A device has changed since the scan, or a write failed.
 pub fn write(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     planned: &[PlannedPv],
 ) -> CommandResult {
-    planned.iter().try_for_each(|pv| check_unchanged(world, pv.at))?;
+    planned.iter().try_for_each(|pv| check_unchanged(inventory, pv.at))?;
     for PlannedPv { at, label, wipe } in planned {
-        let device = &*world.looked.devices[*at];
+        let device = &*inventory.looked.devices[*at];
         let name = device.name();
         if !session.is_test() {
             wipe.iter().for_each(|signature| {
@@ -314,21 +314,21 @@ pub fn write(
 /// `pvremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = session.lock_global()?;
-    let world = session.look()?;
+    let inventory = session.look()?;
     let mut done = Ok(());
     for name in session.given.operands.clone() {
-        if let Err(fail) = remove_one(session, &world, &name) {
-            done = Err(session.print_failure(fail));
+        if let Err(error) = remove_one(session, &inventory, &name) {
+            done = Err(session.print_failure(error));
         }
     }
     done
 }
 
-fn remove_one(session: &mut CommandSession<'_, '_>, world: &Inventory, name: &str) -> CommandResult {
-    let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| CommandError::failed(world.no_device(name)))?;
+fn remove_one(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
+    let looked = &inventory.looked;
+    let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
     looked.label(at).ok_or_else(|| CommandError::failed(format!("No PV found on device {name}.")))?;
-    if let Some(owner) = owner_name(world, at) {
+    if let Some(owner) = owner_name(inventory, at) {
         let last = format!("{name}: physical volume label not removed.");
         if session.given.count("force") < 2 {
             let lines = [
@@ -341,18 +341,18 @@ fn remove_one(session: &mut CommandSession<'_, '_>, world: &Inventory, name: &st
             ];
             return Err(CommandError { code: 5, lines: lines.into_iter().chain([last]).collect() });
         }
-        check_inactive(world, at)?;
+        check_inactive(inventory, at)?;
         session.warn(&format!("WARNING: PV {name} is used by VG {owner}."));
-        let question =
+        let prompt =
             format!("Really WIPE LABELS from physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(last));
         }
         session
             .warn(&format!("WARNING: Wiping physical volume label from {name} of volume group \"{owner}\""));
     }
     check_free(name)?;
-    check_unchanged(world, at)?;
+    check_unchanged(inventory, at)?;
     if !session.is_test() {
         pv::remove(&*looked.devices[at]).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     }

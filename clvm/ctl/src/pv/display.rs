@@ -14,10 +14,10 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("columns") {
         return report::run(session, ReportKind::Pvs);
     }
-    let world = session.look()?;
-    let views: Vec<VgView<'_>> = session.views(&world);
+    let inventory = session.look()?;
+    let views: Vec<VgView<'_>> = session.views(&inventory);
     views.iter().for_each(|view| session.warn_missing_pvs(view.group));
-    let ResolvedOperands { found, done } = pvs(session, &world, &views, false);
+    let ResolvedOperands { found, done } = pvs(session, &inventory, &views, false);
     for row in report::chosen(session, ReportKind::Pvs, found)? {
         match (row.view, row.pv) {
             (Some(view), Some(at)) => display_pv_in_vg(session, &row, view, at),
@@ -46,11 +46,11 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
             pv.uuid
         ));
     }
-    let left = pv.dev_size.saturating_sub(view.sectors(count.into()));
+    let remainder = pv.dev_size.saturating_sub(view.sectors(count.into()));
     // The space before the first extent is not in itself reported as unusable.
-    let unusable = if left > pv.pe_start { left } else { 0 };
+    let unusable = if remainder > pv.pe_start { remainder } else { 0 };
     let long = |sectors: u64| session.units.long(sectors);
-    let device = if left > 0 {
+    let device = if remainder > 0 {
         format!("{} / not usable {}", long(pv.dev_size), long(unusable))
     } else {
         long(pv.dev_size)

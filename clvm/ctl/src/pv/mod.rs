@@ -16,23 +16,23 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// `pvresize`
 pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = session.lock_global()?;
-    let (mut done, mut resized, mut left) = (Ok(()), 0, 0);
+    let (mut done, mut resized, mut not_resized) = (Ok(()), 0, 0);
     for name in session.given.operands.clone() {
         match resize_one_pv(session, &name) {
             Ok(ResizeOutcome::Resized) => resized += 1,
             // A device that does not exist counts as neither resized nor not resized.
             Ok(ResizeOutcome::DeviceNotFound) => {
-                let fail = CommandError::failed(format!("Cannot use {name}: device not found"));
-                done = Err(session.print_failure(fail));
+                let error = CommandError::failed(format!("Cannot use {name}: device not found"));
+                done = Err(session.print_failure(error));
             }
-            Err(fail) => {
-                left += 1;
-                done = Err(session.print_failure(fail));
+            Err(error) => {
+                not_resized += 1;
+                done = Err(session.print_failure(error));
             }
         }
     }
     session.say(&format!(
-        "{resized} physical volume(s) resized or updated / {left} physical volume(s) not resized"
+        "{resized} physical volume(s) resized or updated / {not_resized} physical volume(s) not resized"
     ));
     done
 }
@@ -44,42 +44,42 @@ enum ResizeOutcome {
 }
 
 fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult<ResizeOutcome> {
-    let world = session.look()?;
-    let label = world.looked.device(name).and_then(|at| world.looked.label(at));
-    let owner = label.and_then(|label| world.looked.owner(label.uuid)).map(|group| group.name.clone());
-    let (locks, world) = match &owner {
+    let inventory = session.look()?;
+    let label = inventory.looked.device(name).and_then(|at| inventory.looked.label(at));
+    let owner = label.and_then(|label| inventory.looked.owner(label.uuid)).map(|group| group.name.clone());
+    let (locks, inventory) = match &owner {
         Some(owner) => session.begin(&[owner])?,
-        None => (CommandLocks::default(), world),
+        None => (CommandLocks::default(), inventory),
     };
-    let group = owner.as_ref().map(|owner| session.group(&world, owner)).transpose()?;
+    let group = owner.as_ref().map(|owner| session.group(&inventory, owner)).transpose()?;
     if group.is_some() {
-        session.check_change(&world, group, group)?;
+        session.check_change(&inventory, group, group)?;
     }
-    let Some(at) = world.looked.device(name) else { return Ok(ResizeOutcome::DeviceNotFound) };
-    let found = world.looked.found[at].as_ref();
+    let Some(at) = inventory.looked.device(name) else { return Ok(ResizeOutcome::DeviceNotFound) };
+    let found = inventory.looked.found[at].as_ref();
     let found =
         found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
-    let real = world.looked.devices[at].size_bytes();
+    let real = inventory.looked.devices[at].size_bytes();
     let (metadata, lost): (Vec<_>, Vec<_>) = found.label.metadata.iter().partition(|area| area.end() <= real);
     if !lost.is_empty() && !metadata.is_empty() && !session.is_test() {
         // Drop the area beyond the device's end first, because no commit could write to it.
-        write(session, &world, name, &Label { metadata, ..found.label.clone() })?;
+        write(session, &inventory, name, &Label { metadata, ..found.label.clone() })?;
         session
-            .warn(&format!("WARNING: {name}: its second metadata area lay beyond its end, and is given up."));
-        drop((world, locks));
+            .warn(&format!("WARNING: Removed the second metadata area of {name}, because it was beyond the end of the device."));
+        drop((inventory, locks));
         return resize_one_pv(session, name);
     }
-    let asked = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
-    let bytes = asked.unwrap_or(real);
+    let requested = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
+    let bytes = requested.unwrap_or(real);
     if bytes != real {
         let long = |bytes: u64| crate::units::Units::usual().long(bytes / 512);
-        let word = if bytes < real { "less" } else { "greater" };
-        let question = format!(
-            "{name}: Requested size {} is {word} than real size {}. Proceed?  [y/n]: ",
+        let comparison = if bytes < real { "less" } else { "greater" };
+        let prompt = format!(
+            "{name}: Requested size {} is {comparison} than real size {}. Proceed?  [y/n]: ",
             long(bytes),
             long(real)
         );
-        if !session.is_sure(&question) {
+        if !session.is_sure(&prompt) {
             return Err(CommandError::failed(format!("Physical Volume {name} not resized.")));
         }
         session.warn(&format!(
@@ -96,17 +96,17 @@ fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandRes
         let next = resize_pv(group, name, bytes / 512, label.data_area().end() / 512)?;
         // Order the writes so that extents never overlap a metadata area, even after a power failure.
         if moves_away {
-            write(session, &world, name, &label)?;
-            let world = session.look()?;
-            session.commit(&world, Some(group), Some(&next))?;
+            write(session, &inventory, name, &label)?;
+            let inventory = session.look()?;
+            session.commit(&inventory, Some(group), Some(&next))?;
         } else {
-            session.commit(&world, Some(group), Some(&next))?;
+            session.commit(&inventory, Some(group), Some(&next))?;
             // Rescan, so that the moved area gets the new metadata.
             let fresh = moves.then(|| session.look()).transpose()?;
-            write(session, fresh.as_ref().unwrap_or(&world), name, &label)?;
+            write(session, fresh.as_ref().unwrap_or(&inventory), name, &label)?;
         }
     } else {
-        write(session, &world, name, &label)?;
+        write(session, &inventory, name, &label)?;
     }
     session.say(&format!("Physical volume \"{name}\" changed"));
     Ok(ResizeOutcome::Resized)
@@ -114,14 +114,14 @@ fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandRes
 
 fn write(
     session: &CommandSession<'_, '_>,
-    world: &crate::inventory::Inventory,
+    inventory: &crate::inventory::Inventory,
     name: &str,
     label: &Label,
 ) -> CommandResult {
-    let Some(at) = world.looked.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
-    let found = world.looked.found[at].as_ref();
+    let Some(at) = inventory.looked.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
+    let found = inventory.looked.found[at].as_ref();
     let found =
         found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
-    clvm_store::pv::resize(&*world.looked.devices[at], found, label)
+    clvm_store::pv::resize(&*inventory.looked.devices[at], found, label)
         .map_err(|e| CommandError::failed(format!("{name}: {e}")))
 }

@@ -19,25 +19,25 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("abort") || operands.is_empty() {
         return go_on(session, &operands);
     }
-    let world = session.look()?;
-    let (device, _) = source(&operands[0], |name| world.looked.device(name).is_some());
-    let at = world.looked.device(device);
+    let inventory = session.look()?;
+    let (device, _) = source(&operands[0], |name| inventory.looked.device(name).is_some());
+    let at = inventory.looked.device(device);
     let at = at.ok_or_else(|| session.usage(format!("Cannot use {device}: device not found")))?;
-    let owner = world.looked.found[at].as_ref().and_then(|found| world.looked.owner(found.label.uuid));
+    let owner = inventory.looked.found[at].as_ref().and_then(|found| inventory.looked.owner(found.label.uuid));
     let owner = owner
         .map(|group| group.name.clone())
         .ok_or_else(|| CommandError::failed("No extents available for allocation."))?;
-    drop(world);
-    let (_locks, world) = session.begin(&[&owner])?;
-    let group = session.group(&world, &owner)?;
-    if matches!(world.states.daemon, DaemonState::Unasked) {
+    drop(inventory);
+    let (_locks, inventory) = session.begin(&[&owner])?;
+    let group = session.group(&inventory, &owner)?;
+    if matches!(inventory.states.daemon, DaemonState::Unasked) {
         return Err(CommandError::failed(
-            "Extents are not moved without a look at what is active: leave out --driverloaded n.",
+            "Cannot move extents without knowing which volumes are active. Omit --driverloaded n.",
         ));
     }
-    if matches!(world.states.daemon, DaemonState::Absent) {
+    if matches!(inventory.states.daemon, DaemonState::Absent) {
         // Without a daemon, no volume is being written, so the command can copy the extents itself.
-        return alone(session, &world, group, &operands);
+        return alone(session, &inventory, group, &operands);
     }
     let next = planned(session, group, &operands)?;
     let name = next
@@ -52,17 +52,17 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let users = above(&next, &name);
     if users.is_empty() {
         // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
-        return alone(session, &world, group, &operands);
+        return alone(session, &inventory, group, &operands);
     }
     // The daemon moves only active volumes, so activate the others temporarily.
-    let idle: Vec<String> = users
+    let inactive: Vec<String> = users
         .into_iter()
-        .filter(|lv| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_none()))
+        .filter(|lv| group.lv(lv).is_some_and(|lv| inventory.states.active(lv).is_none()))
         .collect();
-    activate_as(session, &world, group, &idle, ClusterActivation::Exclusive)?;
-    let committed = session.commit(&world, Some(group), Some(&next));
+    activate_as(session, &inventory, group, &inactive, ClusterActivation::Exclusive)?;
+    let committed = session.commit(&inventory, Some(group), Some(&next));
     if committed.is_err() {
-        deactivate(session, &world, group, &idle)?;
+        deactivate(session, &inventory, group, &inactive)?;
     }
     committed?;
     drop(_locks);
@@ -70,9 +70,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Ok(());
     }
     watch(session, &owner, &name, device)?;
-    let world = session.look()?;
-    let group = session.group(&world, &owner)?;
-    deactivate(session, &world, group, &idle)
+    let inventory = session.look()?;
+    let group = session.group(&inventory, &owner)?;
+    deactivate(session, &inventory, group, &inactive)
 }
 
 /// Whether the planned move locks `lv`, which it does with every volume whose extents it moves.
@@ -130,41 +130,41 @@ fn planned(
         }
         name => name.map(|(first, second)| second.unwrap_or(first)),
     };
-    let wish = PvMoveRequest {
+    let request = PvMoveRequest {
         from: (from, ranges),
         lv: lv.as_deref(),
         choice: session.choice(group, &pvs)?,
         allocation: session.policy(),
     };
-    session.plan(|occasion| begin(group, &wish, occasion))
+    session.plan(|context| begin(group, &request, context))
 }
 
 /// Moves the extents without the daemon. The moved extents must not be in use.
 fn alone(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     operands: &[String],
 ) -> CommandResult {
-    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_dm_extents_kept(world, group, lv))?;
+    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_dm_extents_kept(inventory, group, lv))?;
     let next = planned(session, group, operands)?;
     let (device, _) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     if session.is_test() {
         return Ok(());
     }
     // Commit the move first, which reserves the destination extents until it ends.
-    session.commit(world, Some(group), Some(&next))?;
-    let fresh = session.read(world.looked.devices.clone());
-    let world = Inventory {
+    session.commit(inventory, Some(group), Some(&next))?;
+    let fresh = session.read(inventory.looked.devices.clone());
+    let inventory = Inventory {
         looked: fresh,
         passed_over: Vec::new(),
-        states: crate::inventory::ActivationStates::of(world.states.daemon.clone(), Vec::new(), Vec::new()),
+        states: crate::inventory::ActivationStates::of(inventory.states.daemon.clone(), Vec::new(), Vec::new()),
     };
-    let moving = session.group(&world, &group.name)?;
+    let moving = session.group(&inventory, &group.name)?;
     let name = moves(moving).pop().map(|found| found.name).unwrap_or_default();
-    let copied = copy(session, &world, moving, &name, device);
+    let copied = copy(session, &inventory, moving, &name, device);
     let end = if copied.is_ok() { finish(moving, &name)? } else { abort(moving, &name)? };
-    session.commit(&world, Some(moving), Some(&end))?;
+    session.commit(&inventory, Some(moving), Some(&end))?;
     copied
 }
 
@@ -173,7 +173,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 fn copy(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     name: &str,
     device: &str,
@@ -182,21 +182,21 @@ fn copy(
     let extent_bytes = u64::from(group.extent_size) * 512;
     let lv = crate::operands::lv(group, name)?;
     let all = u64::from(lv.extents());
-    let place = |part: &SegmentArea| match part {
+    let locate = |part: &SegmentArea| match part {
         SegmentArea::Pv { pv, extent } => {
             let pv = group.pvs.get(*pv)?;
-            let at = world.looked.place(pv.uuid)?;
+            let at = inventory.looked.place(pv.uuid)?;
             Some((at, pv.pe_start * 512 + u64::from(*extent) * extent_bytes))
         }
         SegmentArea::Lv { .. } => None,
     };
     let mut done = 0;
     for segment in &lv.segments {
-        let parts: Vec<Option<(usize, u64)>> = segment.parts().iter().map(place).collect();
+        let parts: Vec<Option<(usize, u64)>> = segment.parts().iter().map(locate).collect();
         let [Some((from, read_at)), Some((to, write_at))] = parts[..] else {
-            return Err(CommandError::failed(format!("A PV that extents of {name} lie on is missing.")));
+            return Err(CommandError::failed(format!("Cannot move {name}: a PV that holds its extents is missing.")));
         };
-        let (from, to) = (&world.looked.devices[from], &world.looked.devices[to]);
+        let (from, to) = (&inventory.looked.devices[from], &inventory.looked.devices[to]);
         let bytes = u64::from(segment.extent_count) * extent_bytes;
         let mut buffer = vec![0; PIECE_BYTES as usize];
         let mut at = 0;
@@ -225,19 +225,19 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, name: &str, device: 
     let seconds = session.given.number("interval").unwrap_or(15).max(1);
     let (mut last, mut waited) = (None, u64::MAX);
     loop {
-        let world = session.look()?;
-        let group = session.group(&world, group)?;
+        let inventory = session.look()?;
+        let group = session.group(&inventory, group)?;
         let Some(found) = moves(group).into_iter().find(|found| found.name == name) else {
             session.say(&moved(device, base::percent::HUNDRED_PERCENT));
             return Ok(());
         };
-        let of_daemon = group.lv(name).and_then(|lv| world.states.active(lv)).and_then(|active| active.sync);
+        let of_daemon = group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
         let percent = of_daemon.unwrap_or(base::share(found.moved.into(), found.extents.into()));
         if waited >= u64::from(seconds) && last != Some(percent) {
             session.say(&moved(device, percent));
             (last, waited) = (Some(percent), 0);
         }
-        drop(world);
+        drop(inventory);
         std::thread::sleep(std::time::Duration::from_secs(1));
         waited = waited.saturating_add(1);
     }
@@ -245,46 +245,46 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, name: &str, device: 
 
 /// Handles `pvmove` without a PV, or with `--abort`: watches existing moves until they finish, or aborts them.
 fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandResult {
-    let world = session.look()?;
-    if let Some(unknown) = operands.iter().find(|name| world.looked.device(name).is_none()) {
+    let inventory = session.look()?;
+    if let Some(unknown) = operands.iter().find(|name| inventory.looked.device(name).is_none()) {
         return Err(CommandError::failed(format!("Cannot use {unknown}: device not found")));
     }
-    let all = world
+    let all = inventory
         .looked
         .survey
         .groups
         .iter()
         .flat_map(|found| moves(&found.group).into_iter().map(|one| (found.group.name.clone(), one)));
     let device = |uuid| {
-        world.looked.place(uuid).map(|at| world.looked.devices[at].name().to_owned()).unwrap_or_default()
+        inventory.looked.place(uuid).map(|at| inventory.looked.devices[at].name().to_owned()).unwrap_or_default()
     };
     let all: Vec<(String, String, String)> =
         all.map(|(group, one)| (group, one.name, device(one.from))).collect();
-    let runs = world.states.daemon.runs();
-    let groups = world.looked.survey.groups.iter().map(|found| &found.group);
-    let untidy = groups.filter(|group| operands.is_empty() && leftover_pvmove_lv(group).is_some());
-    let untidy: Vec<String> = untidy.map(|group| group.name.clone()).collect();
-    drop(world);
-    for name in untidy {
-        let (_locks, world) = session.begin(&[&name])?;
-        let group = session.group(&world, &name)?;
+    let is_daemon_running = inventory.states.daemon.runs();
+    let groups = inventory.looked.survey.groups.iter().map(|found| &found.group);
+    let with_leftovers = groups.filter(|group| operands.is_empty() && leftover_pvmove_lv(group).is_some());
+    let with_leftovers: Vec<String> = with_leftovers.map(|group| group.name.clone()).collect();
+    drop(inventory);
+    for name in with_leftovers {
+        let (_locks, inventory) = session.begin(&[&name])?;
+        let group = session.group(&inventory, &name)?;
         if leftover_pvmove_lv(group).is_some() {
-            session.commit(&world, Some(group), Some(&tidy(group)?))?;
+            session.commit(&inventory, Some(group), Some(&tidy(group)?))?;
         }
     }
     for (group, name, device) in
         all.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
     {
-        if session.given.has("abort") || !runs {
+        if session.given.has("abort") || !is_daemon_running {
             // Without a daemon the move makes no progress. The next daemon restarts the copy.
             if session.given.has("abort") {
-                let (_locks, world) = session.begin(&[&group])?;
-                let group = session.group(&world, &group)?;
+                let (_locks, inventory) = session.begin(&[&group])?;
+                let group = session.group(&inventory, &group)?;
                 let next = abort(group, &name)?;
-                session.commit(&world, Some(group), Some(&next))?;
-                session.say(&format!("{device}: the move was given up; what was not moved stays."));
+                session.commit(&inventory, Some(group), Some(&next))?;
+                session.say(&format!("{device}: Move aborted. Extents that were not moved remain on this PV."));
             } else {
-                session.warn(&format!("{device}: a move waits for the node daemon; --abort ends it."));
+                session.warn(&format!("{device}: The move is waiting for the node daemon. Use --abort to cancel it."));
             }
             continue;
         }

@@ -11,18 +11,18 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("cache-") {
         return online(session);
     }
-    let (is_exported, is_alone) = (session.given.has("exported"), session.given.has("novolumegroup"));
+    let (is_exported, only_orphans) = (session.given.has("exported"), session.given.has("novolumegroup"));
     if is_exported {
         session.warn("WARNING: only considering physical volumes of exported volume group(s)");
-    } else if is_alone {
+    } else if only_orphans {
         session.warn("WARNING: only considering physical volumes in no volume group");
     }
-    let world = session.look()?;
+    let inventory = session.look()?;
     let mut lines: Vec<(String, String, String, u64, u64)> = Vec::new();
-    for view in session.views(&world) {
+    for view in session.views(&inventory) {
         let group = view.group;
         session.warn_missing_pvs(group);
-        if is_alone || (is_exported && !group.flags.has(&Flags::EXPORTED)) {
+        if only_orphans || (is_exported && !group.flags.has(&Flags::EXPORTED)) {
             continue;
         }
         for (at, pv) in group.pvs.iter().enumerate() {
@@ -33,9 +33,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let in_use = lines.len();
     let used: u64 = lines.iter().map(|line| line.3).sum();
-    for (device, found) in world.looked.devices.iter().zip(&world.looked.found) {
+    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
         let Some(found) = found.as_ref().filter(|_| !is_exported) else { continue };
-        if world.looked.owner(found.label.uuid).is_none() {
+        if inventory.looked.owner(found.label.uuid).is_none() {
             let size = found.label.device_bytes / 512;
             lines.push((device.name().to_owned(), found.label.uuid.to_string(), String::new(), size, size));
         }
@@ -45,7 +45,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Ok(());
     }
     // The minimum width is the length of #orphans_lvm2, lvm2's pseudo-VG for orphan PVs.
-    let names = world.looked.survey.groups.iter().map(|found| found.group.name.len());
+    let names = inventory.looked.survey.groups.iter().map(|found| found.group.name.len());
     print(session, &lines, (in_use, used), names.max().unwrap_or(0).max(13) + 2);
     Ok(())
 }
@@ -80,9 +80,9 @@ fn print(
         });
     }
     let all: u64 = lines.iter().map(|line| line.3).sum();
-    let alone = lines.len() - in_use;
+    let orphans = lines.len() - in_use;
     text.push(format!(
-        "Total: {} [{}] / in use: {in_use} [{}] / in no VG: {alone} [{}]",
+        "Total: {} [{}] / in use: {in_use} [{}] / in no VG: {orphans} [{}]",
         lines.len(),
         long(all),
         long(used),
@@ -98,26 +98,26 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Ok(());
     }
     let operands = session.given.operands.clone();
-    let world = session.look()?;
-    for (device, found) in world.looked.devices.iter().zip(&world.looked.found) {
+    let inventory = session.look()?;
+    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
         let Some(found) = found else { continue };
         if wanted.is_none() && (operands.is_empty() || operands.iter().any(|name| name == device.name())) {
             let pid = std::process::id();
-            let state = if world.looked.owner(found.label.uuid).is_some() { "online" } else { "not used" };
+            let state = if inventory.looked.owner(found.label.uuid).is_some() { "online" } else { "not used" };
             session.say(&format!("pvscan[{pid}] PV {} {state}.", device.name()));
         }
     }
     let Some(wanted) = wanted else { return Ok(()) };
     let mut done = Ok(());
-    for view in session.views(&world) {
+    for view in session.views(&inventory) {
         let group = view.group;
-        let is_meant = operands.is_empty() || group.pvs.iter().any(|pv| operands.contains(&pv.device));
-        let is_whole =
+        let is_selected = operands.is_empty() || group.pvs.iter().any(|pv| operands.contains(&pv.device));
+        let is_complete =
             !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) && !group.flags.has(&Flags::EXPORTED);
-        if is_meant && is_whole {
+        if is_selected && is_complete {
             session.meant = Some(group.uuid);
-            if let Err(fail) = activate_group(session, &group.name, wanted) {
-                done = Err(session.print_failure(fail));
+            if let Err(error) = activate_group(session, &group.name, wanted) {
+                done = Err(session.print_failure(error));
             }
         }
     }
@@ -126,9 +126,9 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Activates a VG after rereading it under its lock, because another host may own it by now.
 fn activate_group(session: &mut CommandSession<'_, '_>, name: &str, wanted: ActivateArg) -> CommandResult {
-    let (_locks, world) = session.begin(&[name])?;
-    let group = session.group(&world, name)?;
+    let (_locks, inventory) = session.begin(&[name])?;
+    let group = session.group(&inventory, name)?;
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
     let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
-    activate::change(session, &world, group, &all, wanted)
+    activate::change(session, &inventory, group, &all, wanted)
 }

@@ -21,20 +21,20 @@ pub struct ReportRows<'v> {
 /// Resolves a report's operands, and returns one row for each object of type `about`.
 pub fn rows<'v>(
     session: &mut CommandSession<'_, '_>,
-    world: &'v Inventory,
+    inventory: &'v Inventory,
     views: &'v [VgView<'v>],
     kind: ReportKind,
     about: ObjectType,
 ) -> ReportRows<'v> {
     let has_all = session.given.has("all");
     let mut lines = Vec::new();
-    views.iter().for_each(|view| warn_of_corruption(session, world, view));
+    views.iter().for_each(|view| warn_of_corruption(session, inventory, view));
     let done = match kind {
         ReportKind::Vgs => {
             let ResolvedOperands { found, done } = groups(session, views);
             for view in found {
                 session.warn_missing_pvs(view.group);
-                lines.extend(expand(ReportRow::of(world, Some(view)), kind, about));
+                lines.extend(expand(ReportRow::of(inventory, Some(view)), kind, about));
             }
             done
         }
@@ -42,12 +42,12 @@ pub fn rows<'v>(
             let ResolvedOperands { found, done } = lvs(session, views, has_all);
             for (view, lvs) in found {
                 session.warn_missing_pvs(view.group);
-                lines.extend(of_group(world, view, about, lvs));
+                lines.extend(of_group(inventory, view, about, lvs));
             }
             done
         }
         ReportKind::Pvs | ReportKind::Pvsegs => {
-            let ResolvedOperands { found, done } = pvs(session, world, views, has_all);
+            let ResolvedOperands { found, done } = pvs(session, inventory, views, has_all);
             for row in found {
                 row.group().into_iter().for_each(|group| session.warn_missing_pvs(group));
                 lines.extend(expand(row, kind, about));
@@ -59,11 +59,11 @@ pub fn rows<'v>(
 }
 
 /// Warns about disks with a corrupt copy of a VG's metadata, while another copy is still intact.
-fn warn_of_corruption(session: &mut CommandSession<'_, '_>, world: &Inventory, view: &VgView<'_>) {
+fn warn_of_corruption(session: &mut CommandSession<'_, '_>, inventory: &Inventory, view: &VgView<'_>) {
     let name = &view.group.name;
-    for finding in world.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
+    for finding in inventory.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
         if matches!(finding.what, AreaFault::Damaged(_) | AreaFault::Senseless(_)) {
-            let device = world.looked.devices[finding.at.device].name();
+            let device = inventory.looked.devices[finding.at.device].name();
             session.warn(&format!(
                 "WARNING: The metadata of VG {name} on {device} is corrupt: {}. To repair it, run: vgck --updatemetadata {name}",
                 finding.what

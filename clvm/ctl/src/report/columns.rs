@@ -13,7 +13,7 @@ const SELECTED_FIELD: ReportField = ReportField {
     width: 0,
     is_right: true,
     about: ObjectType::Vg,
-    words: "whether the line is one that --select wants; all others are shown, too",
+    words: "Whether the row matches --select; with this field, all rows are shown",
     value: |_| FieldValue::Blank,
 };
 
@@ -37,18 +37,18 @@ pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> Command
     let mut names: Vec<String> = Vec::new();
     let verbose = if session.given.has("verbose") { "_verbose" } else { "" };
     let setting = |what: &str| session.conf.text(&format!("report/{}_{what}", kind.name()));
-    let usual = setting(&format!("cols{verbose}"));
+    let defaults = setting(&format!("cols{verbose}"));
     let (order, options) = (setting("sort"), session.given.values("options"));
     let split =
         |text: &str| text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect::<Vec<_>>();
     if options.first().is_none_or(|first| first.starts_with(['+', '-'])) {
-        names = split(&usual);
+        names = split(&defaults);
     }
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     for option in options {
         match (option.strip_prefix('+'), option.strip_prefix('-')) {
             (Some(more), _) => names.extend(split(more)),
-            (_, Some(less)) => gone.extend(split(less)),
+            (_, Some(less)) => removed.extend(split(less)),
             _ if option.starts_with('#') => {}
             _ => names.extend(split(option)),
         }
@@ -61,9 +61,9 @@ pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> Command
         let found = names.iter().map(|name| columns(name, kind));
         Ok(found.collect::<CommandResult<Vec<_>>>()?.concat())
     };
-    let gone = fields(&gone)?;
+    let removed = fields(&removed)?;
     let mut fields = fields(&names)?;
-    fields.retain(|field| !gone.iter().any(|gone| gone.name == field.name));
+    fields.retain(|field| !removed.iter().any(|removed| removed.name == field.name));
     let select = match session.given.value("select") {
         Some("help" | "?") => {
             session.t.complain(&format!("{}{}", help(), SELECT_HELP));
@@ -78,10 +78,10 @@ pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> Command
     let sort = session.given.values("sort");
     let order = if sort.is_empty() { order } else { sort.join(",") };
     let by = |name: &String| -> CommandResult<(&'static ReportField, bool)> {
-        let is_turned = name.starts_with('-');
+        let is_descending = name.starts_with('-');
         let plain = name.trim_start_matches(['+', '-']);
         let found = find(plain, kind.usual());
-        found.map(|field| (field, is_turned)).ok_or_else(|| unknown("sort key", plain))
+        found.map(|field| (field, is_descending)).ok_or_else(|| unknown("sort key", plain))
     };
     let order = split(&order).iter().map(by).collect::<CommandResult<Vec<_>>>()?;
     let shows_all = fields.iter().any(|field| field.name == SELECTED_FIELD.name);
@@ -98,9 +98,9 @@ fn columns(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportFie
     if name == SELECTED_FIELD.name {
         return Ok(vec![&SELECTED_FIELD]);
     }
-    let abouts = [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
+    let object_types = [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
     let wanted = if name == "all" { kind.about().all() } else { name };
-    if let Some(about) = abouts.into_iter().find(|about| about.all() == wanted) {
+    if let Some(about) = object_types.into_iter().find(|about| about.all() == wanted) {
         return Ok(all().filter(|field| field.about == about).collect());
     }
     match find(name, kind.usual()) {
@@ -116,11 +116,11 @@ pub fn help() -> String {
     {
         let title = about.title();
         text.push_str(&format!("  {title}\n  {}\n", "-".repeat(title.len())));
-        text.push_str(&format!("    {:<27} - {}\n", about.all(), "all of these"));
+        text.push_str(&format!("    {:<27} - {}\n", about.all(), "All fields in this section"));
         for field in all().filter(|field| field.about == about) {
-            let words =
-                if field.words.is_empty() { "of volumes that are not made here" } else { field.words };
-            text.push_str(&format!("    {:<27} - {words}\n", field.name));
+            let description =
+                if field.words.is_empty() { "Not supported by Plinth" } else { field.words };
+            text.push_str(&format!("    {:<27} - {description}\n", field.name));
         }
         text.push_str("   \n");
     }
@@ -133,12 +133,12 @@ pub fn help() -> String {
 
 const SELECT_HELP: &str = "  Selection operators
   -------------------
-    =  !=            the value, or another one; of a list, one of its words
-    >  >=  <  <=     sizes (with units), numbers, percent and times; also after, since, before, until
-    =~  !~           a regular expression fits, or does not
-    &&  ,            both conditions
-    ||  #            one of them
-    !  ( )           not; what belongs together
-    [a,b]  {a,b}     a list with these words and no others; one with these and maybe others
+    =  !=            Equal, not equal; for a list, compares with each item
+    >  >=  <  <=     Compare sizes (with units), numbers, percentages or times; also after, since, before, until
+    =~  !~           Matches, does not match a regular expression
+    &&  ,            Logical AND
+    ||  #            Logical OR
+    !  ( )           Logical NOT; grouping
+    [a,b]  {a,b}     A list with exactly these items; a list that contains these items
    
 ";

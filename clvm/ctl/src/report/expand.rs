@@ -22,12 +22,12 @@ pub fn expand(row: ReportRow<'_>, kind: ReportKind, about: ObjectType) -> Vec<Re
 
 /// Returns the rows of a VG.
 pub fn of_group<'v>(
-    world: &'v Inventory,
+    inventory: &'v Inventory,
     view: &'v VgView<'v>,
     about: ObjectType,
     lvs: Vec<usize>,
 ) -> Vec<ReportRow<'v>> {
-    let row = ReportRow::of(world, Some(view));
+    let row = ReportRow::of(inventory, Some(view));
     let of_lv = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row });
     match about {
         ObjectType::Vg => vec![row],
@@ -42,7 +42,7 @@ pub fn of_group<'v>(
         ObjectType::Pv | ObjectType::PvSegment => {
             let of_pv = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| ReportRow {
                 pv: Some(at),
-                device: world.looked.place(pv.uuid),
+                device: inventory.looked.place(pv.uuid),
                 ..row
             };
             let pvs = view.group.pvs.iter().enumerate().map(of_pv);

@@ -66,9 +66,9 @@ pub fn about(
     kind: ReportKind,
     fields: impl Iterator<Item = &'static ReportField>,
 ) -> CommandResult<ObjectType> {
-    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
-    abouts.push(kind.about());
-    let has = |about: ObjectType| abouts.contains(&about);
+    let (name, mut object_types) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
+    object_types.push(kind.about());
+    let has = |about: ObjectType| object_types.contains(&about);
     let (is_pv, is_lv) =
         (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));
     match kind {
@@ -78,8 +78,8 @@ pub fn about(
             Ok(ObjectType::PvSegment)
         }
         _ if is_pv && is_lv => {
-            let words = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
-            Err(CommandError::failed(words))
+            let message = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
+            Err(CommandError::failed(message))
         }
         _ if has(ObjectType::PvSegment) => Ok(ObjectType::PvSegment),
         _ if is_pv => Ok(ObjectType::Pv),

@@ -44,14 +44,14 @@ pub fn pvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Prints a report on the objects that the operands name.
 pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult {
-    let Some(wish) = wanted(session, kind)? else { return Ok(()) };
-    let world = session.look()?;
-    let views: Vec<VgView<'_>> = session.views(&world);
-    let selected = wish.select.iter().flat_map(SelectExpr::fields);
-    let about = about(kind, wish.fields.iter().copied().chain(selected))?;
-    let rows = build_rows::rows(session, &world, &views, kind, about);
-    wish.select.iter().try_for_each(|select| select.check(&rows.lines))?;
-    let text = table(session, &wish, kind, rows.lines);
+    let Some(spec) = wanted(session, kind)? else { return Ok(()) };
+    let inventory = session.look()?;
+    let views: Vec<VgView<'_>> = session.views(&inventory);
+    let selected = spec.select.iter().flat_map(SelectExpr::fields);
+    let about = about(kind, spec.fields.iter().copied().chain(selected))?;
+    let rows = build_rows::rows(session, &inventory, &views, kind, about);
+    spec.select.iter().try_for_each(|select| select.check(&rows.lines))?;
+    let text = table(session, &spec, kind, rows.lines);
     session.t.print(&text);
     rows.done
 }
@@ -59,17 +59,17 @@ pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandRes
 /// Filters, sorts and formats the rows according to the options.
 fn table(
     session: &CommandSession<'_, '_>,
-    wish: &ReportSpec,
+    spec: &ReportSpec,
     kind: ReportKind,
     lines: Vec<ReportRow<'_>>,
 ) -> String {
     let given = &session.given;
     let is_on = |name: &str, setting: &str| given.has(name) || session.conf.is_on(setting);
     let mut lines = lines;
-    let is_selected = |row: &ReportRow<'_>| wish.select.as_ref().is_none_or(|select| select.holds(row));
-    lines.retain(|row| wish.shows_all || is_selected(row));
+    let is_selected = |row: &ReportRow<'_>| spec.select.as_ref().is_none_or(|select| select.holds(row));
+    lines.retain(|row| spec.shows_all || is_selected(row));
     let keys = |row: &ReportRow<'_>| {
-        wish.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<FieldValue>>()
+        spec.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<FieldValue>>()
     };
     let mut sorted: Vec<(Vec<FieldValue>, Vec<FieldValue>)> = lines
         .iter()
@@ -78,22 +78,22 @@ fn table(
                 "selected" => FieldValue::Number(i64::from(is_selected(row))),
                 _ => (field.value)(row),
             };
-            (keys(row), wish.fields.iter().map(value).collect())
+            (keys(row), spec.fields.iter().map(value).collect())
         })
         .collect();
     let is_buffered = !given.has("unbuffered") && session.conf.is_on("report/buffered");
-    let order = if is_buffered { &wish.order[..] } else { &[] };
+    let order = if is_buffered { &spec.order[..] } else { &[] };
     sorted.sort_by(|(one, _), (other, _)| {
         let orders = one.iter().zip(other).zip(order);
         let mut orders = orders.map(
-            |((one, other), (_, is_turned))| {
-                if *is_turned { other.order(one) } else { one.order(other) }
+            |((one, other), (_, is_descending))| {
+                if *is_descending { other.order(one) } else { one.order(other) }
             },
         );
         orders.find(|order| order.is_ne()).unwrap_or(std::cmp::Ordering::Equal)
     });
     let mut lines: Vec<Vec<FieldValue>> = sorted.into_iter().map(|(_, line)| line).collect();
-    let (style, mut fields) = (session.style(), wish.fields.clone());
+    let (style, mut fields) = (session.style(), spec.fields.clone());
     if session.conf.is_on("report/compact_output") {
         compact(&mut fields, &mut lines, &style);
     }

@@ -62,9 +62,9 @@ impl ReportPrinter<'_> {
             cells.insert(0, self.fields.iter().map(|field| field.heading.to_owned()).collect());
         }
         if self.is_turned {
-            let turned = (0..self.fields.len())
+            let transposed = (0..self.fields.len())
                 .map(|at| cells.iter().map(|line| line[at].clone()).collect::<Vec<_>>());
-            return turned.map(|line| self.joined(&line)).collect();
+            return transposed.map(|line| self.joined(&line)).collect();
         }
         if self.has_prefixes || (self.separator.is_some() && !self.is_aligned) {
             return cells.iter().map(|line| self.joined(line)).collect();

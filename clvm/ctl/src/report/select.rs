@@ -66,7 +66,7 @@ pub enum SelectExpr {
     /// The condition is false.
     Not(Box<SelectExpr>),
     /// A comparison of one field with a value.
-    #[expect(private_interfaces, reason = "nobody but this module looks into it")]
+    #[expect(private_interfaces, reason = "only this module inspects the operator and operand")]
     Field(&'static ReportField, Operator, SelectOperand),
 }
 
@@ -160,9 +160,9 @@ fn syntax_error_at(rest: &str) -> String {
 }
 
 impl<'t> SelectParser<'t> {
-    fn takes(&mut self, signs: &[&str]) -> bool {
+    fn takes(&mut self, tokens: &[&str]) -> bool {
         let rest = self.rest.trim_start();
-        let sign = signs.iter().find(|sign| rest.starts_with(**sign));
+        let sign = tokens.iter().find(|sign| rest.starts_with(**sign));
         if let Some(sign) = sign {
             self.rest = &rest[sign.len()..];
         }
@@ -192,7 +192,7 @@ impl<'t> SelectParser<'t> {
     fn one(&mut self) -> SelectResult<SelectExpr> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return self.wrong("Too many conditions within each other.");
+            return self.wrong("Selection conditions are nested too deeply.");
         }
         let select = if self.takes(&["!"]) {
             SelectExpr::Not(Box::new(self.one()?))
@@ -211,8 +211,8 @@ impl<'t> SelectParser<'t> {
 
     fn condition(&mut self) -> SelectResult<SelectExpr> {
         let rest = self.rest.trim_start();
-        let is_uuid_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let end = rest.find(|c| !is_uuid_char(c)).unwrap_or(rest.len());
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+        let end = rest.find(|c| !is_name_char(c)).unwrap_or(rest.len());
         let (name, rest) = rest.split_at(end);
         let Some(field) = find(name, self.usual) else {
             return self.wrong(format!("Unrecognised selection field: {name}"));
@@ -236,7 +236,7 @@ impl<'t> SelectParser<'t> {
             }
             match Regex::new(&text) {
                 Ok(regex) => SelectOperand::Regex(regex),
-                Err(e) => return self.wrong(format!("{text:?} is no regular expression: {e}")),
+                Err(e) => return self.wrong(format!("Invalid regular expression {text:?}: {e}")),
             }
         } else if let Some(end) = self.rest.chars().next().and_then(|c| match c {
             '[' => Some("]"),
@@ -258,7 +258,7 @@ impl<'t> SelectParser<'t> {
 
     fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
-        let (mut words, mut has_only_device) = (Vec::new(), true);
+        let (mut words, mut requires_all) = (Vec::new(), true);
         while !self.takes(&[end]) {
             if !words.is_empty() {
                 let is_any = self.takes(&["||", "#"]);
@@ -268,16 +268,16 @@ impl<'t> SelectParser<'t> {
                         field.name
                     ));
                 }
-                if words.len() > 1 && has_only_device == is_any {
+                if words.len() > 1 && requires_all == is_any {
                     return self
                         .wrong("Only one type of logical operator allowed in selection list at a time.");
                 }
-                has_only_device &= !is_any;
+                requires_all &= !is_any;
             }
             words.push(self.word(field)?);
         }
         let may_have_others = end == "}" && !words.is_empty();
-        Ok(SelectOperand::List(words, has_only_device, may_have_others))
+        Ok(SelectOperand::List(words, requires_all, may_have_others))
     }
 
     /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
@@ -409,28 +409,28 @@ fn mismatch(
 fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bool {
     let (text, local) = match wanted {
         SelectOperand::Regex(regex) => {
-            let fits = match value {
+            let is_regex_match = match value {
                 FieldValue::List(words, _) => words.iter().any(|word| regex.is_match(word)),
                 _ => regex.is_match(&value.key()),
             };
-            return fits == (operator == Operator::Fits(true));
+            return is_regex_match == (operator == Operator::Fits(true));
         }
-        SelectOperand::List(words, has_only_device, may_have_others) => {
+        SelectOperand::List(words, requires_all, may_have_others) => {
             let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
             let found = words.iter().filter(|word| has.contains(word)).count();
-            let is_so = if *has_only_device {
+            let is_match = if *requires_all {
                 found == words.len() && (*may_have_others || has.len() == words.len())
             } else {
                 found > 0
             };
-            return is_so == (operator == Operator::Is(true));
+            return is_match == (operator == Operator::Is(true));
         }
         SelectOperand::Text(text, local) => (text, *local),
     };
     if let Some(number) = value.as_number() {
         let Some(wanted) = range_of(value, text, local) else { return operator == Operator::Is(false) };
         return match operator {
-            Operator::Is(is_so) => wanted.contains(&number) == is_so,
+            Operator::Is(is_match) => wanted.contains(&number) == is_match,
             // -1 stands for an undefined number, which is neither less nor greater than another.
             _ if number < 0.0 => false,
             Operator::More => number > *wanted.end(),
@@ -448,7 +448,7 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
         _ => value.key() == *text,
     };
     match operator {
-        Operator::Is(is_so) => is_equal == is_so,
+        Operator::Is(is_match) => is_equal == is_match,
         _ => false,
     }
 }
@@ -567,8 +567,8 @@ mod tests {
             ("lv_size>", "Failed to parse numeric value for selection field lv_size."),
             ("(lv_name=a", "Syntax error"),
         ] {
-            let said = SelectExpr::parse(text, "lv_", LocalTime::default()).err().unwrap();
-            assert!(said[0].starts_with(words), "{said:?}");
+            let errors = SelectExpr::parse(text, "lv_", LocalTime::default()).err().unwrap();
+            assert!(errors[0].starts_with(words), "{errors:?}");
         }
         assert!(SelectExpr::parse(&"!".repeat(1000), "lv_", LocalTime::default()).is_err());
     }

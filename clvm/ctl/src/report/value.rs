@@ -112,14 +112,14 @@ impl FieldValue {
             FieldValue::Size(sectors) => style.units.short(*sectors),
             FieldValue::Percent(hundredths) => format!("{}.{:02}", hundredths / 100, hundredths % 100),
             FieldValue::Time(seconds) => time(*seconds, style),
-            FieldValue::Is(is_so, word) => match (is_so, style.is_binary) {
+            FieldValue::Is(is_set, word) => match (is_set, style.is_binary) {
                 (Some(true), false) => (*word).to_owned(),
                 (Some(false), false) => String::new(),
-                (Some(is_so), true) => u8::from(*is_so).to_string(),
+                (Some(is_set), true) => u8::from(*is_set).to_string(),
                 (None, false) => "unknown".to_owned(),
                 (None, true) => "-1".to_owned(),
             },
-            FieldValue::List(words, between) => words.join(&between.to_string()),
+            FieldValue::List(words, separator) => words.join(&separator.to_string()),
         }
     }
 
@@ -141,7 +141,7 @@ impl FieldValue {
             FieldValue::Is(Some(true), word) | FieldValue::Word(word, _) => (*word).to_owned(),
             FieldValue::Is(None, _) => "unknown".to_owned(),
             FieldValue::Number(number) => number.to_string(),
-            FieldValue::List(words, between) => words.join(&between.to_string()),
+            FieldValue::List(words, separator) => words.join(&separator.to_string()),
             _ => String::new(),
         }
     }

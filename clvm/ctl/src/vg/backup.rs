@@ -13,28 +13,28 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `vgcfgbackup`
 pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let world = session.look()?;
-    let (names, mut done) = super::names(session, &world)?;
+    let inventory = session.look()?;
+    let (names, mut done) = super::names(session, &inventory)?;
     let file = session.given.value("file").map(str::to_owned);
     if names.len() > 1 && file.as_ref().is_some_and(|file| !file.contains("%s")) {
-        return Err(CommandError::failed("Use %s in the name of --file: it stands for that of the group."));
+        return Err(CommandError::failed("To back up several volume groups, include %s in the --file name. It is replaced by the VG name."));
     }
     for (name, uuid) in names {
         session.meant = Some(uuid);
-        let group = session.group(&world, &name)?;
-        let made = session.made();
+        let group = session.group(&inventory, &name)?;
+        let creation = session.made();
         let line = session.line.clone();
-        let stamp = BackupCreator { made: &made, local: session.local, command: &line };
+        let creator = BackupCreator { made: &creation, local: session.local, command: &line };
         let written = match &file {
             _ if session.is_test() => Ok(()),
             Some(file) => {
                 let description = format!("vgcfgbackup {name}");
                 let text = group
-                    .print(&CreationInfo { description, ..made.clone() }, TextFormat::Backup(session.local));
+                    .print(&CreationInfo { description, ..creation.clone() }, TextFormat::Backup(session.local));
                 std::fs::write(file.replace("%s", &name), text)
             }
             // Write the backup even if automatic backups are disabled.
-            None => MetadataBackups::of(&session.conf)?.always(&session.conf).after(group, &stamp),
+            None => MetadataBackups::of(&session.conf)?.always(&session.conf).after(group, &creator),
         };
         match written {
             Ok(()) => session.say(&format!("Volume group \"{name}\" successfully backed up.")),
@@ -68,19 +68,19 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (mut next, _) = backup::read(&path).map_err(failed)?;
     if next.name != name {
         return Err(CommandError::failed(format!(
-            "{} is of volume group {}, not of {name}.",
+            "{} contains the metadata of volume group {}, not {name}.",
             path.display(),
             next.name
         )));
     }
     let _global = session.lock_global()?;
-    let (_locks, world) = session.begin(&[&name])?;
-    let old = match world.looked.group(next.uuid) {
+    let (_locks, inventory) = session.begin(&[&name])?;
+    let old = match inventory.looked.group(next.uuid) {
         Some(found) => Some(&found.group),
-        None => find_recreated_vg(&world, &next)?,
+        None => find_recreated_vg(&inventory, &next)?,
     };
     if let Some(group) = old {
-        if let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) {
+        if let Some(lv) = group.lvs.iter().find(|lv| inventory.states.is_active(group, lv)) {
             session.warn(&format!(
                 "WARNING: Found 1 or more active volumes in volume group \"{name}\": {}.",
                 lv.name
@@ -94,22 +94,22 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let has_pool =
         next.lvs.iter().flat_map(|lv| &lv.segments).any(|segment| segment.type_name() == "thin-pool");
     if has_pool && !session.given.has("force") {
-        let words =
+        let message =
             format!("Consider using option --force to restore Volume Group {name} with thin volumes.");
-        return Err(CommandError { code: 5, lines: vec![words, "Restore failed.".to_owned()] });
+        return Err(CommandError { code: 5, lines: vec![message, "Restore failed.".to_owned()] });
     }
     for pv in &mut next.pvs {
-        match world.looked.place(pv.uuid) {
+        match inventory.looked.place(pv.uuid) {
             Some(at) => {
                 pv.flags.set(&Flags::MISSING, false);
-                world.looked.devices[at].name().clone_into(&mut pv.device);
+                inventory.looked.devices[at].name().clone_into(&mut pv.device);
             }
             None => {
-                let words = format!("Couldn't find device with uuid {}.", pv.uuid);
+                let message = format!("Couldn't find device with uuid {}.", pv.uuid);
                 return Err(CommandError {
                     code: 5,
                     lines: vec![
-                        words,
+                        message,
                         format!("Cannot restore Volume Group {name} with 1 PVs marked as missing."),
                         "Restore failed.".to_owned(),
                     ],
@@ -121,14 +121,14 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
         // Keep the existing UUID: a power failure while replacing one VG with another could leave neither.
         next.uuid = old.uuid;
     }
-    session.commit(&world, old, Some(&next))?;
+    session.commit(&inventory, old, Some(&next))?;
     session.say(&format!("Restored volume group {name}."));
     Ok(())
 }
 
 /// Finds a VG that has the name of `next` and shares PVs with it, which means that the VG was removed and recreated.
-fn find_recreated_vg<'w>(world: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
-    let named: Vec<&'w VolumeGroup> = world
+fn find_recreated_vg<'w>(inventory: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
+    let named: Vec<&'w VolumeGroup> = inventory
         .looked
         .survey
         .groups
@@ -139,10 +139,10 @@ fn find_recreated_vg<'w>(world: &'w Inventory, next: &VolumeGroup) -> CommandRes
     let is_shared = |pv: &PhysicalVolume| next.pvs.iter().any(|own| own.uuid == pv.uuid);
     let shares = named.iter().copied().find(|group| group.pvs.iter().any(is_shared));
     if let (None, Some(other)) = (shares, named.first()) {
-        let words =
-            format!("There is another volume group {} on other PVs, with UUID {}.", other.name, other.uuid);
-        let advice = format!("Give it another name first: vgrename {} NAME", other.uuid);
-        return Err(CommandError { code: 5, lines: vec![words, advice, "Restore failed.".to_owned()] });
+        let message =
+            format!("Another volume group named {} exists on other PVs, with UUID {}.", other.name, other.uuid);
+        let advice = format!("Rename it first: vgrename {} NAME", other.uuid);
+        return Err(CommandError { code: 5, lines: vec![message, advice, "Restore failed.".to_owned()] });
     }
     Ok(shares)
 }

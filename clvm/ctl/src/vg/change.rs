@@ -33,22 +33,22 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     if !changes_vg_metadata(&session.given) {
         return activate_all(session, name);
     }
-    let (_locks, world) = session.begin(&[name])?;
-    let group = session.group(&world, name)?;
-    let next = changed(session, &world, group)?;
-    let is_given_away = next.system_id != group.system_id
+    let (_locks, inventory) = session.begin(&[name])?;
+    let group = session.group(&inventory, name)?;
+    let next = changed(session, &inventory, group)?;
+    let becomes_foreign = next.system_id != group.system_id
         && next.system_id.is_some()
         && next.system_id != session.system_id();
-    if is_given_away || clvm_engine::alters_locks_or_export(group, &next) {
-        check_inactive(&world, group, "its owner or its locks are changed")?;
+    if becomes_foreign || clvm_engine::alters_locks_or_export(group, &next) {
+        check_inactive(&inventory, group, "its system ID or locking is changed")?;
     }
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully changed"));
     Ok(())
 }
 
-fn check_inactive(world: &Inventory, group: &VolumeGroup, before: &str) -> CommandResult {
-    let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) else { return Ok(()) };
+fn check_inactive(inventory: &Inventory, group: &VolumeGroup, before: &str) -> CommandResult {
+    let Some(lv) = group.lvs.iter().find(|lv| inventory.states.is_active(group, lv)) else { return Ok(()) };
     let name = &group.name;
     Err(CommandError::failed(format!(
         "Logical volumes in VG {name} must be deactivated before {before}: {} is active.",
@@ -58,28 +58,28 @@ fn check_inactive(world: &Inventory, group: &VolumeGroup, before: &str) -> Comma
 
 /// Joins or leaves the lockspace of a shared VG. A request to wait for a start in progress is also handled here.
 fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let world = session.look()?;
-    let group = session.group(&world, name)?;
+    let inventory = session.look()?;
+    let group = session.group(&inventory, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
         return Ok(());
     }
     if session.given.has("lockstop") {
-        check_inactive(&world, group, "its lockspace is stopped")?;
+        check_inactive(&inventory, group, "its lockspace is stopped")?;
     }
     if session.is_test() {
         return Ok(());
     }
-    let about = ha_locks::api::LockQuery { lockspace: format!("lvm_{name}"), name: String::new() };
+    let query = ha_locks::api::LockQuery { lockspace: format!("lvm_{name}"), name: String::new() };
     let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };
-    let _: serde_json::Value = session.t.ask(op, &about, tool::LONG_REQUEST_TIMEOUT)?;
+    let _: serde_json::Value = session.t.ask(op, &query, tool::LONG_REQUEST_TIMEOUT)?;
     let what = if session.given.has("lockstart") { "started" } else { "stopped" };
     session.say(&format!("VG {name} lockspace {what}"));
     Ok(())
 }
 
 fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let (_locks, world) = session.begin(&[name])?;
-    let group = session.group(&world, name)?;
+    let (_locks, inventory) = session.begin(&[name])?;
+    let group = session.group(&inventory, name)?;
     if group.flags.has(&Flags::EXPORTED) {
         return Err(CommandError::failed(format!("Volume group {name} is exported")));
     }
@@ -87,11 +87,11 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
     let all: Vec<String> =
         group.lvs.iter().zip(visible).filter(|(_, v)| *v).map(|(lv, _)| lv.name.clone()).collect();
     if session.given.has("refresh") {
-        activate::refresh(session, &world, group, &all)?;
+        activate::refresh(session, &inventory, group, &all)?;
     }
     let wanted = ActivateArg::of(session);
     let done = match wanted {
-        Some(wanted) => activate::change(session, &world, group, &all, wanted),
+        Some(wanted) => activate::change(session, &inventory, group, &all, wanted),
         None => return Ok(()),
     };
     // Count the volumes that the daemon now reports as active. Without a daemon there are none.
@@ -105,10 +105,10 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
 /// Checks that the VG's state allows the requested changes.
 fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
     if given.has("majoritypvs") {
-        let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
-        if 2 * there <= group.pvs.len() {
+        let present = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
+        if 2 * present <= group.pvs.len() {
             return Err(CommandError::failed(format!(
-                "VG {} has {there} of {} PVs: no majority.",
+                "Cannot change VG {}: only {present} of its {} PVs are present, which is not a majority.",
                 group.name,
                 group.pvs.len()
             )));
@@ -140,7 +140,7 @@ fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
 
 fn changed(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
 ) -> CommandResult<VolumeGroup> {
     let given = session.given.clone();
@@ -151,43 +151,43 @@ fn changed(
     };
     // Call this even without tags, because it checks that the VG may be changed.
     next = tag_group(&next, &tags("addtag"), &tags("deltag"))?;
-    if let Some(most) = given.number("logicalvolume") {
+    if let Some(limit) = given.number("logicalvolume") {
         let count = group.visible().into_iter().filter(|is_visible| *is_visible).count();
-        if most > 0 && (most as usize) < count {
-            let words =
+        if limit > 0 && (limit as usize) < count {
+            let message =
                 format!("MaxLogicalVolume is less than the current number {count} of LVs for {}", group.name);
-            return Err(CommandError::failed(words));
+            return Err(CommandError::failed(message));
         }
-        next.max_lv = most;
+        next.max_lv = limit;
     }
-    if let Some(most) = given.number("maxphysicalvolumes") {
+    if let Some(limit) = given.number("maxphysicalvolumes") {
         let count = group.pvs.len();
-        if most > 0 && (most as usize) < count {
-            let words = format!(
+        if limit > 0 && (limit as usize) < count {
+            let message = format!(
                 "MaxPhysicalVolumes is less than the current number {count} of PVs for \"{}\"",
                 group.name
             );
-            return Err(CommandError::failed(words));
+            return Err(CommandError::failed(message));
         }
-        next.max_pv = most;
+        next.max_pv = limit;
     }
     if given.has("uuid-") {
-        if group.lvs.iter().any(|lv| world.states.is_active(group, lv)) {
+        if group.lvs.iter().any(|lv| inventory.states.is_active(group, lv)) {
             return Err(CommandError::failed(format!(
                 "Volume group \"{}\" has active logical volumes",
                 group.name
             )));
         }
-        return Err(CommandError::failed("A group keeps its UUID here: vgrename gives it another name."));
+        return Err(CommandError::failed("Changing the UUID of a volume group is not supported. Use vgrename to change its name."));
     }
     if let Some(sectors) = given.sectors("physicalextentsize", 'm') {
         next = resize_extents(&next, u32::try_from(sectors).unwrap_or(0))?;
     }
     if let Some(is_resizeable) = given.is_yes("resizeable") {
         if group.flags.has(&Flags::RESIZEABLE) == is_resizeable {
-            let word = if is_resizeable { "" } else { "not " };
+            let negation = if is_resizeable { "" } else { "not " };
             return Err(CommandError::failed(format!(
-                "Volume group \"{}\" is already {word}resizeable",
+                "Volume group \"{}\" is already {negation}resizeable",
                 group.name
             )));
         }
@@ -229,14 +229,14 @@ fn change_system_id(
     next: &VolumeGroup,
     id: &str,
 ) -> CommandResult<VolumeGroup> {
-    let own = session.system_id();
+    let local_id = session.system_id();
     if group.system_id.as_deref().unwrap_or_default() == id {
         return Err(CommandError::failed(format!("Volume Group system ID is already \"{id}\".")));
     }
-    if own.is_none() {
+    if local_id.is_none() {
         session.warn("WARNING: No local system ID is set.");
     }
-    if own.as_deref() != Some(id) && !id.is_empty() {
+    if local_id.as_deref() != Some(id) && !id.is_empty() {
         session.warn(&format!(
             "WARNING: Volume group {} might become inaccessible from this machine.",
             group.name

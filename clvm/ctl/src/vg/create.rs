@@ -26,16 +26,16 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         (given.is_yes("clustered") == Some(true), given.value("locktype").map(str::to_owned));
     let (system_id, is_shared) = (given.value("systemid").map(str::to_owned), given.has("shared"));
     let is_automatic = given.is_yes("setautoactivation") != Some(false);
-    let usual = session
+    let default_extent_size = session
         .conf
         .number("allocation/physical_extent_size")
         .map_or(EXTENT_SIZE, |kib| u32::try_from(kib * 2).unwrap_or(EXTENT_SIZE));
     let _global = session.lock_global()?;
-    let (_locks, world) = session.begin(&[&name])?;
-    check_unused_name(&world, &name)?;
-    let (planned, pvs) = plan_pvs(session, &world)?;
-    let wish = CreateGroup {
-        extent_size: extent_size.map_or(usual, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX)),
+    let (_locks, inventory) = session.begin(&[&name])?;
+    check_unused_name(&inventory, &name)?;
+    let (planned, pvs) = plan_pvs(session, &inventory)?;
+    let options = CreateGroup {
+        extent_size: extent_size.map_or(default_extent_size, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX)),
         max_lv: max_lv.unwrap_or(0),
         max_pv: max_pv.unwrap_or(0),
         allocation: policy,
@@ -43,28 +43,28 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         is_clustered,
         ..CreateGroup::new(&name)
     };
-    let mut group = session.plan(|occasion| create_group(&wish, &pvs, occasion))?;
+    let mut group = session.plan(|context| create_group(&options, &pvs, context))?;
     group.flags.set(&Flags::NOAUTOACTIVATE, !is_automatic);
     let lock_type = lock_type.or(is_shared.then(|| "dlm".to_owned())).filter(|kind| kind != "none");
     if let Some(kind) = lock_type {
         group = set_lock(&group, Some((&kind, &lock_args(session, &kind)?)))?;
     }
-    let own = if group.is_shared() { None } else { session.system_id() };
-    if let Some(id) = system_id.or(own).filter(|id| !id.is_empty()) {
+    let local_id = if group.is_shared() { None } else { session.system_id() };
+    if let Some(id) = system_id.or(local_id).filter(|id| !id.is_empty()) {
         group = set_system_id(&group, Some(&id))?;
     }
-    session.check_change(&world, None, Some(&group))?;
-    let world = write_pvs(session, world, &planned)?;
-    check_unused_name(&world, &name)?;
-    session.commit(&world, None, Some(&group))?;
+    session.check_change(&inventory, None, Some(&group))?;
+    let inventory = write_pvs(session, inventory, &planned)?;
+    check_unused_name(&inventory, &name)?;
+    session.commit(&inventory, None, Some(&group))?;
     let kind = if is_clustered { "Clustered volume group" } else { "Volume group" };
     let owner = group.system_id.iter().map(|id| format!(" with system ID {id}")).collect::<String>();
     session.say(&format!("{kind} \"{name}\" successfully created{owner}"));
     Ok(())
 }
 
-fn check_unused_name(world: &Inventory, name: &str) -> CommandResult {
-    match world.looked.named(name).next() {
+fn check_unused_name(inventory: &Inventory, name: &str) -> CommandResult {
+    match inventory.looked.named(name).next() {
         Some(_) => Err(CommandError::failed(format!("A volume group called {name} already exists."))),
         None => Ok(()),
     }
@@ -77,14 +77,14 @@ fn check_unused_name(world: &Inventory, name: &str) -> CommandResult {
 pub fn lock_args(session: &CommandSession<'_, '_>, kind: &str) -> CommandResult<String> {
     if kind != "dlm" {
         return Err(CommandError::failed(format!(
-            "Lock type {kind} is not supported: dlm or none would be right."
+            "Lock type {kind} is not supported. Use dlm or none."
         )));
     }
     let text = std::fs::read(session.t.root.join("/etc/cluster/cluster.conf"));
     let text = text.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.map_err(|e| {
         CommandError::failed(format!(
-            "A shared VG needs a cluster, and /etc/cluster/cluster.conf cannot be read: {e}"
+            "A shared VG requires a cluster, but /etc/cluster/cluster.conf cannot be read: {e}"
         ))
     })?;
     let name = text
@@ -93,46 +93,46 @@ pub fn lock_args(session: &CommandSession<'_, '_>, kind: &str) -> CommandResult<
         .and_then(|rest| rest.split("name=\"").nth(1))
         .and_then(|rest| rest.split('"').next());
     let name =
-        name.ok_or_else(|| CommandError::failed("/etc/cluster/cluster.conf has no name for the cluster."))?;
+        name.ok_or_else(|| CommandError::failed("Cannot find the cluster name in /etc/cluster/cluster.conf."))?;
     Ok(format!("1.0.0:{name}"))
 }
 
 /// Resolves the operands to orphan PVs. Also returns the new labels that must be written first.
 fn plan_pvs(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
 ) -> CommandResult<(Vec<PlannedPv>, Vec<NewPv>)> {
     let mut names = session.given.operands[1..].to_vec();
     let mut seen = std::collections::HashSet::new();
     names.retain(|name| seen.insert(name.clone()));
-    let missing: Vec<&String> = names.iter().filter(|name| world.looked.device(name).is_none()).collect();
+    let missing: Vec<&String> = names.iter().filter(|name| inventory.looked.device(name).is_none()).collect();
     if !missing.is_empty() {
-        missing.iter().for_each(|name| session.warn(&world.no_device(name)));
+        missing.iter().for_each(|name| session.warn(&inventory.no_device(name)));
         return Err(CommandError::failed("Command requires all devices to be found."));
     }
-    let devices: Vec<usize> = names.iter().filter_map(|name| world.looked.device(name)).collect();
+    let devices: Vec<usize> = names.iter().filter_map(|name| inventory.looked.device(name)).collect();
     let mut unlabeled = Vec::new();
     for (name, at) in names.iter().zip(&devices) {
-        check_orphan(world, name, *at)?;
-        if world.looked.found[*at].is_none() {
+        check_orphan(inventory, name, *at)?;
+        if inventory.looked.found[*at].is_none() {
             unlabeled.push(name.clone());
         }
     }
-    let wish = PvCreateOptions::of(session)?;
-    let planned = pvcreate::plan(session, world, &unlabeled, &wish)?;
+    let options = PvCreateOptions::of(session)?;
+    let planned = pvcreate::plan(session, inventory, &unlabeled, &options)?;
     let new = |(name, at): (&String, &usize)| {
         let planned = planned.iter().find(|pv| pv.at == *at).map(|pv| &pv.label);
-        Some(NewPv::of(planned.or(world.looked.label(*at))?, name))
+        Some(NewPv::of(planned.or(inventory.looked.label(*at))?, name))
     };
     let pvs = names.iter().zip(&devices).filter_map(new).collect();
     Ok((planned, pvs))
 }
 
 /// Refuses a device that belongs to a VG, or whose PV also appears on another disk.
-fn check_orphan(world: &Inventory, name: &str, at: usize) -> CommandResult {
-    let uuid = world.looked.label(at).map(|label| label.uuid);
-    let duplicate = world.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
-    let mut lines = match (owner_name(world, at), duplicate) {
+fn check_orphan(inventory: &Inventory, name: &str, at: usize) -> CommandResult {
+    let uuid = inventory.looked.label(at).map(|label| label.uuid);
+    let duplicate = inventory.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
+    let mut lines = match (owner_name(inventory, at), duplicate) {
         (None, None) => return Ok(()),
         (_, Some(duplicate)) => {
             vec![format!("Cannot use device {name} with duplicates."), duplicate.advice()]
@@ -153,43 +153,43 @@ fn check_orphan(world: &Inventory, name: &str, at: usize) -> CommandResult {
 /// Writes the labels of new PVs, and rereads the devices.
 fn write_pvs(
     session: &mut CommandSession<'_, '_>,
-    world: Inventory,
+    inventory: Inventory,
     planned: &[PlannedPv],
 ) -> CommandResult<Inventory> {
-    pvcreate::write(session, &world, planned)?;
-    Ok(if planned.is_empty() { world } else { session.again(world) })
+    pvcreate::write(session, &inventory, planned)?;
+    Ok(if planned.is_empty() { inventory } else { session.again(inventory) })
 }
 
 /// `vgextend`
 pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let name = plain(&session.given.operands[0].clone());
     let _global = session.lock_global()?;
-    let (_locks, world) = session.begin(&[&name])?;
+    let (_locks, inventory) = session.begin(&[&name])?;
     if session.given.has("restoremissing") {
-        return restore_missing(session, &world, &name);
+        return restore_missing(session, &inventory, &name);
     }
-    let (planned, pvs) = plan_pvs(session, &world)?;
-    let group = session.group(&world, &name)?.clone();
+    let (planned, pvs) = plan_pvs(session, &inventory)?;
+    let group = session.group(&inventory, &name)?.clone();
     let next: VolumeGroup = extend_group(&group, &pvs)?;
-    session.check_change(&world, Some(&group), Some(&next))?;
-    let world = write_pvs(session, world, &planned)?;
-    session.commit(&world, Some(&group), Some(&next))?;
+    session.check_change(&inventory, Some(&group), Some(&next))?;
+    let inventory = write_pvs(session, inventory, &planned)?;
+    session.commit(&inventory, Some(&group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully extended"));
     Ok(())
 }
 
 /// Implements `--restoremissing`, for missing PVs that have returned with their data intact.
-fn restore_missing(session: &mut CommandSession<'_, '_>, world: &Inventory, name: &str) -> CommandResult {
-    let group = session.group(world, name)?;
+fn restore_missing(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
+    let group = session.group(inventory, name)?;
     let mut next = group.clone();
     let mut count = 0;
     for pv in &session.given.operands[1..] {
-        let is_back = |known: &clvm_metadata::vg::PhysicalVolume| {
+        let has_returned = |known: &clvm_metadata::vg::PhysicalVolume| {
             known.device == *pv
                 && known.flags.has(&Flags::MISSING)
-                && world.looked.place(known.uuid).is_some()
+                && inventory.looked.place(known.uuid).is_some()
         };
-        if group.pvs.iter().any(is_back) {
+        if group.pvs.iter().any(has_returned) {
             next = restore(&next, pv)?;
             count += 1;
         }
@@ -197,7 +197,7 @@ fn restore_missing(session: &mut CommandSession<'_, '_>, world: &Inventory, name
     if count == 0 {
         return Err(CommandError::failed("No PV has been restored."));
     }
-    session.commit(world, Some(group), Some(&next))?;
+    session.commit(inventory, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully extended"));
     Ok(())
 }

@@ -14,14 +14,14 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.has("columns") {
         return report::run(session, ReportKind::Vgs);
     }
-    let world = session.look()?;
-    let views: Vec<VgView<'_>> = session.views(&world);
+    let inventory = session.look()?;
+    let views: Vec<VgView<'_>> = session.views(&inventory);
     let ResolvedOperands { found, done } = groups(session, &views);
-    let rows = found.into_iter().map(|view| ReportRow::of(&world, Some(view))).collect();
+    let rows = found.into_iter().map(|view| ReportRow::of(&inventory, Some(view))).collect();
     for row in report::chosen(session, ReportKind::Vgs, rows)? {
         let Some(view) = row.view else { continue };
         session.warn_missing_pvs(view.group);
-        let active = view.group.lvs.iter().filter(|lv| world.states.active(lv).is_some()).count();
+        let active = view.group.lvs.iter().filter(|lv| inventory.states.active(lv).is_some()).count();
         if session.given.has("activevolumegroups") && active == 0 {
             continue;
         }
@@ -49,10 +49,10 @@ fn print_colon_format(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
     let group = view.group;
     let access = if group.flags.has(&Flags::WRITE) { "r/w" } else { "r" };
     let (lvs, pvs) = (view.visible.iter().filter(|v| **v).count(), group.pvs.len());
-    let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
+    let present = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
     let (all, free) = (view.extents(), view.free());
     session.say(&format!(
-        "{}:{access}:772:-1:{}:{lvs}:0:-1:{}:{pvs}:{there}:{}:{}:{all}:{}:{free}:{}",
+        "{}:{access}:772:-1:{}:{lvs}:0:-1:{}:{pvs}:{present}:{}:{}:{all}:{}:{free}:{}",
         group.name,
         group.max_lv,
         group.max_pv,

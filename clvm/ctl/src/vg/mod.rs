@@ -20,21 +20,21 @@ use crate::session::{CommandError, CommandResult, CommandSession, SelectedObject
 /// found.
 pub fn names(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
 ) -> CommandResult<(Vec<(String, Uuid)>, CommandResult)> {
-    let views: Vec<VgView<'_>> = session.views(world);
+    let views: Vec<VgView<'_>> = session.views(inventory);
     let ResolvedOperands { found, mut done } = groups(session, &views);
     if session.given.operands.is_empty()
         && !session.given.has("select")
         && inaccessible_vgs::is_leaving(session)
     {
-        for name in world.states.groups() {
+        for name in inventory.states.groups() {
             if !views.iter().any(|view| view.group.name == name) {
                 done = inaccessible_vgs::leave(session, &name, None).unwrap_or(Ok(())).and(done);
             }
         }
     }
-    let rows = found.into_iter().map(|view| crate::report::row::ReportRow::of(world, Some(view))).collect();
+    let rows = found.into_iter().map(|view| crate::report::row::ReportRow::of(inventory, Some(view))).collect();
     let rows = crate::report::chosen(session, crate::report::ReportKind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
     let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();
@@ -52,14 +52,14 @@ pub fn each(
     session: &mut CommandSession<'_, '_>,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str) -> CommandResult,
 ) -> CommandResult {
-    let world = session.look()?;
-    let (names, mut done) = names(session, &world)?;
-    drop(world);
+    let inventory = session.look()?;
+    let (names, mut done) = names(session, &inventory)?;
+    drop(inventory);
     for (name, uuid) in names {
         session.meant = Some(uuid);
         session.selected = Some(SelectedObjects::Group(name.clone()));
-        if let Err(fail) = change(session, &name) {
-            done = Err(session.print_failure(fail));
+        if let Err(error) = change(session, &name) {
+            done = Err(session.print_failure(error));
         }
     }
     done
@@ -69,12 +69,12 @@ pub fn each(
 pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let [old, new] = &session.given.operands[..] else { return Err(session.syntax()) };
     let (old, new) = (plain(old), plain(new));
-    check_name(session, &new).map_err(|fail| CommandError { code: 5, lines: fail.lines[..2].to_vec() })?;
+    check_name(session, &new).map_err(|error| CommandError { code: 5, lines: error.lines[..2].to_vec() })?;
     let old = match old.parse::<Uuid>() {
         Ok(uuid) => {
-            let world = session.look()?;
+            let inventory = session.look()?;
             session.meant = Some(uuid);
-            world.looked.group(uuid).map_or(old, |found| found.group.name.clone())
+            inventory.looked.group(uuid).map_or(old, |found| found.group.name.clone())
         }
         Err(_) if old == new => {
             return Err(CommandError::failed("Old and new volume group names must differ"));
@@ -82,25 +82,25 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
         Err(_) => old,
     };
     let _global = session.lock_global()?;
-    let (_locks, world) = session.begin(&[&old, &new])?;
-    let group = session.group(&world, &old)?;
-    if world.looked.named(&new).next().is_some() {
+    let (_locks, inventory) = session.begin(&[&old, &new])?;
+    let group = session.group(&inventory, &old)?;
+    if inventory.looked.named(&new).next().is_some() {
         return Err(CommandError::failed(format!("New VG name \"{new}\" already exists")));
     }
     // Other nodes and device-mapper would keep using the old name.
     let is_bound = |lv: &&LogicalVolume| {
-        world.states.is_active_in_dm(group, lv)
-            || clvm_engine::is_clustered(group) && world.states.active(lv).is_some()
+        inventory.states.is_active_in_dm(group, lv)
+            || clvm_engine::is_clustered(group) && inventory.states.active(lv).is_some()
     };
     if let Some(lv) = group.lvs.iter().find(is_bound) {
-        let words = format!(
+        let message = format!(
             "Volume group \"{}\" still has active LVs, such as {}: deactivate them first.",
             group.name, lv.name
         );
-        return Err(CommandError::failed(words));
+        return Err(CommandError::failed(message));
     }
     let next = rename_group(group, &new)?;
-    session.commit(&world, Some(group), Some(&next))?;
+    session.commit(&inventory, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{}\" successfully renamed to \"{new}\"", group.name));
     Ok(())
 }
@@ -113,15 +113,15 @@ pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult
     if clvm_metadata::vg::check_name(name).is_ok() {
         return Ok(());
     }
-    let mut fail = session.usage(format!("New volume group name \"{name}\" is invalid."));
-    fail.lines.insert(0, "Name contains invalid character, valid set includes: [a-zA-Z0-9.-_+].".to_owned());
-    Err(fail)
+    let mut error = session.usage(format!("New volume group name \"{name}\" is invalid."));
+    error.lines.insert(0, "Name contains invalid character, valid set includes: [a-zA-Z0-9.-_+].".to_owned());
+    Err(error)
 }
 
 /// `vgscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let world = session.look()?;
-    for view in session.views(&world) {
+    let inventory = session.look()?;
+    for view in session.views(&inventory) {
         session.warn_missing_pvs(view.group);
         let exported = if view.group.flags.has(&Flags::EXPORTED) { "exported " } else { "" };
         let name = &view.group.name;
@@ -133,12 +133,12 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// `vgck`
 pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
     each(session, |session, name| {
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
-        let Some(found) = world.looked.group(group.uuid) else { return Err(vg_not_found(session, name)) };
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
+        let Some(found) = inventory.looked.group(group.uuid) else { return Err(vg_not_found(session, name)) };
         if session.given.has("updatemetadata") && !session.is_test() {
-            session.check_change(&world, Some(group), Some(group))?;
-            let written = clvm_store::commit::repair(&world.looked, group.uuid);
+            session.check_change(&inventory, Some(group), Some(group))?;
+            let written = clvm_store::commit::repair(&inventory.looked, group.uuid);
             let written =
                 written.map_err(|e| CommandError::failed(format!("Failed to write VG {name}: {e}")))?;
             written
@@ -147,7 +147,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
             return Ok(());
         }
         for finding in &found.findings {
-            let device = world.looked.devices[finding.at.device].name();
+            let device = inventory.looked.devices[finding.at.device].name();
             session.warn(&format!(
                 "WARNING: VG {name}: {device}, metadata area {}: {}.",
                 finding.at.area + 1,
@@ -165,7 +165,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
             return Ok(());
         }
         Err(CommandError::failed(format!(
-            "VG {name} has to be put right: vgck --updatemetadata {name} does that."
+            "The metadata of VG {name} needs repair. Run: vgck --updatemetadata {name}"
         )))
     })
 }
@@ -184,16 +184,16 @@ pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return Err(session.syntax());
     }
     each(session, |session, name| {
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
-        if group.lvs.iter().any(|lv| world.states.is_active(group, lv)) {
+        if group.lvs.iter().any(|lv| inventory.states.is_active(group, lv)) {
             return Err(CommandError::failed(format!("Volume group \"{name}\" has active logical volumes")));
         }
         let next = VolumeGroup { system_id: None, ..mark_exported(group, true) };
-        session.commit(&world, Some(group), Some(&next))?;
+        session.commit(&inventory, Some(group), Some(&next))?;
         session.say(&format!("Volume group \"{name}\" successfully exported"));
         Ok(())
     })
@@ -204,12 +204,12 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
-    let has_only_device = session.given.has("all");
+    let imports_all = session.given.has("all");
     each(session, |session, name| {
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
         if !group.flags.has(&Flags::EXPORTED) {
-            return if has_only_device {
+            return if imports_all {
                 Ok(())
             } else {
                 Err(CommandError::failed(format!("Volume group \"{name}\" is not exported")))
@@ -217,7 +217,7 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let system_id = session.system_id().filter(|_| !group.is_shared());
         let next = VolumeGroup { system_id, ..mark_exported(group, false) };
-        session.commit(&world, Some(group), Some(&next))?;
+        session.commit(&inventory, Some(group), Some(&next))?;
         session.say(&format!("Volume group \"{name}\" successfully imported"));
         Ok(())
     })

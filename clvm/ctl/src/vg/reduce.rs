@@ -23,10 +23,10 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if pvs.is_empty() && !is_missing && !session.given.has("all") {
         return Err(session.syntax());
     }
-    let (_locks, world) = session.begin(&[&name])?;
-    let group = session.group(&world, &name)?;
+    let (_locks, inventory) = session.begin(&[&name])?;
+    let group = session.group(&inventory, &name)?;
     if is_missing {
-        return without_missing(session, &world, group);
+        return without_missing(session, &inventory, group);
     }
     let pvs = if pvs.is_empty() {
         // Remove all empty PVs, but keep at least one PV in the VG.
@@ -39,12 +39,12 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         if free.is_empty() {
             return Err(CommandError::said(5));
         }
-        let least = usize::from(used.is_empty());
-        free.into_iter().skip(least).map(|at| group.pvs[at].device.clone()).collect()
+        let min_pvs = usize::from(used.is_empty());
+        free.into_iter().skip(min_pvs).map(|at| group.pvs[at].device.clone()).collect()
     } else {
         pvs
     };
-    let (mut next, mut gone, mut done) = (group.clone(), Vec::new(), Ok(()));
+    let (mut next, mut removed, mut done) = (group.clone(), Vec::new(), Ok(()));
     for pv in pvs {
         if !group.pvs.iter().any(|known| known.device == pv) {
             done = Err(session
@@ -52,19 +52,19 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             continue;
         }
         match reduce_group(&next, &pv) {
-            Ok(less) => {
-                next = less;
-                gone.push(pv);
+            Ok(reduced) => {
+                next = reduced;
+                removed.push(pv);
             }
             Err(refusal) => done = Err(session.print_failure(refusal.into())),
         }
     }
-    if !gone.is_empty() {
+    if !removed.is_empty() {
         let old = group.clone();
-        session.check_change(&world, Some(group), Some(&next))?;
-        let world = ensure_metadata_area(session, world, &next)?;
-        session.commit(&world, Some(&old), Some(&next))?;
-        gone.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
+        session.check_change(&inventory, Some(group), Some(&next))?;
+        let inventory = ensure_metadata_area(session, inventory, &next)?;
+        session.commit(&inventory, Some(&old), Some(&next))?;
+        removed.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
     }
     done
 }
@@ -72,7 +72,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// Implements `--removemissing`.
 fn without_missing(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
 ) -> CommandResult {
     let name = &group.name;
@@ -92,9 +92,9 @@ fn without_missing(
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
         return Err(CommandError { code: 5, lines: lines.collect() });
     }
-    session.check_change(world, Some(group), Some(&next))?;
-    deactivate_for_removal(session, world, group, &removed)?;
-    session.commit(world, Some(group), Some(&next))?;
+    session.check_change(inventory, Some(group), Some(&next))?;
+    deactivate_for_removal(session, inventory, group, &removed)?;
+    session.commit(inventory, Some(group), Some(&next))?;
     removed
         .iter()
         .for_each(|lv| session.say(&format!("Logical volume \"{}\" successfully removed.", lv.name)));
@@ -109,41 +109,41 @@ fn visible(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
 /// Deactivates volumes that are about to be removed.
 fn deactivate_for_removal(
     session: &mut CommandSession<'_, '_>,
-    world: &Inventory,
+    inventory: &Inventory,
     group: &VolumeGroup,
     lvs: &[&LogicalVolume],
 ) -> CommandResult {
-    lvs.iter().try_for_each(|lv| check_dm_extents_kept(world, group, lv))?;
+    lvs.iter().try_for_each(|lv| check_dm_extents_kept(inventory, group, lv))?;
     let active: Vec<String> =
-        lvs.iter().filter(|lv| world.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
-    deactivate(session, world, group, &active)
+        lvs.iter().filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
+    deactivate(session, inventory, group, &active)
 }
 
 /// Re-enables ignored metadata areas if the last areas in use are about to leave the VG.
 fn ensure_metadata_area(
     session: &mut CommandSession<'_, '_>,
-    world: Inventory,
+    inventory: Inventory,
     next: &VolumeGroup,
 ) -> CommandResult<Inventory> {
-    let looked = &world.looked;
+    let looked = &inventory.looked;
     if session.is_test() || !targets(next, &looked.found).is_empty() {
-        return Ok(world);
+        return Ok(inventory);
     }
     let has_area = |at: &usize| looked.found[*at].as_ref().is_some_and(|found| !found.areas.is_empty());
     let Some(at) = next.pvs.iter().filter_map(|pv| looked.place(pv.uuid)).find(has_area) else {
-        return Ok(world);
+        return Ok(inventory);
     };
     let name = looked.devices[at].name();
     clvm_store::commit::ignore(looked, at, false)
         .map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
-    Ok(session.again(world))
+    Ok(session.again(inventory))
 }
 
 /// `vgremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, |session, name| {
-        let (_locks, world) = session.begin(&[name])?;
-        let group = session.group(&world, name)?;
+        let (_locks, inventory) = session.begin(&[name])?;
+        let group = session.group(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
         }
@@ -152,10 +152,10 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let is_forced = session.given.has("force");
         if !is_forced && group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
-            let words = format!(
+            let message = format!(
                 "Volume group \"{name}\" not removed: PVs are missing. See vgreduce --removemissing, or use --force."
             );
-            return Err(CommandError::failed(words));
+            return Err(CommandError::failed(message));
         }
         if let Some(moving) = clvm_volume::pvmove::moves(group).first() {
             return Err(CommandError::failed(format!(
@@ -165,23 +165,23 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let visible: Vec<&LogicalVolume> = visible(group).collect();
         if !visible.is_empty() && !is_forced {
-            let question = format!(
+            let prompt = format!(
                 "Do you really want to remove volume group \"{name}\" containing {} logical volumes? [y/n]: ",
                 visible.len()
             );
-            if !session.is_sure(&question) {
+            if !session.is_sure(&prompt) {
                 return Err(CommandError::failed(format!("Volume group \"{name}\" not removed")));
             }
         }
         // Snapshots and thin volumes are removed before what they depend on.
-        let sort_in_lvm2_order =
+        let removal_order =
             visible.iter().flat_map(|lv| dependents(group, &lv.name).into_iter().chain([lv.name.clone()]));
         let mut seen = BTreeSet::new();
-        let names: Vec<String> = sort_in_lvm2_order.filter(|name| seen.insert(name.clone())).collect();
+        let names: Vec<String> = removal_order.filter(|name| seen.insert(name.clone())).collect();
         let lvs: Vec<&LogicalVolume> = names.iter().filter_map(|name| group.lv(name)).collect();
-        session.check_change(&world, Some(group), None)?;
-        deactivate_for_removal(session, &world, group, &lvs)?;
-        session.commit(&world, Some(group), None)?;
+        session.check_change(&inventory, Some(group), None)?;
+        deactivate_for_removal(session, &inventory, group, &lvs)?;
+        session.commit(&inventory, Some(group), None)?;
         names.iter().for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
         session.say(&format!("Volume group \"{name}\" successfully removed"));
         Ok(())

@@ -54,8 +54,8 @@ fn active<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
 /// Whether the LV is active, or `None` if that is unknown.
 fn is_active(row: &ReportRow<'_>) -> Option<bool> {
     let (group, lv) = row.group().zip(row.lv())?;
-    let is_asked = !matches!(row.world.states.daemon, DaemonState::Unasked | DaemonState::Silent(_));
-    is_asked.then(|| row.world.states.is_active(group, lv))
+    let is_known = !matches!(row.world.states.daemon, DaemonState::Unasked | DaemonState::Silent(_));
+    is_known.then(|| row.world.states.is_active(group, lv))
 }
 
 /// Whether the LV is active here in a mode that excludes other nodes.
@@ -72,9 +72,9 @@ fn is_active_remotely(row: &ReportRow<'_>) -> Option<bool> {
 fn active_only_flag(
     row: &ReportRow<'_>,
     word: &'static str,
-    is_so: impl Fn(&ActiveVolume) -> bool,
+    predicate: impl Fn(&ActiveVolume) -> bool,
 ) -> FieldValue {
-    Is(active(row).map(is_so), word)
+    Is(active(row).map(predicate), word)
 }
 
 fn percent(row: &ReportRow<'_>, percent: impl Fn(&ActiveVolume) -> Option<u32>) -> FieldValue {
@@ -155,115 +155,121 @@ fn read_ahead(row: &ReportRow<'_>) -> FieldValue {
 }
 
 super::field::fields! { Lv;
-    "lv_uuid" "LV UUID" 38 '<' "its name for life" |r| uuid(r.lv());
-    "lv_name" "LV" 4 '<' "its name; in brackets where it is a part of another one" |r| named(r, r.lv());
-    "lv_full_name" "LV" 0 '<' "VG/LV" |r| path(r, "", false);
-    "lv_path" "Path" 0 '<' "its device; a part of another LV has none"
+    "lv_uuid" "LV UUID" 38 '<' "Unique identifier" |r| uuid(r.lv());
+    "lv_name" "LV" 4 '<' "Name, in brackets if the LV is part of another LV" |r| named(r, r.lv());
+    "lv_full_name" "LV" 0 '<' "Full name, as VG/LV" |r| path(r, "", false);
+    "lv_path" "Path" 0 '<' "Device path; blank if the LV is part of another LV"
         |r| if is_visible(r) && r.lv().and_then(pool).is_none() { path(r, "/dev/", false) } else { Blank };
-    "lv_dm_path" "DMPath" 0 '<' "its name for device-mapper" |r| path(r, "/dev/mapper/", true);
-    "lv_parent" "Parent" 0 '<' "what it is a part of" |r| plain(other(r, |group, lv| part_of(group, lv).map(|(upper, _)| upper)));
-    "lv_layout" "Layout" 10 '<' "how it is made" |r| r.lv().map_or(Text("unknown".into()), |lv| List(layout(lv), ','));
-    "lv_role" "Role" 10 '<' "what it is to others" |r| {
+    "lv_dm_path" "DMPath" 0 '<' "Device-mapper path" |r| path(r, "/dev/mapper/", true);
+    "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| plain(other(r, |group, lv| part_of(group, lv).map(|(parent, _)| parent)));
+    "lv_layout" "Layout" 10 '<' "Layout of the LV" |r| r.lv().map_or(Text("unknown".into()), |lv| List(layout(lv), ','));
+    "lv_role" "Role" 10 '<' "Role of the LV in relation to other LVs" |r| {
         let is_visible = is_visible(r);
         words(r, move |group, lv| roles(group, lv, is_visible))
     };
-    "lv_initial_image_sync" "InitImgSync" 10 '>' "its images are copied when it is new"
+    "lv_initial_image_sync" "InitImgSync" 10 '>' "Whether the images are synced when the LV is created"
         |r| Is(Some(is_raid_or_mirror(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
-    "lv_image_synced" "ImgSynced" 10 '>' "an image has all data" |r| {
-        let image = other(r, |group, lv| part_of(group, lv).filter(|(_, part)| part[1] == "image").map(|(upper, _)| upper));
-        let is_synced = |upper| r.world.states.active(upper).is_some_and(|active| active.sync == Some(10_000));
+    "lv_image_synced" "ImgSynced" 10 '>' "Whether the image is in sync" |r| {
+        let image = other(r, |group, lv| part_of(group, lv).filter(|(_, part)| part[1] == "image").map(|(parent, _)| parent));
+        let is_synced = |parent| r.world.states.active(parent).is_some_and(|active| active.sync == Some(10_000));
         Is(Some(image.is_some_and(is_synced)), "image synced")
     };
-    "lv_merging" "Merging" 10 '>' "a snapshot goes back to its origin"
+    "lv_merging" "Merging" 10 '>' "Whether a snapshot is being merged into its origin"
         |r| Is(Some(r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::all(group)
             .any(|s| s.is_merging && (s.store == lv.name || s.origin == lv.name)))), "merging");
-    "lv_converting" "Converting" 10 '>' "an image is being filled"
+    "lv_converting" "Converting" 10 '>' "Whether an image is being synced"
         |r| Is(Some(is_raid_or_mirror(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
-    "lv_allocation_policy" "AllocPol" 10 '<' "where new extents go"
+    "lv_allocation_policy" "AllocPol" 10 '<' "Allocation policy"
         |r| FieldValue::text(Some(r.lv().map_or("unknown", |lv| lv.allocation.unwrap_or(Allocation::Inherit).name())));
-    "lv_allocation_locked" "AllocLock" 10 '>' "extents of it move" |r| flag(r, &Flags::LOCKED, "allocation locked");
-    "lv_fixed_minor" "FixMin" 10 '>' "it always has the same device number" |r| flag(r, &Flags::FIXED_MINOR, "fixed minor");
-    "lv_skip_activation" "SkipAct" 15 '>' "it is activated only with -K" |r| flag(r, &Flags::ACTIVATION_SKIP, "skip activation");
-    "lv_autoactivation" "AutoAct" 0 '>' "it is activated at boot"
+    "lv_allocation_locked" "AllocLock" 10 '>' "Whether the LV is locked because its extents are being moved"
+        |r| flag(r, &Flags::LOCKED, "allocation locked");
+    "lv_fixed_minor" "FixMin" 10 '>' "Whether the LV has a persistent device number" |r| flag(r, &Flags::FIXED_MINOR, "fixed minor");
+    "lv_skip_activation" "SkipAct" 15 '>' "Whether the LV is activated only with -K"
+        |r| flag(r, &Flags::ACTIVATION_SKIP, "skip activation");
+    "lv_autoactivation" "AutoAct" 0 '>' "Whether the LV is activated at boot"
         |r| Is(Some(!r.lv().is_some_and(|lv| lv.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
-    "lv_when_full" "WhenFull" 15 '<' "what a pool without room does with writes" |r| FieldValue::text(r.lv().filter(|lv| pool(lv).is_some())
+    "lv_when_full" "WhenFull" 15 '<' "How a full thin pool handles writes" |r| FieldValue::text(r.lv().filter(|lv| pool(lv).is_some())
         .map(|lv| if lv.flags.has(&Flags::ERROR_WHEN_FULL) { "error" } else { "queue" }));
-    "lv_active" "Active" 0 '<' "whether it is in use" |r| Text(match is_active(r) {
+    "lv_active" "Active" 0 '<' "Activation state" |r| Text(match is_active(r) {
         None => "unknown",
         Some(true) => "active",
         Some(false) => "",
     }.to_owned());
-    "lv_active_locally" "ActLocal" 10 '>' "on this machine" |r| Is(is_active(r), "active locally");
-    "lv_active_remotely" "ActRemote" 10 '>' "on another one" |r| Is(is_active_remotely(r), "active remotely");
-    "lv_active_exclusively" "ActExcl" 10 '>' "on one alone" |r| Is(is_exclusive(r), "active exclusively");
-    "lv_major" "Maj" 0 '>' "the device number that it always has, the first part" |r| Number(r.lv().and_then(|lv| lv.major).unwrap_or(-1).into());
-    "lv_minor" "Min" 0 '>' "the second part" |r| Number(r.lv().and_then(|lv| lv.minor).unwrap_or(-1).into());
-    "lv_read_ahead" "Rahead" 0 '>' "what is read in advance" read_ahead;
-    "lv_size" "LSize" 0 '>' "its size" |r| if r.lv.is_none() { Size(0) } else { size(r, r.lv()) };
-    "lv_metadata_size" "MSize" 0 '>' "of a pool's mappings" |r| size(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "seg_count" "#Seg" 0 '>' "segments" |r| Number(r.lv().map_or(0, |lv| lv.segments.len() as i64));
-    "origin" "Origin" 0 '<' "what it is a snapshot of" |r| named(r, other(r, origin));
-    "origin_uuid" "Origin UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, origin));
-    "origin_size" "OSize" 0 '>' "the size of that" |r| {
+    "lv_active_locally" "ActLocal" 10 '>' "Whether the LV is active on this host" |r| Is(is_active(r), "active locally");
+    "lv_active_remotely" "ActRemote" 10 '>' "Whether the LV is active on another host" |r| Is(is_active_remotely(r), "active remotely");
+    "lv_active_exclusively" "ActExcl" 10 '>' "Whether the LV is active exclusively" |r| Is(is_exclusive(r), "active exclusively");
+    "lv_major" "Maj" 0 '>' "Persistent major device number" |r| Number(r.lv().and_then(|lv| lv.major).unwrap_or(-1).into());
+    "lv_minor" "Min" 0 '>' "Persistent minor device number" |r| Number(r.lv().and_then(|lv| lv.minor).unwrap_or(-1).into());
+    "lv_read_ahead" "Rahead" 0 '>' "Read-ahead setting" read_ahead;
+    "lv_size" "LSize" 0 '>' "Size of the LV" |r| if r.lv.is_none() { Size(0) } else { size(r, r.lv()) };
+    "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "seg_count" "#Seg" 0 '>' "Number of segments" |r| Number(r.lv().map_or(0, |lv| lv.segments.len() as i64));
+    "origin" "Origin" 0 '<' "Origin of a snapshot" |r| named(r, other(r, origin));
+    "origin_uuid" "Origin UUID" 38 '<' "UUID of the origin" |r| uuid(other(r, origin));
+    "origin_size" "OSize" 0 '>' "Size of the origin" |r| {
         let is_thick = |group: &clvm_metadata::VolumeGroup, lv: &LogicalVolume| clvm_volume::snapshot::has_snapshots(group, &lv.name);
         size(r, other(r, |group, lv| origin(group, lv).filter(|_| relations::thin(lv).is_none()).or(is_thick(group, lv).then_some(lv))))
     };
-    "lv_ancestors" "Ancestors" 0 '<' "origins, and theirs" |r| words(r, ancestors);
-    "lv_full_ancestors" "FAncestors" 0 '<' "the same" |r| words(r, ancestors);
-    "lv_descendants" "Descendants" 0 '<' "snapshots, and theirs" |r| words(r, descendants);
-    "lv_full_descendants" "FDescendants" 0 '<' "the same" |r| words(r, descendants);
+    "lv_ancestors" "Ancestors" 0 '<' "Origin of the LV, its origin, and so on" |r| words(r, ancestors);
+    "lv_full_ancestors" "FAncestors" 0 '<' "Same as lv_ancestors" |r| words(r, ancestors);
+    "lv_descendants" "Descendants" 0 '<' "Snapshots of the LV, their snapshots, and so on" |r| words(r, descendants);
+    "lv_full_descendants" "FDescendants" 0 '<' "Same as lv_descendants" |r| words(r, descendants);
     "raid_mismatch_count" "Mismatches" 0 '<' "" |_| Blank;
     "raid_sync_action" "SyncAction" 0 '<' "" |_| Blank;
     "raid_write_behind" "WBehind" 0 '<' "" |_| Blank;
-    "raid_min_recovery_rate" "MinSync" 0 '<' "KiB a second that its images get beside users" |r| rate(r, |raid| raid.min_recovery_rate);
-    "raid_max_recovery_rate" "MaxSync" 0 '<' "KiB a second that they get at most" |r| rate(r, |raid| raid.max_recovery_rate);
+    "raid_min_recovery_rate" "MinSync" 0 '<' "Minimum resync rate during application I/O, in KiB/s"
+        |r| rate(r, |raid| raid.min_recovery_rate);
+    "raid_max_recovery_rate" "MaxSync" 0 '<' "Maximum resync rate, in KiB/s" |r| rate(r, |raid| raid.max_recovery_rate);
     "raidintegritymode" "IntegMode" 0 '<' "" |_| Blank;
     "raidintegrityblocksize" "IntegBlkSize" 0 '>' "" |_| Number(-1);
     "integritymismatches" "IntegMismatches" 0 '<' "" |_| Blank;
-    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.device.as_str()));
-    "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.uuid));
+    "move_pv" "Move" 0 '<' "Source PV of a pvmove" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.device.as_str()));
+    "move_pv_uuid" "Move UUID" 38 '<' "UUID of the source PV of a pvmove" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.uuid));
     "convert_lv" "Convert" 0 '<' "" |_| Blank;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
-    "mirror_log" "Log" 0 '<' "the LV with a mirror's log" |r| named(r, mirror_log(r));
-    "mirror_log_uuid" "Log UUID" 38 '<' "the same by its UUID" |r| uuid(mirror_log(r));
-    "data_lv" "Data" 0 '<' "the LV with a pool's data" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "data_lv_uuid" "Data UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "metadata_lv" "Meta" 0 '<' "the LV with a pool's mappings" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "metadata_lv_uuid" "Meta UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "pool_lv" "Pool" 0 '<' "the pool of a thin volume" |r| named(r, other(r, pool_of));
-    "pool_lv_uuid" "Pool UUID" 38 '<' "the same by its UUID" |r| uuid(other(r, pool_of));
-    "lv_tags" "LV Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
-    "lv_profile" "LProfile" 0 '<' "its profile" |r| FieldValue::text(r.lv().and_then(|lv| lv.profile.as_ref()));
-    "lv_lockargs" "LLockArgs" 0 '<' "for who locks it" |r| FieldValue::text(r.lv().and_then(|lv| lv.lock_args.as_ref()));
-    "lv_time" "CTime" 26 '<' "when it was made" |r| r.lv().and_then(|lv| lv.created.as_ref()).map_or(Blank, |(time, _)| Time(*time));
+    "mirror_log" "Log" 0 '<' "LV that holds a mirror's log" |r| named(r, mirror_log(r));
+    "mirror_log_uuid" "Log UUID" 38 '<' "UUID of the mirror log LV" |r| uuid(mirror_log(r));
+    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.data)));
+    "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.data)));
+    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| named(r, other(r, pool_of));
+    "pool_lv_uuid" "Pool UUID" 38 '<' "UUID of the pool" |r| uuid(other(r, pool_of));
+    "lv_tags" "LV Tags" 0 '<' "Tags of the LV" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
+    "lv_profile" "LProfile" 0 '<' "Configuration profile of the LV" |r| FieldValue::text(r.lv().and_then(|lv| lv.profile.as_ref()));
+    "lv_lockargs" "LLockArgs" 0 '<' "Arguments for the lock manager" |r| FieldValue::text(r.lv().and_then(|lv| lv.lock_args.as_ref()));
+    "lv_time" "CTime" 26 '<' "Creation time" |r| r.lv().and_then(|lv| lv.created.as_ref()).map_or(Blank, |(time, _)| Time(*time));
     "lv_time_removed" "RTime" 26 '<' "" |_| Blank;
-    "lv_host" "Host" 10 '<' "where" |r| FieldValue::text(r.lv().and_then(|lv| lv.created.as_ref()).map(|(_, host)| host));
-    "lv_modules" "Modules" 0 '<' "what device-mapper would need for it" |r| words(r, modules);
+    "lv_host" "Host" 10 '<' "Host on which the LV was created"
+        |r| FieldValue::text(r.lv().and_then(|lv| lv.created.as_ref()).map(|(_, host)| host));
+    "lv_modules" "Modules" 0 '<' "Device-mapper modules that the LV would require" |r| words(r, modules);
     "lv_historical" "Historical" 0 '<' "" |_| Blank;
     "writecache_block_size" "WCacheBlkSize" 0 '>' "" |_| Number(-1);
     "lv_kernel_major" "KMaj" 0 '>' "" |_| Number(-1);
     "lv_kernel_minor" "KMin" 0 '>' "" |_| Number(-1);
     "lv_kernel_read_ahead" "KRahead" 0 '>' "" |_| Number(-1);
-    "lv_permissions" "LPerms" 8 '<' "of the device, while it is in use" |r| Text(match active(r) {
+    "lv_permissions" "LPerms" 8 '<' "Permissions of the device while the LV is active" |r| Text(match active(r) {
         None => "unknown",
         Some(_) if r.lv().is_some_and(|lv| lv.flags.has(&Flags::WRITE)) => "writeable",
         Some(_) => "read-only",
     }.to_owned());
-    "lv_suspended" "Suspended" 10 '>' "its requests wait" |r| active_only_flag(r, "suspended", |_| false);
-    "lv_live_table" "LiveTable" 20 '>' "it has a table" |r| active_only_flag(r, "live table present", |_| true);
-    "lv_inactive_table" "InactiveTable" 20 '>' "it has another one" |r| active_only_flag(r, "inactive table present", |_| false);
-    "lv_device_open" "DevOpen" 10 '>' "somebody has it open" |r| {
+    "lv_suspended" "Suspended" 10 '>' "Whether I/O to the LV is suspended" |r| active_only_flag(r, "suspended", |_| false);
+    "lv_live_table" "LiveTable" 20 '>' "Whether the LV has a live table" |r| active_only_flag(r, "live table present", |_| true);
+    "lv_inactive_table" "InactiveTable" 20 '>' "Whether the LV has an inactive table"
+        |r| active_only_flag(r, "inactive table present", |_| false);
+    "lv_device_open" "DevOpen" 10 '>' "Whether the device is open" |r| {
         let open = r.group().zip(r.lv()).filter(|_| active(r).is_some()).map(|(group, lv)| r.world.states.is_open(group, lv));
         Is(open, "open")
     };
-    "data_percent" "Data%" 6 '>' "how full a snapshot or a pool is, or how much of a thin volume is there" |r| percent(r, |active| active.data);
-    "snap_percent" "Snap%" 6 '>' "how full a snapshot is" |r| {
+    "data_percent" "Data%" 6 '>' "Percentage used of a snapshot or thin pool, or allocated of a thin volume"
+        |r| percent(r, |active| active.data);
+    "snap_percent" "Snap%" 6 '>' "Percentage used of a snapshot" |r| {
         let is_store = r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some());
         if is_store { percent(r, |active| active.data) } else { Blank }
     };
-    "metadata_percent" "Meta%" 6 '>' "how full a pool's mappings are" |r| percent(r, |active| active.metadata);
-    "copy_percent" "Cpy%Sync" 0 '>' "how far copies and moves are" |r| percent(r, |active| active.sync);
-    "sync_percent" "Cpy%Sync" 0 '>' "the same" |r| percent(r, |active| active.sync);
+    "metadata_percent" "Meta%" 6 '>' "Percentage used of a thin pool's metadata" |r| percent(r, |active| active.metadata);
+    "copy_percent" "Cpy%Sync" 0 '>' "Progress of a sync or pvmove, in percent" |r| percent(r, |active| active.sync);
+    "sync_percent" "Cpy%Sync" 0 '>' "Same as copy_percent" |r| percent(r, |active| active.sync);
     "cache_total_blocks" "CacheTotalBlocks" 0 '<' "" |_| Blank;
     "cache_used_blocks" "CacheUsedBlocks" 16 '<' "" |_| Blank;
     "cache_dirty_blocks" "CacheDirtyBlocks" 0 '<' "" |_| Blank;
@@ -274,11 +280,11 @@ super::field::fields! { Lv;
     "kernel_cache_settings" "KCacheSettings" 18 '<' "" |_| Blank;
     "kernel_cache_policy" "KCachePolicy" 18 '<' "" |_| Blank;
     "kernel_metadata_format" "KMFmt" 0 '<' "" |_| Blank;
-    "lv_health_status" "Health" 15 '<' "what is wrong with it" health;
+    "lv_health_status" "Health" 15 '<' "Health status" health;
     "kernel_discards" "KDiscards" 0 '<' "" |_| Blank;
     "lv_check_needed" "CheckNeeded" 15 '>' "" |_| Is(None, "");
     "lv_merge_failed" "MergeFailed" 15 '>' "" |_| Is(None, "");
-    "lv_snapshot_invalid" "SnapInvalid" 15 '>' "a snapshot whose store ran full"
+    "lv_snapshot_invalid" "SnapInvalid" 15 '>' "Whether a snapshot is invalid because it ran out of space"
         |r| active_only_flag(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;
     "vdo_compression_state" "VDOCompressionState" 0 '<' "" |_| Blank;
@@ -289,5 +295,6 @@ super::field::fields! { Lv;
     "writecache_free_blocks" "WCacheFreeBlocks" 0 '<' "" |_| Blank;
     "writecache_writeback_blocks" "WCacheWritebackBlocks" 0 '<' "" |_| Blank;
     "writecache_error" "WCacheErrors" 0 '<' "" |_| Blank;
-    "lv_attr" "Attr" 0 '<' "ten letters: kind, access, policy, number, state, open, target, zero, health, skip" |r| FieldValue::text(attributes(r));
+    "lv_attr" "Attr" 0 '<' "Ten attribute letters: type, permissions, allocation policy, fixed minor, state, open, target, zero, health, skip"
+        |r| FieldValue::text(attributes(r));
 }

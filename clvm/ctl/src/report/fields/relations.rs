@@ -77,16 +77,16 @@ pub fn part_of<'g>(
     group: &'g VolumeGroup,
     lv: &LogicalVolume,
 ) -> Option<(&'g LogicalVolume, [&'static str; 2])> {
-    group.lvs.iter().find_map(|upper| {
+    group.lvs.iter().find_map(|parent| {
         let mut part = None;
-        for segment in &upper.segments {
+        for segment in &parent.segments {
             segment.for_each_reference(|name, role| {
                 if part.is_none() && name == lv.name {
                     part = role.sub_lv_labels();
                 }
             });
         }
-        part.map(|part| (upper, part))
+        part.map(|part| (parent, part))
     })
 }
 
@@ -129,20 +129,20 @@ pub fn layout(lv: &LogicalVolume) -> Vec<String> {
 
 /// `lv_modules`: the device-mapper targets that the kernel would need.
 pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
-    let mut words: Vec<&str> = Vec::new();
+    let mut names: Vec<&str> = Vec::new();
     for segment in &lv.segments {
         let lies_on_move = segment.parts().iter().any(|part| {
             matches!(part, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
         });
         match segment.descriptor().modules {
-            [] if lies_on_move => words.push("mirror"),
-            modules => words.extend(modules),
+            [] if lies_on_move => names.push("mirror"),
+            modules => names.extend(modules),
         }
     }
     if snapshot::has_snapshots(group, &lv.name) || snapshot::snapshot_of_cow_store(group, &lv.name).is_some()
     {
-        words.push("snapshot");
+        names.push("snapshot");
     }
-    words.dedup();
-    words.into_iter().map(str::to_owned).collect()
+    names.dedup();
+    names.into_iter().map(str::to_owned).collect()
 }

@@ -43,15 +43,15 @@ fn devices(row: &ReportRow<'_>, is_metadata: bool) -> FieldValue {
     List(places(row, is_metadata).into_iter().map(shown).collect(), ',')
 }
 
-fn ranges(row: &ReportRow<'_>, is_metadata: bool, between: char) -> FieldValue {
+fn ranges(row: &ReportRow<'_>, is_metadata: bool, separator: char) -> FieldValue {
     let shown = |(name, is_lv, start, count): (String, bool, u32, u32)| {
         let name = match row.view {
-            Some(view) if is_lv && between == ',' => view.shown(&name),
+            Some(view) if is_lv && separator == ',' => view.shown(&name),
             _ => name,
         };
         format!("{name}:{start}-{}", (start + count).saturating_sub(1))
     };
-    List(places(row, is_metadata).into_iter().map(shown).collect(), between)
+    List(places(row, is_metadata).into_iter().map(shown).collect(), separator)
 }
 
 /// Returns the pool that the LV is, or the pool that contains it.
@@ -93,58 +93,61 @@ fn count(row: &ReportRow<'_>) -> u32 {
 }
 
 super::field::fields! { About;
-    "segtype" "Type" 0 '<' "how it is made" |r| Text(r.segment().map_or("free", type_name).to_owned());
-    "stripes" "#Str" 0 '>' "stripes or images" |r| Number(r.segment().map_or(0, legs) as i64);
-    "data_stripes" "#DStr" 0 '>' "those with data" |r| Number(r.segment().map_or(0, legs) as i64);
+    "segtype" "Type" 0 '<' "Segment type" |r| Text(r.segment().map_or("free", type_name).to_owned());
+    "stripes" "#Str" 0 '>' "Number of stripes or images" |r| Number(r.segment().map_or(0, legs) as i64);
+    "data_stripes" "#DStr" 0 '>' "Number of stripes or images that hold data" |r| Number(r.segment().map_or(0, legs) as i64);
     "reshape_len" "RSize" 0 '<' "" |_| Blank;
     "reshape_len_le" "RSize" 0 '<' "" |_| Blank;
-    "data_copies" "#Cpy" 0 '>' "copies of the data" |r| Number(match r.segment().map(|segment| &segment.kind) {
+    "data_copies" "#Cpy" 0 '>' "Number of data copies" |r| Number(match r.segment().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid.legs.len() as i64,
         _ => 1,
     });
     "data_offset" "DOff" 0 '<' "" |_| Blank;
     "new_data_offset" "NOff" 0 '<' "" |_| Blank;
-    "parity_chunks" "#Par" 0 '>' "parity of a raid" |r| match r.segment().map(|segment| &segment.kind) {
+    "parity_chunks" "#Par" 0 '>' "Number of RAID parity chunks" |r| match r.segment().map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(_)) => Number(1),
         _ => Blank,
     };
-    "stripe_size" "Stripe" 0 '>' "what goes to a stripe before the next one has its turn" |r| sectors(r, |segment| match &segment.kind {
+    "stripe_size" "Stripe" 0 '>' "Amount of data written to one stripe before moving to the next" |r| sectors(r, |segment| match &segment.kind {
         SegmentKind::Striped(striped) => striped.stripe_size,
         SegmentKind::Raid(raid) => raid.stripe_size.unwrap_or(0),
         _ => 0,
     });
-    "region_size" "Region" 0 '>' "what a raid copies at a time" |r| sectors(r, |segment| match &segment.kind {
+    "region_size" "Region" 0 '>' "Size of a RAID resync region" |r| sectors(r, |segment| match &segment.kind {
         SegmentKind::Raid(raid) => raid.region_size.unwrap_or(0),
         SegmentKind::Mirror(mirror) => mirror.region_size.unwrap_or(0),
         _ => 0,
     });
-    "chunk_size" "Chunk" 0 '>' "what a snapshot or a pool copies at a time" chunk;
-    "thin_count" "#Thins" 0 '>' "thin volumes of a pool" |r| {
+    "chunk_size" "Chunk" 0 '>' "Chunk size of a snapshot or thin pool" chunk;
+    "thin_count" "#Thins" 0 '>' "Number of thin volumes in a pool" |r| {
         let name = r.lv().filter(|lv| relations::pool(lv).is_some()).map(|lv| &lv.name);
         let lvs = r.group().into_iter().flat_map(|group| &group.lvs);
         let count = |name: &String| lvs.filter(|lv| relations::thin(lv).is_some_and(|thin| thin.pool == *name)).count();
         FieldValue::number(name.map(|name| count(name) as i64))
     };
-    "discards" "Discards" 0 '<' "what a pool does with them" |r| FieldValue::text(pool(r).map(|pool| pool.discards.name()));
+    "discards" "Discards" 0 '<' "How a thin pool handles discards" |r| FieldValue::text(pool(r).map(|pool| pool.discards.name()));
     "cache_metadata_format" "CMFmt" 0 '<' "" |_| Blank;
     "cache_mode" "CacheMode" 0 '<' "" |_| Blank;
-    "zero" "Zero" 0 '>' "a pool zeroes new chunks" |r| Is(pool(r).map(|pool| pool.zero_new_blocks), "zero");
-    "transaction_id" "TransId" 0 '>' "of a pool, its changes; of a thin volume, the one that made it" |r| FieldValue::number(match r.segment().map(|segment| &segment.kind) {
+    "zero" "Zero" 0 '>' "Whether a thin pool zeroes new chunks" |r| Is(pool(r).map(|pool| pool.zero_new_blocks), "zero");
+    "transaction_id" "TransId" 0 '>' "Current transaction ID of a pool, or the one that created a thin volume" |r| FieldValue::number(match r.segment().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => Some(pool.transaction_id.cast_signed()),
         Some(SegmentKind::Thin(thin)) => Some(thin.transaction_id.cast_signed()),
         _ => None,
     });
-    "thin_id" "ThId" 0 '>' "its number in the pool" |r| FieldValue::number(r.lv().and_then(relations::thin).map(|thin| thin.device_id));
-    "seg_start" "Start" 0 '>' "where it begins in the LV" |r| size(r, r.segment().map_or(0, |segment| segment.start_extent));
-    "seg_start_pe" "Start" 0 '>' "the same in extents" |r| Number(r.segment().map_or(0, |segment| segment.start_extent).into());
-    "seg_size" "SSize" 0 '>' "its size" |r| size(r, count(r));
-    "seg_size_pe" "SSize" 0 '>' "the same in extents" |r| Number(count(r).into());
-    "seg_tags" "Seg Tags" 0 '<' "its tags" |r| FieldValue::sorted(r.segment().map_or_else(Vec::new, |segment| segment.tags.clone()));
-    "seg_pe_ranges" "PE Ranges" 0 '<' "where its extents are, as commands take them" |r| ranges(r, false, ' ');
-    "seg_le_ranges" "LE Ranges" 0 '<' "the same with commas" |r| ranges(r, false, ',');
-    "seg_metadata_le_ranges" "Metadata LE Ranges" 0 '<' "where a raid's states are" |r| ranges(r, true, ',');
-    "devices" "Devices" 0 '<' "what it lies on, with the first extent" |r| devices(r, false);
-    "metadata_devices" "Metadata Devs" 0 '<' "what its metadata lie on" |r| devices(r, true);
+    "thin_id" "ThId" 0 '>' "Device ID of a thin volume in its pool"
+        |r| FieldValue::number(r.lv().and_then(relations::thin).map(|thin| thin.device_id));
+    "seg_start" "Start" 0 '>' "Offset of the segment in the LV" |r| size(r, r.segment().map_or(0, |segment| segment.start_extent));
+    "seg_start_pe" "Start" 0 '>' "Offset of the segment in the LV, in extents"
+        |r| Number(r.segment().map_or(0, |segment| segment.start_extent).into());
+    "seg_size" "SSize" 0 '>' "Size of the segment" |r| size(r, count(r));
+    "seg_size_pe" "SSize" 0 '>' "Size of the segment, in extents" |r| Number(count(r).into());
+    "seg_tags" "Seg Tags" 0 '<' "Tags of the segment"
+        |r| FieldValue::sorted(r.segment().map_or_else(Vec::new, |segment| segment.tags.clone()));
+    "seg_pe_ranges" "PE Ranges" 0 '<' "Underlying extent ranges, in command-line format" |r| ranges(r, false, ' ');
+    "seg_le_ranges" "LE Ranges" 0 '<' "Underlying extent ranges, separated by commas" |r| ranges(r, false, ',');
+    "seg_metadata_le_ranges" "Metadata LE Ranges" 0 '<' "Extent ranges of the RAID metadata" |r| ranges(r, true, ',');
+    "devices" "Devices" 0 '<' "Underlying devices, each with its first extent" |r| devices(r, false);
+    "metadata_devices" "Metadata Devs" 0 '<' "Underlying metadata devices" |r| devices(r, true);
     "seg_monitor" "Monitor" 0 '<' "" |_| Blank;
     "cache_policy" "CachePolicy" 0 '<' "" |_| Blank;
     "cache_settings" "CacheSettings" 0 '<' "" |_| Blank;
@@ -174,8 +177,8 @@ mod of_pvs {
     use crate::report::value::FieldValue::Number;
 
     crate::report::fields::field::fields! { PvSegment;
-        "pvseg_start" "Start" 0 '>' "the first extent" |r| Number(r.extents.map_or(0, |(start, _)| start).into());
-        "pvseg_size" "SSize" 0 '>' "extents" |r| Number(r.extents.map_or(0, |(_, count)| count).into());
+        "pvseg_start" "Start" 0 '>' "First physical extent of the segment" |r| Number(r.extents.map_or(0, |(start, _)| start).into());
+        "pvseg_size" "SSize" 0 '>' "Number of extents" |r| Number(r.extents.map_or(0, |(_, count)| count).into());
     }
 }
 pub use of_pvs::FIELDS as OF_PVS;
