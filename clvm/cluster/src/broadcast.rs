@@ -16,13 +16,13 @@ const ERROR_CHARACTERS_MAX: usize = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BroadcastError {
     /// The node has no quorum or is being fenced.
-    #[error("this node may not act: its side of the cluster has no quorum")]
+    #[error("this node's cluster partition has no quorum")]
     Inactive,
     /// [`PENDING_REQUESTS_MAX`] requests are already outstanding.
-    #[error("{PENDING_REQUESTS_MAX} changes of volume groups are under way on this node already")]
+    #[error("too many volume group changes: {PENDING_REQUESTS_MAX} are already in progress on this node")]
     TooMany,
     /// The names do not fit in one message.
-    #[error("so many names do not fit into one message")]
+    #[error("too many names to fit in one cluster message")]
     TooLong,
 }
 
@@ -115,16 +115,16 @@ impl Broadcaster {
     }
 
     /// Builds the reply after this node has run a task, successfully or not.
-    pub fn done(&self, asker: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
-        let BroadcastId { node, start, number } = asker;
-        let trouble = result.err().map(|why| why.chars().take(ERROR_CHARACTERS_MAX).collect());
-        let bytes = BroadcastMessage::Answer { to: node.0, start, number, trouble }.encode().ok()?;
+    pub fn done(&self, requester: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
+        let BroadcastId { node, start, number } = requester;
+        let error = result.err().map(|reason| reason.chars().take(ERROR_CHARACTERS_MAX).collect());
+        let bytes = BroadcastMessage::Answer { to: node.0, start, number, trouble: error }.encode().ok()?;
         self.members.contains(&self.me).then_some(BroadcastAction::Send(bytes))
     }
 
     /// Handles an event from the process group, and returns the resulting actions.
-    pub fn hear(&mut self, news: &GroupEvent) -> Vec<BroadcastAction> {
-        match news {
+    pub fn hear(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
+        match event {
             GroupEvent::Members(members) => self.met(members),
             GroupEvent::Active { .. } => {
                 self.is_active = true;
@@ -138,15 +138,15 @@ impl Broadcaster {
                 Some(message) => self.heard(*from, message),
                 None => Vec::new(),
             },
-            GroupEvent::Harmless(life) => self.is_harmless(life.node),
-            GroupEvent::Evicted { why } | GroupEvent::Ended { why } => self.gone(why),
+            GroupEvent::Harmless(incarnation) => self.is_harmless(incarnation.node),
+            GroupEvent::Evicted { why: reason } | GroupEvent::Ended { why: reason } => self.gone(reason),
         }
     }
 
     fn met(&mut self, members: &GroupMembers) -> Vec<BroadcastAction> {
         self.members = members.all.iter().copied().collect();
         self.feared.extend(&members.left);
-        self.feared.extend(members.feared.iter().map(|life| life.node));
+        self.feared.extend(members.feared.iter().map(|incarnation| incarnation.node));
         Vec::new()
     }
 
@@ -154,30 +154,30 @@ impl Broadcaster {
         match message {
             BroadcastMessage::Ask { start, number, task } => {
                 if (from, start) == (self.me, self.start)
-                    && let Some(question) = self.questions.get_mut(&number)
+                    && let Some(pending) = self.questions.get_mut(&number)
                 {
-                    question.missing = self.members.union(&self.feared).copied().collect();
+                    pending.missing = self.members.union(&self.feared).copied().collect();
                 }
-                let asker = BroadcastId { node: from, start, number };
+                let requester = BroadcastId { node: from, start, number };
                 let Some(task) = VolumeTask::decode(&task) else {
-                    let unknown = "its release of Plinth does not know how to do that".to_owned();
-                    return self.done(asker, Err(unknown)).into_iter().collect();
+                    let unsupported = "this node's Plinth release does not support the request".to_owned();
+                    return self.done(requester, Err(unsupported)).into_iter().collect();
                 };
                 match &task {
                     VolumeTask::Suspend { group, .. } => drop(self.suspended.insert(group.clone(), from)),
                     VolumeTask::Reload { group } => drop(self.suspended.remove(group)),
                     _ => {}
                 }
-                vec![BroadcastAction::Do(Some(asker), task)]
+                vec![BroadcastAction::Do(Some(requester), task)]
             }
-            BroadcastMessage::Answer { to, start, number, trouble } => {
+            BroadcastMessage::Answer { to, start, number, trouble: error } => {
                 if (to, start) != (self.me.0, self.start) {
                     return Vec::new();
                 }
-                if let Some(question) = self.questions.get_mut(&number)
-                    && question.missing.contains(&from)
+                if let Some(pending) = self.questions.get_mut(&number)
+                    && pending.missing.contains(&from)
                 {
-                    question.troubles.extend(trouble.map(|why| (from, why)));
+                    pending.troubles.extend(error.map(|reason| (from, reason)));
                 }
                 self.answered(from, Some(number))
             }
@@ -186,16 +186,16 @@ impl Broadcaster {
 
     /// Stops waiting for `node` in the request `only`, or in all requests.
     fn answered(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
-        let mut acts = Vec::new();
-        self.questions.retain(|&number, question| {
-            let is_it = only.is_none_or(|only| only == number);
-            let is_last = is_it && question.missing.remove(&node) && question.missing.is_empty();
+        let mut actions = Vec::new();
+        self.questions.retain(|&number, pending| {
+            let is_selected = only.is_none_or(|only| only == number);
+            let is_last = is_selected && pending.missing.remove(&node) && pending.missing.is_empty();
             if is_last {
-                acts.push(BroadcastAction::Answered(number, std::mem::take(&mut question.troubles)));
+                actions.push(BroadcastAction::Answered(number, std::mem::take(&mut pending.troubles)));
             }
             !is_last
         });
-        acts
+        actions
     }
 
     /// Handles the fencing of a node.
@@ -205,23 +205,23 @@ impl Broadcaster {
             // This was an earlier incarnation of a member. Its fencing was awaited before the member joined.
             return Vec::new();
         }
-        let mut acts = self.answered(node, None);
-        let forsaken = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
-        for group in forsaken.collect::<Vec<String>>() {
+        let mut actions = self.answered(node, None);
+        let orphaned = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
+        for group in orphaned.collect::<Vec<String>>() {
             self.suspended.remove(&group);
-            acts.push(BroadcastAction::Do(None, VolumeTask::Reload { group }));
+            actions.push(BroadcastAction::Do(None, VolumeTask::Reload { group }));
         }
-        acts
+        actions
     }
 
     /// Handles this node's removal from the group. No more replies will arrive.
-    fn gone(&mut self, why: &str) -> Vec<BroadcastAction> {
-        let questions = std::mem::take(&mut self.questions);
-        let lost = |number| BroadcastAction::Answered(number, vec![(self.me, why.to_owned())]);
-        let mut acts: Vec<BroadcastAction> = questions.into_keys().map(lost).collect();
+    fn gone(&mut self, reason: &str) -> Vec<BroadcastAction> {
+        let pending_requests = std::mem::take(&mut self.questions);
+        let fail = |number| BroadcastAction::Answered(number, vec![(self.me, reason.to_owned())]);
+        let mut actions: Vec<BroadcastAction> = pending_requests.into_keys().map(fail).collect();
         (self.is_active, self.members, self.feared) = (false, BTreeSet::new(), BTreeSet::new());
         self.suspended.clear();
-        acts.push(BroadcastAction::GiveUp(why.to_owned()));
-        acts
+        actions.push(BroadcastAction::GiveUp(reason.to_owned()));
+        actions
     }
 }

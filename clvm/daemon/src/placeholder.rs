@@ -15,19 +15,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Runs the placeholder process, and returns its exit code. It waits at most `quorum_timeout` for quorum.
-pub fn run_placeholder(how: StartOptions<'_>, pid_file: &Path, quorum_timeout: Duration) -> i32 {
-    let ended = service::run(how, |service| {
-        let (root, ending) = (tool::root(), ShutdownReceiver::default());
+pub fn run_placeholder(options: StartOptions<'_>, pid_file: &Path, quorum_timeout: Duration) -> i32 {
+    let result = service::run(options, |service| {
+        let (root, shutdown) = (tool::root(), ShutdownReceiver::default());
         wait(&root, quorum_timeout)?;
         let _pid_file = PidFile::take(pid_file)?;
-        ending.serve_signals(|| {})?;
-        let teller = ending.teller();
-        task::detach("watch", move || teller.end(ShutdownReason::Failed(watch(&root))))?;
+        shutdown.serve_signals(|| {})?;
+        let shutdown_sender = shutdown.teller();
+        task::detach("watch", move || shutdown_sender.end(ShutdownReason::Failed(watch(&root))))?;
         service.ready();
-        ending.wait()
+        shutdown.wait()
     });
-    let Err(e) = ended else { return 0 };
-    service::logging::complain(&format!("{}: {e:#}", how.name));
+    let Err(e) = result else { return 0 };
+    service::logging::complain(&format!("{}: {e:#}", options.name));
     1
 }
 

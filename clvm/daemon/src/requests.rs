@@ -38,8 +38,8 @@ pub const READ_ONLY_OPERATIONS: &[&str] = &[
     api::ListOpenPvs::NAME,
 ];
 
-fn failure(VolumeError { is_busy, words, .. }: VolumeError) -> Failure {
-    Failure::new(if is_busy { Failure::BUSY } else { api::REFUSED }, words)
+fn failure(VolumeError { is_busy, words: message, .. }: VolumeError) -> Failure {
+    Failure::new(if is_busy { Failure::BUSY } else { api::REFUSED }, message)
 }
 
 impl VolumeService {
@@ -48,7 +48,7 @@ impl VolumeService {
     /// # Errors
     /// The request is invalid or was refused, or the service has stopped.
     pub fn handle(&self, root: &Root, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let engine = self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon ends"))?;
+        let engine = self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon is shutting down"))?;
         // Even a failed change may have activated or deactivated volumes.
         let after_change = |result: Result<Vec<String>, VolumeError>| {
             self.maintenance.update(&engine);

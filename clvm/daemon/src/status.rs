@@ -25,7 +25,7 @@ impl VolumeStatus {
         // Include pools, which have no device, because a pool's problems show before those of its volumes.
         shown.retain(|active| active.metadata.is_some() || registry.get(&path(active)).is_some());
         let problem = |active: &ActiveVolume| Some(format!("{}: {}", path(active), active.trouble.as_ref()?));
-        let awaited = |(name, why)| format!("{name} was in use before, and is waited for: {why}");
+        let awaited = |(name, reason)| format!("{name} was active before and is waiting to be reactivated: {reason}");
         VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),
@@ -37,9 +37,9 @@ impl VolumeStatus {
 
 /// A one-line summary of a volume.
 fn summary(active: &ActiveVolume) -> String {
-    let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
+    let percent = |hundredths: u32| format!("{}.{:02}%", hundredths / 100, hundredths % 100);
     let mut line = format!("/dev/{}/{}", active.group, active.name);
-    let mut append = |what: String| line.push_str(&format!(", {what}"));
+    let mut append = |detail: String| line.push_str(&format!(", {detail}"));
     active
         .sync
         .filter(|sync| *sync < 10_000)

@@ -53,7 +53,7 @@ pub struct AreaHeader {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AreaError {
     /// A header field has the wrong value.
-    #[error("the header says {what} {found:#x}, expected {expected:#x}")]
+    #[error("metadata area header has {what} {found:#x}, expected {expected:#x}")]
     Header {
         /// The name of the field.
         what: &'static str,
@@ -63,7 +63,7 @@ pub enum AreaError {
         expected: u64,
     },
     /// The text's location is outside the ring buffer.
-    #[error("a text of {} bytes at {} is not within the ring of {ring} bytes at {SECTOR_BYTES}", place.bytes, place.offset)]
+    #[error("metadata text of {} bytes at offset {} is outside the ring buffer ({ring} bytes at offset {SECTOR_BYTES})", place.bytes, place.offset)]
     Outside {
         /// The location from the header.
         place: TextLocation,
@@ -71,7 +71,7 @@ pub enum AreaError {
         ring: u64,
     },
     /// The text was overwritten or only partly written.
-    #[error("the text at {} has checksum {found:#x}, expected {:#x}", place.offset, place.checksum)]
+    #[error("metadata text at offset {} has checksum {found:#x}, expected {:#x}", place.offset, place.checksum)]
     Text {
         /// The location and checksum from the header.
         place: TextLocation,
@@ -91,7 +91,7 @@ impl AreaHeader {
     pub fn decode(bytes: &Sector, area: &Area) -> Result<AreaHeader, AreaError> {
         let magic = u64::from(array_at(bytes, 4) == *MAGIC);
         for (what, found, expected) in [
-            ("its magic", magic, 1),
+            ("magic match flag", magic, 1),
             ("checksum", u32_at(bytes, 0).into(), checksum(&bytes[4..]).into()),
             ("version", u32_at(bytes, 20).into(), VERSION.into()),
             ("start", u64_at(bytes, 24), area.offset),
@@ -112,11 +112,11 @@ impl AreaHeader {
         put(&mut bytes, 20, &VERSION.to_le_bytes());
         put(&mut bytes, 24, &area.offset.to_le_bytes());
         put(&mut bytes, 32, &area.bytes.to_le_bytes());
-        for (number, place) in [self.committed, self.precommitted].into_iter().enumerate() {
-            if let Some(place) = place {
-                let at = put(&mut bytes, SLOTS_AT + number * SLOT_BYTES, &place.offset.to_le_bytes());
-                let at = put(&mut bytes, at, &place.bytes.to_le_bytes());
-                put(&mut bytes, at, &place.checksum.to_le_bytes());
+        for (number, location) in [self.committed, self.precommitted].into_iter().enumerate() {
+            if let Some(location) = location {
+                let at = put(&mut bytes, SLOTS_AT + number * SLOT_BYTES, &location.offset.to_le_bytes());
+                let at = put(&mut bytes, at, &location.bytes.to_le_bytes());
+                put(&mut bytes, at, &location.checksum.to_le_bytes());
             }
         }
         put(&mut bytes, SLOTS_AT + 20, &(if self.is_ignored { FLAG_IGNORED } else { 0 }).to_le_bytes());
@@ -128,12 +128,12 @@ impl AreaHeader {
 
 fn slot(bytes: &Sector, number: usize) -> Option<TextLocation> {
     let at = SLOTS_AT + number * SLOT_BYTES;
-    let place = TextLocation {
+    let location = TextLocation {
         offset: u64_at(bytes, at),
         bytes: u64_at(bytes, at + 8),
         checksum: u32_at(bytes, at + 16),
     };
-    (place.offset != 0 && place.bytes != 0).then_some(place)
+    (location.offset != 0 && location.bytes != 0).then_some(location)
 }
 
 impl TextLocation {
@@ -146,8 +146,8 @@ impl TextLocation {
             return Err(AreaError::Outside { place: *self, ring });
         }
         let first = self.bytes.min(area.bytes - self.offset);
-        let (start, again) = (area.offset + self.offset, area.offset + SECTOR_BYTES);
-        Ok([start..start + first, again..again + (self.bytes - first)])
+        let (start, wrap_start) = (area.offset + self.offset, area.offset + SECTOR_BYTES);
+        Ok([start..start + first, wrap_start..wrap_start + (self.bytes - first)])
     }
 
     /// Verifies `bytes` against the length and checksum, and returns the text without its NUL.
@@ -176,13 +176,13 @@ impl TextLocation {
 
     /// Whether two texts share a sector.
     pub(crate) fn meets(&self, other: &TextLocation, area: &Area) -> bool {
-        let sectors = |place: &TextLocation| {
-            let parts = place.parts(area).unwrap_or([0..u64::MAX, 0..0]);
+        let sectors = |location: &TextLocation| {
+            let parts = location.parts(area).unwrap_or([0..u64::MAX, 0..0]);
             parts.map(|part| part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES))
         };
-        let (mine, others) = (sectors(self), sectors(other));
+        let (own_sectors, other_sectors) = (sectors(self), sectors(other));
         let is_common = |a: &Range<u64>, b: &Range<u64>| a.start.max(b.start) < a.end.min(b.end);
-        mine.iter().any(|part| others.iter().any(|other| is_common(part, other)))
+        own_sectors.iter().any(|part| other_sectors.iter().any(|other| is_common(part, other)))
     }
 }
 
@@ -194,10 +194,10 @@ mod tests {
 
     #[test]
     fn header_checksum_matches_lvm2() {
-        let place = TextLocation { offset: 8704, bytes: 2187, checksum: 0xaa03_05f6 };
-        let header = AreaHeader { committed: Some(place), ..AreaHeader::default() };
+        let location = TextLocation { offset: 8704, bytes: 2187, checksum: 0xaa03_05f6 };
+        let header = AreaHeader { committed: Some(location), ..AreaHeader::default() };
         let bytes = header.encode(&AREA);
-        assert_eq!(u32_at(&bytes, 0), 0x568f_19d4, "as pvck says of the same fields");
+        assert_eq!(u32_at(&bytes, 0), 0x568f_19d4, "checksum differs from pvck's for the same fields");
         assert_eq!(AreaHeader::decode(&bytes, &AREA), Ok(header));
         let elsewhere = Area { offset: 8192, ..AREA };
         let error = AreaHeader::decode(&bytes, &elsewhere).unwrap_err();
@@ -208,30 +208,30 @@ mod tests {
     #[test]
     fn consecutive_texts_wrap_around_without_overlap() {
         let area = Area { offset: 4096, bytes: 16 * 512 };
-        let most = text_bytes_max(area.bytes);
-        assert_eq!(most, 15 * 512 / 2 - 512);
+        let max_bytes = text_bytes_max(area.bytes);
+        assert_eq!(max_bytes, 15 * 512 / 2 - 512);
         let (mut before, mut wraps) = (None, 0);
-        for len in (0..500).map(|i| 1 + i * 37 % most) {
-            let place = TextLocation::after(before, &area, (len, 0));
-            let parts = place.parts(&area).unwrap();
+        for len in (0..500).map(|i| 1 + i * 37 % max_bytes) {
+            let location = TextLocation::after(before, &area, (len, 0));
+            let parts = location.parts(&area).unwrap();
             assert_eq!(parts.iter().map(|p| p.end - p.start).sum::<u64>(), len);
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
             wraps += u32::from(!parts[1].is_empty());
-            assert!(!before.is_some_and(|b: TextLocation| b.meets(&place, &area)), "{before:?} {place:?}");
-            before = Some(place);
+            assert!(!before.is_some_and(|b: TextLocation| b.meets(&location, &area)), "{before:?} {location:?}");
+            before = Some(location);
         }
-        assert!(wraps > 20, "{wraps} texts went on at the start");
+        assert!(wraps > 20, "only {wraps} texts wrapped around");
     }
 
     #[test]
     fn text_locations_outside_ring_buffer_are_rejected() {
         for (offset, bytes) in [(511, 10), (1_044_480, 1), (512, 1_043_969), (u64::MAX, 5), (512, u64::MAX)] {
-            let place = TextLocation { offset, bytes, checksum: 0 };
-            assert!(matches!(place.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");
+            let location = TextLocation { offset, bytes, checksum: 0 };
+            assert!(matches!(location.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");
         }
         let text = b"abc\0";
-        let place = TextLocation::after(None, &AREA, (4, checksum(text)));
-        assert_eq!(place.check(text), Ok(&b"abc"[..]));
-        assert!(place.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum"));
+        let location = TextLocation::after(None, &AREA, (4, checksum(text)));
+        assert_eq!(location.check(text), Ok(&b"abc"[..]));
+        assert!(location.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum"));
     }
 }

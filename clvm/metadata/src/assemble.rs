@@ -46,7 +46,7 @@ pub struct AreaFinding {
     pub what: AreaFault,
 }
 
-/// The kind of problem in a [`AreaFinding`].
+/// The kind of problem in an [`AreaFinding`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AreaFault {
     /// The area or its text is unreadable or corrupt.
@@ -77,16 +77,16 @@ pub enum AreaFault {
 impl fmt::Display for AreaFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            AreaFault::Damaged(damage) => write!(f, "{damage}"),
-            AreaFault::Senseless(error) => write!(f, "the text cannot be used: {error}"),
+            AreaFault::Damaged(corruption) => write!(f, "{corruption}"),
+            AreaFault::Senseless(error) => write!(f, "invalid metadata text: {error}"),
             AreaFault::Stale { seqno, newest } => {
-                write!(f, "the text has seqno {seqno}, the newest one has {newest}")
+                write!(f, "stale metadata with seqno {seqno}; the newest is {newest}")
             }
-            AreaFault::Conflict { seqno } => write!(f, "another text has the same seqno {seqno}"),
+            AreaFault::Conflict { seqno } => write!(f, "conflicting metadata: a different copy also has seqno {seqno}"),
             AreaFault::Unfinished { seqno } => {
-                write!(f, "a change to seqno {seqno} was begun and never made")
+                write!(f, "the commit of seqno {seqno} was interrupted and never took effect")
             }
-            AreaFault::Outcast => f.write_str("the PV was taken out of its group while it was away"),
+            AreaFault::Outcast => f.write_str("the PV was removed from its VG while it was missing"),
         }
     }
 }
@@ -114,7 +114,7 @@ struct CandidateText {
 impl AssembledGroups {
     /// Assembles the VGs from the scans of `devices`. A device that is not a PV is `None`, so that indices are preserved.
     pub fn of(devices: &[Option<FoundPv>]) -> AssembledGroups {
-        let (candidates, parsed, mut damaged) = gather(devices);
+        let (candidates, parsed, mut corrupt) = gather(devices);
         let mut by_group: Vec<(Uuid, Vec<&CandidateText>)> = Vec::new();
         for candidate in &candidates {
             match &parsed[candidate.parsed] {
@@ -123,7 +123,7 @@ impl AssembledGroups {
                     None => by_group.push((group.uuid, vec![candidate])),
                 },
                 Err(error) if candidate.is_committed => {
-                    damaged.push(AreaFinding { at: candidate.at, what: AreaFault::Senseless(error.clone()) });
+                    corrupt.push(AreaFinding { at: candidate.at, what: AreaFault::Senseless(error.clone()) });
                 }
                 Err(_) => {}
             }
@@ -132,27 +132,27 @@ impl AssembledGroups {
             by_group.iter().filter_map(|(_, of_group)| choose(devices, of_group, &parsed)).collect();
         let mut parsed: Vec<_> = parsed.into_iter().map(Result::ok).collect();
         let groups = chosen.into_iter().filter_map(|(newest, findings)| {
-            let (group, made) = parsed[newest.parsed].take()?;
-            Some(AssembledGroup { group, made, text: newest.text.clone(), findings })
+            let (group, creation_info) = parsed[newest.parsed].take()?;
+            Some(AssembledGroup { group, made: creation_info, text: newest.text.clone(), findings })
         });
-        let mut survey = AssembledGroups { groups: groups.collect(), lost: Vec::new() };
-        for finding in damaged {
+        let mut assembled = AssembledGroups { groups: groups.collect(), lost: Vec::new() };
+        for finding in corrupt {
             let uuid = devices[finding.at.device].as_ref().map(|pv| pv.label.uuid);
-            let owner = survey.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
-            owner.map_or(&mut survey.lost, |owner| &mut owner.findings).push(finding);
+            let owner = assembled.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
+            owner.map_or(&mut assembled.lost, |owner| &mut owner.findings).push(finding);
         }
-        survey
+        assembled
     }
 }
 
 /// Collects all intact texts, parsing each distinct text once, and the corrupt areas.
 fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>, Vec<AreaFinding>) {
-    let (mut candidates, mut parsed, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
-    let mut known: HashMap<(u32, u64), usize> = HashMap::new();
+    let (mut candidates, mut parsed, mut corrupt) = (Vec::new(), Vec::new(), Vec::new());
+    let mut parsed_index: HashMap<(u32, u64), usize> = HashMap::new();
     let mut take = |at: AreaRef, copy: &TextCopy, is_committed: bool| {
-        let place = copy.place;
+        let location = copy.place;
         let text = copy.text.clone();
-        let parsed = *known.entry((place.checksum, place.bytes)).or_insert_with(|| {
+        let parsed = *parsed_index.entry((location.checksum, location.bytes)).or_insert_with(|| {
             parsed.push(VolumeGroup::parse(&text));
             parsed.len() - 1
         });
@@ -161,17 +161,17 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>,
     for (device, found) in devices.iter().enumerate() {
         for (area, found) in found.iter().flat_map(|found| &found.areas).enumerate() {
             let at = AreaRef { device, area };
-            let mut damage = |damage: &AreaCorruption| {
-                damaged.push(AreaFinding { at, what: AreaFault::Damaged(damage.clone()) });
+            let mut report = |corruption: &AreaCorruption| {
+                corrupt.push(AreaFinding { at, what: AreaFault::Damaged(corruption.clone()) });
             };
             match &found.header {
                 Ok(header) if header.is_ignored => continue,
                 Ok(_) => {}
-                Err(error) => damage(error),
+                Err(error) => report(error),
             }
             match &found.committed {
                 Some(Ok(copy)) => take(at, copy, true),
-                Some(Err(error)) => damage(error),
+                Some(Err(error)) => report(error),
                 None => {}
             }
             if let Some(Ok(copy)) = &found.precommitted {
@@ -179,7 +179,7 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>,
             }
         }
     }
-    (candidates, parsed, damaged)
+    (candidates, parsed, corrupt)
 }
 
 /// Selects a VG's current text, and reports the problems of the other copies.
@@ -193,13 +193,13 @@ fn choose<'c>(
     let of_area = |at: AreaRef| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
     // A precommitted text in an area without a committed one belongs to a VG whose creation was interrupted, so it does not
     // count.
-    let stands_in =
+    let is_fallback =
         |c: &CandidateText| of_area(c.at).is_some_and(|area| area.kept().is_some_and(|k| k.text == c.text));
     let copies =
         |c: &CandidateText| candidates.iter().filter(|o| o.is_committed && o.parsed == c.parsed).count();
     let committed = candidates.iter().filter(|c| c.is_committed);
     let newest = committed.max_by_key(|c| (seqno(c), copies(c), c.parsed));
-    let newest = newest.or_else(|| candidates.iter().filter(|c| stands_in(c)).max_by_key(|c| seqno(c)))?;
+    let newest = newest.or_else(|| candidates.iter().filter(|c| is_fallback(c)).max_by_key(|c| seqno(c)))?;
     let (group, _) = parsed[newest.parsed].as_ref().ok()?;
     let mut findings = Vec::new();
     for candidate in candidates.iter().filter(|candidate| candidate.parsed != newest.parsed) {
@@ -226,12 +226,12 @@ impl AssembledGroup {
     /// Returns the areas of PVs that were removed from this VG while they were missing. Wiping them ([`crate::commit::wipe`])
     /// frees those PVs.
     pub fn outcasts(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
-        let outcasts = self.findings.iter().filter(|finding| finding.what == AreaFault::Outcast);
+        let removed = self.findings.iter().filter(|finding| finding.what == AreaFault::Outcast);
         let area = |finding: &AreaFinding| {
             let found = devices.get(finding.at.device)?.as_ref()?.areas.get(finding.at.area)?;
             Some(CommitTarget { device: finding.at.device, area: found.area, kept: None })
         };
-        outcasts.filter_map(area).collect()
+        removed.filter_map(area).collect()
     }
 
     /// Plans a commit of the current text to the areas in which it is missing, stale or corrupt.

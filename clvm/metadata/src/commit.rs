@@ -45,7 +45,7 @@ pub struct CommitTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CommitPlanError {
     /// The text is too large.
-    #[error("the metadata need {bytes} bytes, and a metadata area of {area_bytes} bytes has room for {most}")]
+    #[error("metadata too large: it needs {bytes} bytes, but a metadata area of {area_bytes} bytes holds at most {most}")]
     TooLarge {
         /// The size of the text.
         bytes: u64,
@@ -55,11 +55,11 @@ pub enum CommitPlanError {
         most: u64,
     },
     /// None of the VG's present PVs has a metadata area in use.
-    #[error("no metadata area is there to write to")]
+    #[error("no metadata area to write to")]
     NoArea,
     /// There are more areas than are supported.
     #[error(
-        "{0} metadata areas are in use, and {TARGETS_MAX} can be written; use vgchange --vgmetadatacopies"
+        "too many metadata areas: {0} are in use, but at most {TARGETS_MAX} can be written; use vgchange --vgmetadatacopies"
     )]
     Areas(usize),
 }
@@ -107,13 +107,13 @@ pub fn fill_percent(bytes: u64, targets: &[CommitTarget]) -> u64 {
 }
 
 /// Formats a VG's metadata for these areas. The remarks are omitted if it would not fit otherwise.
-pub fn text_for(group: &VolumeGroup, made: &CreationInfo, targets: &[CommitTarget]) -> String {
-    let text = group.print(made, TextFormat::Disk);
+pub fn text_for(group: &VolumeGroup, creation_info: &CreationInfo, targets: &[CommitTarget]) -> String {
+    let text = group.print(creation_info, TextFormat::Disk);
     // Add one for the trailing NUL.
     if fill_percent(text.len() as u64 + 1, targets) < 100 {
         text
     } else {
-        group.print(&made.brief(), TextFormat::Disk)
+        group.print(&creation_info.brief(), TextFormat::Disk)
     }
 }
 
@@ -135,15 +135,15 @@ impl MetadataCommit {
         Arc::make_mut(&mut sectors)[..text.len()].copy_from_slice(text.as_bytes());
         let sum = checksum(&sectors[..bytes]);
         let placed = |target: CommitTarget| {
-            let place = TextLocation::after(target.kept, &target.area, (bytes as u64, sum));
-            let most = text_bytes_max(target.area.bytes);
-            let is_smaller = target.kept.is_some_and(|kept| place.bytes < kept.bytes);
-            let has_room = place.parts(&target.area).is_ok()
-                && !target.kept.is_some_and(|kept| kept.meets(&place, &target.area));
-            if (place.bytes <= most || is_smaller) && has_room {
-                return Ok((target, place));
+            let location = TextLocation::after(target.kept, &target.area, (bytes as u64, sum));
+            let max_bytes = text_bytes_max(target.area.bytes);
+            let is_smaller = target.kept.is_some_and(|previous| location.bytes < previous.bytes);
+            let fits = location.parts(&target.area).is_ok()
+                && !target.kept.is_some_and(|previous| previous.meets(&location, &target.area));
+            if (location.bytes <= max_bytes || is_smaller) && fits {
+                return Ok((target, location));
             }
-            Err(CommitPlanError::TooLarge { bytes: place.bytes, area_bytes: target.area.bytes, most })
+            Err(CommitPlanError::TooLarge { bytes: location.bytes, area_bytes: target.area.bytes, most: max_bytes })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;
         Ok(MetadataCommit { text: sectors, targets, phase: CommitPhase::Texts })
@@ -164,7 +164,7 @@ impl MetadataCommit {
         };
         match phase {
             CommitPhase::Texts => self.texts(),
-            CommitPhase::Precommit => self.headers(|kept, new| (kept, Some(new))),
+            CommitPhase::Precommit => self.headers(|previous, new| (previous, Some(new))),
             CommitPhase::Commit => self.headers(|_, new| (Some(new), None)),
             CommitPhase::Done => Vec::new(),
         }
@@ -185,7 +185,7 @@ impl MetadataCommit {
         let phase = std::mem::replace(&mut self.phase, CommitPhase::Done);
         match phase {
             CommitPhase::Texts | CommitPhase::Precommit => Some(Vec::new()),
-            CommitPhase::Commit => Some(self.headers(|kept, _| (kept, None))),
+            CommitPhase::Commit => Some(self.headers(|previous, _| (previous, None))),
             CommitPhase::Done => None,
         }
     }
@@ -194,8 +194,8 @@ impl MetadataCommit {
         // Most areas have the text at the same offset, so their writes share one buffer.
         let mut shared: Vec<(usize, [Arc<[u8]>; 2])> = Vec::new();
         let mut writes = Vec::new();
-        for (target, place) in &self.targets {
-            let first = (target.area.bytes - place.offset).min(self.text.len() as u64) as usize;
+        for (target, location) in &self.targets {
+            let first = (target.area.bytes - location.offset).min(self.text.len() as u64) as usize;
             let at = shared.iter().position(|(len, _)| *len == first).unwrap_or_else(|| {
                 let (start, rest) = self.text.split_at(first);
                 shared.push((
@@ -204,7 +204,7 @@ impl MetadataCommit {
                 ));
                 shared.len() - 1
             });
-            let offsets = [target.area.offset + place.offset, target.area.offset + SECTOR_BYTES];
+            let offsets = [target.area.offset + location.offset, target.area.offset + SECTOR_BYTES];
             for (offset, bytes) in offsets.into_iter().zip(&shared[at].1) {
                 if !bytes.is_empty() {
                     writes.push(MetadataWrite { device: target.device, offset, bytes: bytes.clone() });
@@ -218,8 +218,8 @@ impl MetadataCommit {
         &self,
         name: impl Fn(Option<TextLocation>, TextLocation) -> (Option<TextLocation>, Option<TextLocation>),
     ) -> Vec<MetadataWrite> {
-        let write = |&(target, place): &(CommitTarget, TextLocation)| {
-            let (committed, precommitted) = name(target.kept, place);
+        let write = |&(target, location): &(CommitTarget, TextLocation)| {
+            let (committed, precommitted) = name(target.kept, location);
             header(&target, AreaHeader { committed, precommitted, is_ignored: false })
         };
         self.targets.iter().map(write).collect()

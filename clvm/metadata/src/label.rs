@@ -108,7 +108,7 @@ impl Default for PvLayout {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PvLayoutError {
     /// The device has no space left for data.
-    #[error("a device of {found} bytes is too small: {least} are needed before there is room for data")]
+    #[error("a device of {found} bytes is too small: {least} bytes are needed in addition to the data area")]
     DeviceSize {
         /// The size of the device.
         found: u64,
@@ -116,13 +116,13 @@ pub enum PvLayoutError {
         least: u64,
     },
     /// The metadata area is too small for a VG.
-    #[error("a metadata area of {0} bytes is too small: {METADATA_BYTES_MIN} are the least")]
+    #[error("a metadata area of {0} bytes is too small: the minimum is {METADATA_BYTES_MIN}")]
     MetadataSize(u64),
     /// Too many metadata areas: only one at the start and one at the end are possible.
-    #[error("{0} metadata areas: {METADATA_AREAS_MAX} are the most")]
+    #[error("too many metadata areas ({0}): the maximum is {METADATA_AREAS_MAX}")]
     Copies(usize),
     /// The alignment is not a whole number of sectors.
-    #[error("an alignment of {0} bytes, and it is a multiple of {SECTOR_BYTES}")]
+    #[error("invalid alignment of {0} bytes: the alignment and its offset must be multiples of {SECTOR_BYTES}")]
     Alignment(u64),
 }
 
@@ -133,7 +133,7 @@ pub enum LabelError {
     #[error("no LVM2 label in the first {LABEL_SECTORS_MAX} sectors")]
     None,
     /// The label was written for another sector, or is torn or corrupt.
-    #[error("the label in sector {sector} says {what} {found:#x}, expected {expected:#x}")]
+    #[error("the label in sector {sector} has {what} {found:#x}, expected {expected:#x}")]
     Mismatch {
         /// The sector that holds the label.
         sector: u64,
@@ -145,7 +145,7 @@ pub enum LabelError {
         expected: u64,
     },
     /// The PV's UUID is invalid.
-    #[error("the label in sector {sector} has no PV UUID: {why}")]
+    #[error("the label in sector {sector} has an invalid PV UUID: {why}")]
     Uuid {
         /// The sector that holds the label.
         sector: u64,
@@ -164,7 +164,8 @@ pub enum LabelError {
     },
     /// A metadata area has an invalid offset or size.
     #[error(
-        "the label in sector {sector} has a metadata area of {} bytes at {}; it begins at a sector after the labels and has 3 sectors or more",
+        "the label in sector {sector} has an invalid metadata area of {} bytes at offset {}; it must start on a sector boundary after \
+         the label sectors and span at least 3 sectors",
         area.bytes, area.offset
     )]
     Misplaced {
@@ -195,7 +196,7 @@ impl Label {
             return Err(PvLayoutError::MetadataSize(metadata_bytes));
         }
         let device_bytes = device_bytes - device_bytes % SECTOR_BYTES;
-        let too_small = |least: u64| PvLayoutError::DeviceSize { found: device_bytes, least };
+        let too_small = |min_bytes: u64| PvLayoutError::DeviceSize { found: device_bytes, least: min_bytes };
         let first = if copies > 0 { metadata_bytes } else { 0 };
         let aligned = |bytes: u64| bytes.checked_next_multiple_of(alignment).ok_or(too_small(bytes));
         let metadata_end = aligned(AREAS_AT.saturating_add(first))?.saturating_add(alignment_offset);
@@ -253,16 +254,16 @@ impl Label {
     /// # Errors
     /// There is no valid label. If several are corrupt, the error describes the first.
     pub fn find(start: &[u8]) -> Result<Label, LabelError> {
-        let mut said = LabelError::None;
+        let mut first_error = LabelError::None;
         let sectors = start.as_chunks::<{ SECTOR_BYTES as usize }>().0;
         for (number, sector) in (0..LABEL_SECTORS_MAX).zip(sectors) {
             match Label::decode(sector, number) {
-                Err(error) if said == LabelError::None => said = error,
+                Err(error) if first_error == LabelError::None => first_error = error,
                 Err(_) => {}
                 found => return found,
             }
         }
-        Err(said)
+        Err(first_error)
     }
 
     /// Decodes the label in sector `number`.
@@ -285,7 +286,7 @@ impl Label {
             return Err(LabelError::Mismatch { sector: number, what: "header offset", found, expected });
         }
         let uuid =
-            Uuid::from_bytes(array_at(bytes, at)).map_err(|why| LabelError::Uuid { sector: number, why })?;
+            Uuid::from_bytes(array_at(bytes, at)).map_err(|error| LabelError::Uuid { sector: number, why: error })?;
         let mut lists = AreaListReader { bytes, sector: number, at: at + 40 };
         let data = lists.next("data", DATA_AREAS_MAX)?;
         let metadata = lists.next("metadata", METADATA_AREAS_MAX)?;
@@ -361,7 +362,7 @@ struct AreaListReader<'b> {
 
 impl AreaListReader<'_> {
     /// Reads a zero-terminated list of areas.
-    fn next(&mut self, what: &'static str, most: usize) -> Result<Vec<Area>, LabelError> {
+    fn next(&mut self, what: &'static str, max_areas: usize) -> Result<Vec<Area>, LabelError> {
         let mut areas = Vec::new();
         loop {
             let area = Area { offset: u64_at(self.bytes, self.at), bytes: u64_at(self.bytes, self.at + 8) };
@@ -369,8 +370,8 @@ impl AreaListReader<'_> {
             if area.offset == 0 {
                 return Ok(areas);
             }
-            if areas.len() == most {
-                return Err(LabelError::Areas { sector: self.sector, what, most });
+            if areas.len() == max_areas {
+                return Err(LabelError::Areas { sector: self.sector, what, most: max_areas });
             }
             areas.push(area);
         }
@@ -378,8 +379,8 @@ impl AreaListReader<'_> {
 }
 
 /// Writes a list of areas, and returns the offset after its terminator.
-fn write_area_list(bytes: &mut Sector, at: usize, areas: &[Area], most: usize) -> usize {
-    let end = areas.iter().take(most).fold(at, |at, area| {
+fn write_area_list(bytes: &mut Sector, at: usize, areas: &[Area], max_areas: usize) -> usize {
+    let end = areas.iter().take(max_areas).fold(at, |at, area| {
         let at = put(bytes, at, &area.offset.to_le_bytes());
         put(bytes, at, &area.bytes.to_le_bytes())
     });
@@ -415,7 +416,7 @@ mod tests {
     #[test]
     fn label_checksum_matches_lvm2() {
         let bytes = label().encode();
-        assert_eq!(u32_at(&bytes, CHECKSUM_AT), 0x4e81_d465, "as pvck says of the same fields");
+        assert_eq!(u32_at(&bytes, CHECKSUM_AT), 0x4e81_d465, "checksum differs from pvck's for the same fields");
         let mut start = vec![0; 2048];
         start[512..1024].copy_from_slice(&bytes);
         assert_eq!(Label::find(&start), Ok(label()));
@@ -425,17 +426,17 @@ mod tests {
     #[test]
     fn invalid_label_errors_name_the_field() {
         let good = label().encode();
-        let said = |at: usize, value: &[u8]| {
+        let error_after = |at: usize, value: &[u8]| {
             let mut bytes = good;
             put(&mut bytes, at, value);
             Label::decode(&sealed(bytes), 1).unwrap_err().to_string()
         };
-        assert_eq!(said(8, &[2]), "the label in sector 1 says sector 0x2, expected 0x1");
-        assert_eq!(said(20, &[0xff, 0xff]), "the label in sector 1 says header offset 0xffff, expected 0x20");
-        assert!(said(32, &[0]).contains("no PV UUID"));
-        assert!(said(104, &[1]).contains("a metadata area of 1044480 bytes at 4097"));
-        assert!(said(112, &[0; 8]).contains("a metadata area of 0 bytes"));
-        assert!(said(72, &[1; 400]).contains("more than 8 data areas"));
+        assert_eq!(error_after(8, &[2]), "the label in sector 1 says sector 0x2, expected 0x1");
+        assert_eq!(error_after(20, &[0xff, 0xff]), "the label in sector 1 says header offset 0xffff, expected 0x20");
+        assert!(error_after(32, &[0]).contains("no PV UUID"));
+        assert!(error_after(104, &[1]).contains("a metadata area of 1044480 bytes at 4097"));
+        assert!(error_after(112, &[0; 8]).contains("a metadata area of 0 bytes"));
+        assert!(error_after(72, &[1; 400]).contains("more than 8 data areas"));
         let mut torn = good;
         torn[100] ^= 1;
         assert!(Label::decode(&torn, 1).unwrap_err().to_string().contains("says checksum"));

@@ -45,7 +45,7 @@ pub struct TextCopy {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AreaCorruption {
     /// The read failed.
-    #[error("cannot be read")]
+    #[error("the metadata cannot be read")]
     Unreadable,
     /// The data is corrupt.
     #[error(transparent)]
@@ -56,11 +56,11 @@ impl FoundArea {
     /// Returns the text that must stay intact until a new one is committed. That is the committed text or, if it is corrupt, an
     /// intact precommitted one.
     pub fn kept(&self) -> Option<&TextCopy> {
-        let whole =
+        let is_intact =
             |copy: &'_ Option<Result<TextCopy, AreaCorruption>>| copy.as_ref().is_some_and(Result::is_ok);
         let copy = match &self.committed {
             Some(Ok(copy)) => return Some(copy),
-            Some(Err(_)) if whole(&self.precommitted) => &self.precommitted,
+            Some(Err(_)) if is_intact(&self.precommitted) => &self.precommitted,
             _ => return None,
         };
         copy.as_ref().and_then(|copy| copy.as_ref().ok())
@@ -105,8 +105,8 @@ impl DeviceScan {
             NextRead::Header(at) => {
                 areas.get(*at).map(|found| found.area.offset..found.area.offset + SECTOR_BYTES)
             }
-            NextRead::Text(at, _, place, read) => {
-                let [first, second] = place.parts(&areas.get(*at)?.area).ok()?;
+            NextRead::Text(at, _, location, read) => {
+                let [first, second] = location.parts(&areas.get(*at)?.area).ok()?;
                 Some(if read.is_empty() { first } else { second })
             }
             NextRead::Nothing => None,
@@ -135,24 +135,24 @@ impl DeviceScan {
                 area.header = sector.and_then(|sector| Ok(AreaHeader::decode(sector, &area.area)?));
                 self.request_metadata_text(at, true);
             }
-            (NextRead::Text(at, is_committed, place, mut before), Ok(found)) => {
+            (NextRead::Text(at, is_committed, location, mut before), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
                 let mut text = bytes.unwrap_or_default();
-                if !before.is_empty() || (text.len() as u64) < place.bytes {
+                if !before.is_empty() || (text.len() as u64) < location.bytes {
                     before.extend_from_slice(text);
                     text = &before;
                 }
-                let is_whole = text.len() as u64 == place.bytes;
-                if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_whole {
-                    self.want = NextRead::Text(at, is_committed, place, before);
+                let is_complete = text.len() as u64 == location.bytes;
+                if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_complete {
+                    self.want = NextRead::Text(at, is_committed, location, before);
                     return;
                 }
-                let checked = if is_whole {
-                    place.check(text).map_err(AreaCorruption::from)
+                let checked = if is_complete {
+                    location.check(text).map_err(AreaCorruption::from)
                 } else {
                     Err(AreaCorruption::Unreadable)
                 };
-                let copy = checked.map(|text| TextCopy { place, text: letters(text) });
+                let copy = checked.map(|text| TextCopy { place: location, text: letters(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
                 self.request_next_read(at, is_committed);
@@ -166,10 +166,10 @@ impl DeviceScan {
         let Ok(found) = &mut self.found else { return };
         let Some(area) = found.areas.get_mut(at) else { return };
         let header = area.header.as_ref().ok().copied().unwrap_or_default();
-        let place = if is_committed { header.committed } else { header.precommitted };
-        let Some(place) = place else { return self.request_next_read(at, is_committed) };
-        match place.parts(&area.area) {
-            Ok(_) => self.want = NextRead::Text(at, is_committed, place, Vec::new()),
+        let location = if is_committed { header.committed } else { header.precommitted };
+        let Some(location) = location else { return self.request_next_read(at, is_committed) };
+        match location.parts(&area.area) {
+            Ok(_) => self.want = NextRead::Text(at, is_committed, location, Vec::new()),
             Err(error) => {
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(Err(error.into()));

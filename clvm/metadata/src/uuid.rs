@@ -24,10 +24,10 @@ pub struct Uuid([u8; UUID_BYTES]);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum UuidError {
     /// It is too short or too long.
-    #[error("a UUID has 32 letters and digits, and {0} were found")]
+    #[error("a UUID must have 32 letters and digits, found {0}")]
     Length(usize),
     /// It contains an invalid character.
-    #[error("a UUID is made of letters, digits, ! and #, and {0:?} was found")]
+    #[error("invalid character {0:?} in UUID: expected letters, digits, ! or #")]
     Letter(char),
 }
 
@@ -37,8 +37,8 @@ impl Uuid {
 
     /// Generates a random UUID.
     pub fn random(entropy: &mut (impl Entropy + ?Sized)) -> Uuid {
-        let letters = ALPHABET.len() as u64 - 2;
-        Uuid(std::array::from_fn(|_| ALPHABET[entropy.below(letters) as usize]))
+        let alphabet_size = ALPHABET.len() as u64 - 2;
+        Uuid(std::array::from_fn(|_| ALPHABET[entropy.below(alphabet_size) as usize]))
     }
 
     /// Validates the bytes from an on-disk header.
@@ -57,9 +57,9 @@ impl Uuid {
 
     /// Appends the 38-character text form with dashes.
     pub(crate) fn push_to(&self, out: &mut String) {
-        let mut shown = [b'-'; FORMATTED_BYTES];
-        groups().for_each(|(own, theirs)| shown[theirs].copy_from_slice(&self.0[own]));
-        out.push_str(str::from_utf8(&shown).unwrap_or_default());
+        let mut formatted = [b'-'; FORMATTED_BYTES];
+        groups().for_each(|(plain, dashed)| formatted[dashed].copy_from_slice(&self.0[plain]));
+        out.push_str(str::from_utf8(&formatted).unwrap_or_default());
     }
 }
 
@@ -83,16 +83,16 @@ impl FromStr for Uuid {
     /// As in lvm2, dashes may appear anywhere.
     fn from_str(text: &str) -> Result<Uuid, UuidError> {
         let (mut bytes, mut count) = ([0; UUID_BYTES], 0);
-        if let Ok(shown) = <&[u8; FORMATTED_BYTES]>::try_from(text.as_bytes()) {
-            groups().for_each(|(own, theirs)| bytes[own].copy_from_slice(&shown[theirs]));
-            let has_dashes = groups().skip(1).all(|(_, theirs)| shown[theirs.start - 1] == b'-');
+        if let Ok(formatted) = <&[u8; FORMATTED_BYTES]>::try_from(text.as_bytes()) {
+            groups().for_each(|(plain, dashed)| bytes[plain].copy_from_slice(&formatted[dashed]));
+            let has_dashes = groups().skip(1).all(|(_, dashed)| formatted[dashed.start - 1] == b'-');
             if let (true, Ok(uuid)) = (has_dashes, Uuid::from_bytes(bytes)) {
                 return Ok(uuid);
             }
         }
         for part in text.as_bytes().split(|&byte| byte == b'-') {
-            if let Some(place) = bytes.get_mut(count..count + part.len()) {
-                place.copy_from_slice(part);
+            if let Some(target) = bytes.get_mut(count..count + part.len()) {
+                target.copy_from_slice(part);
             }
             count += part.len();
         }

@@ -167,8 +167,8 @@ pub fn list(conf: &LvmConf, group: Option<&str>) -> io::Result<Vec<ArchiveFile>>
     let backup = group.map(|group| (conf.path("backup/backup_dir").join(group), group.to_owned()));
     for (path, group) in paths.chain(backup.filter(|(path, _)| path.exists())) {
         // Skip corrupt files, because they cannot be restored.
-        if let Ok((_, made)) = read(&path) {
-            found.push(ArchiveFile { path, group, description: made.description, time: made.time });
+        if let Ok((_, creation_info)) = read(&path) {
+            found.push(ArchiveFile { path, group, description: creation_info.description, time: creation_info.time });
         }
     }
     Ok(found)
@@ -239,10 +239,10 @@ impl<'d> ArchiveQueues<'d> {
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let mut stamp = options.open(dir.join(".time"))?;
         rustix::fs::flock(&stamp, rustix::fs::FlockOperation::LockExclusive)?;
-        let mut noted = String::new();
-        (&mut stamp).take(64).read_to_string(&mut noted)?;
+        let mut recorded_mtime = String::new();
+        (&mut stamp).take(64).read_to_string(&mut recorded_mtime)?;
         let queues = ArchiveQueues { archive, dir, stamp };
-        if noted != queues.time()? {
+        if recorded_mtime != queues.time()? {
             queues.rebuild_archive_index()?;
         }
         // Mark the queues as invalid until this change is complete.
@@ -251,19 +251,19 @@ impl<'d> ArchiveQueues<'d> {
     }
 
     fn time(&self) -> io::Result<String> {
-        let known = fs::metadata(self.archive)?;
-        Ok(format!("{}.{:09}", known.mtime(), known.mtime_nsec()))
+        let metadata = fs::metadata(self.archive)?;
+        Ok(format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec()))
     }
 
     fn rebuild_archive_index(&self) -> io::Result<()> {
-        for row in fs::read_dir(&self.dir)?.flatten().filter(|row| row.file_name() != ".time") {
-            fs::remove_file(row.path())?;
+        for queue in fs::read_dir(&self.dir)?.flatten().filter(|queue| queue.file_name() != ".time") {
+            fs::remove_file(queue.path())?;
         }
-        let mut rows: HashMap<String, Vec<ArchiveId>> = HashMap::new();
+        let mut queues: HashMap<String, Vec<ArchiveId>> = HashMap::new();
         entries(self.archive)?
             .into_iter()
-            .for_each(|(group, entry)| rows.entry(group).or_default().push(entry));
-        for (group, mut entries) in rows {
+            .for_each(|(group, entry)| queues.entry(group).or_default().push(entry));
+        for (group, mut entries) in queues {
             entries.sort_by_key(|entry| entry.number);
             let mut bytes = RECORD_BYTES.to_le_bytes().to_vec();
             entries.iter().for_each(|entry| bytes.extend(entry.bytes()));
@@ -289,34 +289,34 @@ impl<'d> ArchiveQueues<'d> {
     }
 
     fn next(&self, group: &str) -> io::Result<u32> {
-        let row = self.row(group)?;
-        if row.end == RECORD_BYTES {
+        let queue = self.row(group)?;
+        if queue.end == RECORD_BYTES {
             return Ok(0);
         }
-        Ok(row.entry(row.end - RECORD_BYTES)?.number.saturating_add(1))
+        Ok(queue.entry(queue.end - RECORD_BYTES)?.number.saturating_add(1))
     }
 
     fn push(&self, group: &str, entry: ArchiveId) -> io::Result<()> {
-        let row = self.row(group)?;
-        row.file.write_all_at(&entry.bytes(), row.end)
+        let queue = self.row(group)?;
+        queue.file.write_all_at(&entry.bytes(), queue.end)
     }
 
-    /// Removes the oldest archives that are from before `oldest`, keeping at least `least`.
-    fn expire(&self, group: &str, least: u64, oldest: u64) -> io::Result<()> {
-        let mut row = self.row(group)?;
+    /// Removes the oldest archives that are from before `oldest`, keeping at least `retain_min`.
+    fn expire(&self, group: &str, retain_min: u64, oldest: u64) -> io::Result<()> {
+        let mut queue = self.row(group)?;
         for _ in 0..PRUNED_ARCHIVES_MAX {
-            if (row.end - row.first) / RECORD_BYTES <= least.max(1) {
+            if (queue.end - queue.first) / RECORD_BYTES <= retain_min.max(1) {
                 break;
             }
-            let path = self.archive.join(row.entry(row.first)?.file(group));
+            let path = self.archive.join(queue.entry(queue.first)?.file(group));
             match fs::metadata(&path) {
-                Ok(known) if u64::try_from(known.mtime()).unwrap_or(0) >= oldest => break,
+                Ok(metadata) if u64::try_from(metadata.mtime()).unwrap_or(0) >= oldest => break,
                 Ok(_) => fs::remove_file(&path)?,
                 Err(_) => {}
             }
-            row.first += RECORD_BYTES;
+            queue.first += RECORD_BYTES;
         }
-        row.file.write_all_at(&row.first.to_le_bytes(), 0)
+        queue.file.write_all_at(&queue.first.to_le_bytes(), 0)
     }
 
     fn close(self) -> io::Result<()> {
@@ -365,7 +365,7 @@ mod tests {
         for _ in 0..6 {
             backups.before(&group, &stamp, &mut random).unwrap();
         }
-        assert_eq!(archived(&conf), [0, 1, 2, 3, 4, 5], "they are young");
+        assert_eq!(archived(&conf), [0, 1, 2, 3, 4, 5], "recent archives must not be pruned");
         for found in list(&conf, Some("vg_x")).unwrap() {
             let old = SystemTime::now() - Duration::from_secs(3 * DAY_SECONDS);
             File::options().write(true).open(found.path).unwrap().set_modified(old).unwrap();

@@ -36,10 +36,10 @@ pub struct MetadataChange<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// The text is not valid VG metadata.
-    #[error("the text cannot be used: {0}")]
+    #[error("invalid metadata text: {0}")]
     Text(#[from] TextError),
     /// The text belongs to another VG, or its seqno is not newer.
-    #[error("the text is of group {found} with seqno {seqno}, expected {expected} with a seqno after {from}")]
+    #[error("the metadata is for VG {found} with seqno {seqno}, expected VG {expected} with a seqno above {from}")]
     Other {
         /// The UUID in the text.
         found: Uuid,
@@ -51,7 +51,7 @@ pub enum CommitError {
         from: u32,
     },
     /// Another change was committed first.
-    #[error("the group has seqno {found}, and the change was made from {from}: read it again")]
+    #[error("the VG has seqno {found}, but the change is based on seqno {from}; read it again")]
     Stale {
         /// The seqno on disk, or 0 if the VG does not exist.
         found: u32,
@@ -76,7 +76,7 @@ pub enum CommitError {
         source: io::Error,
     },
     /// The final writes failed on all devices, so the change may or may not have taken effect. Reread the VG to find out.
-    #[error("nobody knows whether the change was made: {device}: {source}")]
+    #[error("the change may or may not have been committed: {device}: {source}")]
     Unsure {
         /// The last device that failed.
         device: String,
@@ -88,13 +88,13 @@ pub enum CommitError {
 /// The warnings from a successful commit.
 pub type CommitWarnings = Vec<String>;
 
-/// Writes a change. `looked` must be a fresh scan of the VG's devices, including those of PVs that join or leave.
+/// Writes a change. `scan` must be a fresh scan of the VG's devices, including those of PVs that join or leave.
 ///
 /// # Errors
 /// See [`CommitError`].
-pub fn commit(looked: &ScanResult, change: &MetadataChange<'_>) -> Result<CommitWarnings, CommitError> {
+pub fn commit(scan: &ScanResult, change: &MetadataChange<'_>) -> Result<CommitWarnings, CommitError> {
     let next = (!change.text.is_empty()).then(|| VolumeGroup::parse(change.text)).transpose()?;
-    commit_group(looked, change, next.as_ref().map(|(next, _)| next))
+    commit_group(scan, change, next.as_ref().map(|(next, _)| next))
 }
 
 /// Writes a change whose VG the caller already has, either parsed from the text or checked and printed to it. `next` is `None` if
@@ -103,41 +103,41 @@ pub fn commit(looked: &ScanResult, change: &MetadataChange<'_>) -> Result<Commit
 /// # Errors
 /// See [`CommitError`].
 pub fn commit_group(
-    looked: &ScanResult,
+    scan: &ScanResult,
     change: &MetadataChange<'_>,
     next: Option<&VolumeGroup>,
 ) -> Result<CommitWarnings, CommitError> {
     let &MetadataChange { uuid, text, .. } = change;
     debug_assert_eq!(VolumeGroup::parse(text).ok().map(|(read, _)| read.seqno), next.map(|next| next.seqno));
-    check(looked, change, next)?;
-    let current = looked.group(uuid);
+    check(scan, change, next)?;
+    let current = scan.group(uuid);
     let left = |next: Option<&VolumeGroup>| -> Vec<usize> {
         let is_left = |uuid: Uuid| next.is_none_or(|next| !next.pvs.iter().any(|pv| pv.uuid == uuid));
         let pvs = current.iter().flat_map(|current| &current.group.pvs);
-        pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| looked.place(pv.uuid)).collect()
+        pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| scan.place(pv.uuid)).collect()
     };
-    let Some(next) = next else { return free(looked, &left(None)) };
-    let targets = targets(next, &looked.found);
-    let mut remarks = CommitWarnings::new();
+    let Some(next) = next else { return free(scan, &left(None)) };
+    let targets = targets(next, &scan.found);
+    let mut warnings = CommitWarnings::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
     if percent >= FILL_WARNING_PERCENT {
-        remarks.push(format!(
-            "VG {} metadata area is {percent}% full. Removing always fits; a larger --metadatasize has room for more.",
+        warnings.push(format!(
+            "VG {} metadata area is {percent}% full. Removals always fit; a larger --metadatasize provides more space.",
             next.name
         ));
     }
-    bring(looked, text, targets, &mut remarks)?;
-    let joined = next.pvs.iter().filter_map(|pv| looked.place(pv.uuid));
+    bring(scan, text, targets, &mut warnings)?;
+    let joined = next.pvs.iter().filter_map(|pv| scan.place(pv.uuid));
     for at in joined {
-        mark(looked, at, true, &mut remarks);
+        mark(scan, at, true, &mut warnings);
     }
     // The change is committed, so the caller must apply it even if the PVs that left cannot be wiped.
-    match free(looked, &left(Some(next))) {
-        Ok(warnings) => remarks.extend(warnings),
-        Err(error) => remarks
+    match free(scan, &left(Some(next))) {
+        Ok(wipe_warnings) => warnings.extend(wipe_warnings),
+        Err(error) => warnings
             .push(format!("Cannot wipe the metadata of a removed PV: {error}. Use pvremove to wipe it.")),
     }
-    Ok(remarks)
+    Ok(warnings)
 }
 
 /// Checks, without writing, that the disks still hold the metadata that a change is based on, and that its text fits.
@@ -145,12 +145,12 @@ pub fn commit_group(
 /// # Errors
 /// See [`CommitError`].
 pub fn check(
-    looked: &ScanResult,
+    scan: &ScanResult,
     change: &MetadataChange<'_>,
     next: Option<&VolumeGroup>,
 ) -> Result<(), CommitError> {
     let &MetadataChange { uuid, from, text } = change;
-    let current = looked.group(uuid).map(|current| &current.group);
+    let current = scan.group(uuid).map(|current| &current.group);
     let found = current.map_or(0, |current| current.seqno);
     if found != from {
         return Err(CommitError::Stale { found, from });
@@ -160,24 +160,24 @@ pub fn check(
         return Err(CommitError::Other { found: next.uuid, seqno: next.seqno, expected: uuid, from });
     }
     for pv in &next.pvs {
-        if let Some(owner) = looked.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
+        if let Some(owner) = scan.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
             return Err(CommitError::Taken(pv.device.clone(), owner.name.clone()));
         }
         let is_member = current.is_some_and(|current| current.pvs.iter().any(|old| old.uuid == pv.uuid));
-        if !is_member && !pv.flags.has(&Flags::MISSING) && looked.place(pv.uuid).is_none() {
+        if !is_member && !pv.flags.has(&Flags::MISSING) && scan.place(pv.uuid).is_none() {
             return Err(CommitError::Gone(pv.device.clone()));
         }
     }
-    MetadataCommit::new(text, targets(next, &looked.found))?;
+    MetadataCommit::new(text, targets(next, &scan.found))?;
     Ok(())
 }
 
 /// Writes the text and its headers, step by step.
 fn bring(
-    looked: &ScanResult,
+    scan: &ScanResult,
     text: &str,
     targets: Vec<CommitTarget>,
-    remarks: &mut CommitWarnings,
+    warnings: &mut CommitWarnings,
 ) -> Result<(), CommitError> {
     let mut commit = MetadataCommit::new(text, targets)?;
     loop {
@@ -186,8 +186,8 @@ fn bring(
         if writes.is_empty() {
             return Ok(());
         }
-        for (device, source) in write_all(looked, &writes) {
-            let name = looked.devices[device].name().to_owned();
+        for (device, source) in write_all(scan, &writes) {
+            let name = scan.devices[device].name().to_owned();
             if commit.lose(device).is_err() {
                 return Err(if is_last {
                     CommitError::Unsure { device: name, source }
@@ -195,33 +195,33 @@ fn bring(
                     CommitError::Io { device: name, source }
                 });
             }
-            remarks
-                .push(format!("Device {name} did not take the metadata ({source}); the others have them."));
+            warnings
+                .push(format!("Failed to write the metadata to {name} ({source}); it was written to the other devices."));
         }
     }
 }
 
 /// Performs the writes in order for each device, and flushes it. Returns the devices that failed.
-fn write_all(looked: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Error)> {
+fn write_all(scan: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Error)> {
     let mut of_devices: BTreeMap<usize, Vec<&MetadataWrite>> = BTreeMap::new();
     writes.iter().for_each(|write| of_devices.entry(write.device).or_default().push(write));
-    let one = |(at, writes): (usize, &[&MetadataWrite])| {
-        let device: &dyn Device = &*looked.devices[at];
+    let write_device = |(at, writes): (usize, &[&MetadataWrite])| {
+        let device: &dyn Device = &*scan.devices[at];
         let written = writes.iter().try_for_each(|write| device.write(write.offset, &write.bytes));
         written.and_then(|()| device.flush()).err().map(|error| (at, error))
     };
     let all: Vec<(usize, Vec<&MetadataWrite>)> = of_devices.into_iter().collect();
     if let [(at, writes)] = &all[..] {
-        return one((*at, writes)).into_iter().collect();
+        return write_device((*at, writes)).into_iter().collect();
     }
     let mut failed = Vec::new();
-    for some in all.chunks(CONCURRENT_WRITES_MAX) {
+    for batch in all.chunks(CONCURRENT_WRITES_MAX) {
         std::thread::scope(|scope| {
             let threads: Vec<_> =
-                some.iter().map(|(at, writes)| (*at, scope.spawn(move || one((*at, writes))))).collect();
+                batch.iter().map(|(at, writes)| (*at, scope.spawn(move || write_device((*at, writes))))).collect();
             for (at, thread) in threads {
-                let lost = || Some((at, io::Error::other("the thread that wrote to it ended")));
-                failed.extend(thread.join().unwrap_or_else(|_| lost()));
+                let panicked = || Some((at, io::Error::other("the writer thread panicked")));
+                failed.extend(thread.join().unwrap_or_else(|_| panicked()));
             }
         });
     }
@@ -229,43 +229,43 @@ fn write_all(looked: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::E
 }
 
 /// Turns PVs that have left their VG into orphans: clears the in-use flag in their labels, and empties their metadata areas.
-fn free(looked: &ScanResult, gone: &[usize]) -> Result<CommitWarnings, CommitError> {
-    let mut remarks = CommitWarnings::new();
+fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitError> {
+    let mut warnings = CommitWarnings::new();
     // Update the labels first: a PV that is marked as in use but has no metadata cannot be reused.
-    gone.iter().for_each(|at| mark(looked, *at, false, &mut remarks));
+    removed.iter().for_each(|at| mark(scan, *at, false, &mut warnings));
     let areas = |at: &usize| {
-        let found = looked.found[*at].iter().flat_map(|found| &found.areas);
+        let found = scan.found[*at].iter().flat_map(|found| &found.areas);
         found.map(|found| CommitTarget { device: *at, area: found.area, kept: None }).collect::<Vec<_>>()
     };
-    let targets: Vec<CommitTarget> = gone.iter().flat_map(areas).collect();
-    let mut failed = write_all(looked, &wipe(&targets));
-    if !failed.is_empty() && failed.len() == gone.len() {
+    let targets: Vec<CommitTarget> = removed.iter().flat_map(areas).collect();
+    let mut failed = write_all(scan, &wipe(&targets));
+    if !failed.is_empty() && failed.len() == removed.len() {
         let (device, source) = failed.remove(0);
-        return Err(CommitError::Io { device: looked.devices[device].name().to_owned(), source });
+        return Err(CommitError::Io { device: scan.devices[device].name().to_owned(), source });
     }
     for (device, error) in &failed {
-        let name = looked.devices[*device].name();
-        remarks.push(format!(
-            "Device {name} still has metadata of its group: {error}. pvremove takes them away."
+        let name = scan.devices[*device].name();
+        warnings.push(format!(
+            "Cannot wipe the VG metadata on {name}: {error}. Use pvremove to wipe it."
         ));
     }
-    Ok(remarks)
+    Ok(warnings)
 }
 
 /// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without it, and the next change retries.
-fn mark(looked: &ScanResult, at: usize, is_used: bool, remarks: &mut CommitWarnings) {
-    let Some(FoundPv { label, .. }) = &looked.found[at] else { return };
+fn mark(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut CommitWarnings) {
+    let Some(FoundPv { label, .. }) = &scan.found[at] else { return };
     if label.is_used() == Some(is_used) {
         return;
     }
-    let (device, sector) = (&looked.devices[at], label.sector * SECTOR_BYTES);
+    let (device, sector) = (&scan.devices[at], label.sector * SECTOR_BYTES);
     let mut label = label.clone().used(is_used);
     if !is_used {
         // A size override applied only while the PV was in the VG.
         label.device_bytes = device.size_bytes() - device.size_bytes() % SECTOR_BYTES;
     }
     if let Err(error) = device.write(sector, &label.encode()).and_then(|()| device.flush()) {
-        remarks.push(format!("The label of {} was not brought up to date: {error}.", device.name()));
+        warnings.push(format!("Failed to update the label of {}: {error}.", device.name()));
     }
 }
 
@@ -274,39 +274,39 @@ fn mark(looked: &ScanResult, at: usize, is_used: bool, remarks: &mut CommitWarni
 ///
 /// # Errors
 /// The writes failed on all devices.
-pub fn repair(looked: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError> {
-    let Some(found) = looked.group(uuid) else { return Ok(Vec::new()) };
+pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError> {
+    let Some(found) = scan.group(uuid) else { return Ok(Vec::new()) };
     let mut written = Vec::new();
-    if let Some(mut commit) = found.repair(&looked.found)? {
+    if let Some(mut commit) = found.repair(&scan.found)? {
         loop {
             let writes = commit.next_step();
             if writes.is_empty() {
                 break;
             }
             written.extend(writes.iter().map(|write| write.device));
-            for (device, source) in write_all(looked, &writes) {
+            for (device, source) in write_all(scan, &writes) {
                 if commit.lose(device).is_err() {
-                    let device = looked.devices[device].name().to_owned();
+                    let device = scan.devices[device].name().to_owned();
                     return Err(CommitError::Unsure { device, source });
                 }
             }
         }
     }
-    let outcasts: Vec<usize> = found.outcasts(&looked.found).iter().map(|target| target.device).collect();
-    free(looked, &outcasts)?;
-    written.extend(outcasts);
+    let removed_pvs: Vec<usize> = found.outcasts(&scan.found).iter().map(|target| target.device).collect();
+    free(scan, &removed_pvs)?;
+    written.extend(removed_pvs);
     written.sort_unstable();
     written.dedup();
-    Ok(written.into_iter().map(|at| looked.devices[at].name().to_owned()).collect())
+    Ok(written.into_iter().map(|at| scan.devices[at].name().to_owned()).collect())
 }
 
 /// Sets or clears the ignore flag (`--metadataignore`) in a PV's area headers. The texts stay in place.
 ///
 /// # Errors
 /// A write failed.
-pub fn ignore(looked: &ScanResult, at: usize, is_ignored: bool) -> io::Result<()> {
-    let device = &looked.devices[at];
-    for found in looked.found[at].iter().flat_map(|pv| &pv.areas) {
+pub fn ignore(scan: &ScanResult, at: usize, is_ignored: bool) -> io::Result<()> {
+    let device = &scan.devices[at];
+    for found in scan.found[at].iter().flat_map(|pv| &pv.areas) {
         if let Ok(header) = &found.header {
             let header = AreaHeader { is_ignored, ..*header };
             device.write(found.area.offset, &header.encode(&found.area))?;
@@ -354,10 +354,10 @@ mod tests {
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs);
         let next = reduce_group(&group, &pvs[0].device).unwrap();
-        let mut looked = disks.look();
-        looked.devices[0] = std::sync::Arc::new(Failed);
+        let mut scan = disks.look();
+        scan.devices[0] = std::sync::Arc::new(Failed);
         let warnings =
-            commit(&looked, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text(&next) })
+            commit(&scan, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text(&next) })
                 .unwrap();
         assert!(warnings.iter().any(|warning| warning.contains("pvremove")), "{warnings:?}");
         assert_eq!(disks.look().group(group.uuid).unwrap().group.seqno, next.seqno);
@@ -368,8 +368,8 @@ mod tests {
         let disks = Disks::new(&[16, 16, 16]);
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs[..2]);
-        let used = |looked: &ScanResult| -> Vec<bool> {
-            looked.found.iter().flatten().map(|pv| pv.label.is_used() == Some(true)).collect()
+        let used = |scan: &ScanResult| -> Vec<bool> {
+            scan.found.iter().flatten().map(|pv| pv.label.is_used() == Some(true)).collect()
         };
         assert_eq!(used(&disks.look()), [true, true, false]);
         let more = extend_group(&group, &pvs[2..]).unwrap();
@@ -379,46 +379,46 @@ mod tests {
         assert_eq!(stale, "the group has seqno 2, and the change was made from 1: read it again");
         let less = reduce_group(&more, &pvs[0].device).unwrap();
         disks.commit(&more, &less).unwrap();
-        let looked = disks.look();
-        assert_eq!(used(&looked), [false, true, true]);
-        assert!(looked.survey.groups[0].findings.is_empty(), "{:?}", looked.survey.groups[0].findings);
+        let scan = disks.look();
+        assert_eq!(used(&scan), [false, true, true]);
+        assert!(scan.survey.groups[0].findings.is_empty(), "{:?}", scan.survey.groups[0].findings);
         let taken = disks.new_group("vgy", &pvs[1..2]);
         let change = MetadataChange { uuid: taken.uuid, from: 0, text: &text(&taken) };
         assert!(matches!(commit(&disks.look(), &change), Err(CommitError::Taken(..))));
         commit(&disks.look(), &MetadataChange { uuid: less.uuid, from: less.seqno, text: "" }).unwrap();
-        let looked = disks.look();
-        assert_eq!((used(&looked), looked.survey.groups.len()), (vec![false; 3], 0));
+        let scan = disks.look();
+        assert_eq!((used(&scan), scan.survey.groups.len()), (vec![false; 3], 0));
     }
 
     #[test]
     fn commit_rejects_invalid_or_out_of_sequence_metadata() {
         let disks = Disks::new(&[16]);
         let group = disks.group("vgx");
-        let looked = disks.look();
+        let scan = disks.look();
         let same = text(&group);
         let change = MetadataChange { uuid: group.uuid, from: 1, text: &same };
-        assert!(matches!(commit(&looked, &change), Err(CommitError::Other { .. })));
+        assert!(matches!(commit(&scan, &change), Err(CommitError::Other { .. })));
         assert!(matches!(
-            commit(&looked, &MetadataChange { text: "x", ..change }),
+            commit(&scan, &MetadataChange { text: "x", ..change }),
             Err(CommitError::Text(_))
         ));
         assert_eq!(disks.look().survey.groups[0].group, group);
         assert_eq!(disks.look().survey.groups[0].made, CreationInfo { ..crate::tests::made() });
-        assert!(repair(&looked, group.uuid).unwrap().is_empty());
+        assert!(repair(&scan, group.uuid).unwrap().is_empty());
     }
 
     #[test]
     fn repair_updates_pv_that_missed_a_commit() {
         let disks = Disks::new(&[16, 16]);
         let group = disks.group("vgx");
-        let away = disks.devices()[1].name().to_owned();
-        let old = std::fs::read(&away).unwrap();
+        let stale_path = disks.devices()[1].name().to_owned();
+        let old = std::fs::read(&stale_path).unwrap();
         let next = clvm_volume::group::tag_group(&group, &["one"], &[]).unwrap();
         disks.commit(&group, &next).unwrap();
-        std::fs::write(&away, old).unwrap();
-        let looked = disks.look();
-        assert_eq!(looked.survey.groups[0].findings.len(), 1);
-        assert_eq!(repair(&looked, group.uuid).unwrap(), [away]);
+        std::fs::write(&stale_path, old).unwrap();
+        let scan = disks.look();
+        assert_eq!(scan.survey.groups[0].findings.len(), 1);
+        assert_eq!(repair(&scan, group.uuid).unwrap(), [stale_path]);
         assert!(disks.look().survey.groups[0].findings.is_empty());
     }
 }

@@ -116,7 +116,7 @@ impl FileDevice {
         }
         let (file, identity) = open_disk(Path::new(&self.name))?;
         if identity != self.identity {
-            return Err(io::Error::other("it is no longer the device that was scanned"));
+            return Err(io::Error::other("the path no longer refers to the device that was scanned"));
         }
         Ok(Arc::clone(lock(&self.handles).reader.insert(Arc::new(file))))
     }
@@ -162,7 +162,7 @@ impl Device for FileDevice {
         // A partial page write reads the page first, so that must be fresh too.
         self.forget_pages(&*self.reader()?, offset, bytes.len());
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "beyond the end of the device"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "write beyond the end of the device"));
         }
         self.writer()?.write_all_at(bytes, offset)
     }
@@ -195,10 +195,10 @@ impl Device for FileDevice {
         let reader = lock(&self.handles).reader.clone();
         let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
         if self.is_block() {
-            let mut keeper = Command::new("sleep");
-            keeper.arg(HUNG_DEVICE_HOLD_SECS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
+            let mut holder = Command::new("sleep");
+            holder.arg(HUNG_DEVICE_HOLD_SECS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
             // If this fails, the exit blocks for as long as the device hangs.
-            drop(keeper.current_dir("/").process_group(0).spawn());
+            drop(holder.current_dir("/").process_group(0).spawn());
         }
     }
 }
@@ -233,8 +233,8 @@ mod tests {
 
     #[test]
     fn file_device_rejects_io_past_its_end() {
-        let folder = world::TestDir::new();
-        let path = folder.put("disk", vec![7; 8192]);
+        let test_dir = world::TestDir::new();
+        let path = test_dir.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         assert_eq!((device.size_bytes(), device.name()), (8192, path.to_str().unwrap()));
         device.write(512, &[1; 512]).unwrap();
@@ -244,25 +244,25 @@ mod tests {
         assert_eq!((bytes[511], bytes[512], bytes[1023]), (7, 1, 1));
         assert!(device.write(8000, &[1; 512]).is_err());
         assert!(device.read(8000, &mut bytes).is_err());
-        assert!(open(folder.dir()).is_err());
+        assert!(open(test_dir.dir()).is_err());
     }
 
     #[test]
     fn closed_device_is_reopened_only_if_path_is_same_file() {
-        let folder = world::TestDir::new();
-        let path = folder.put("disk", vec![7; 8192]);
+        let test_dir = world::TestDir::new();
+        let path = test_dir.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         device.close();
         device.write(0, &[1; 512]).unwrap();
         device.close();
-        std::fs::rename(folder.put("other", vec![7; 8192]), &path).unwrap();
+        std::fs::rename(test_dir.put("other", vec![7; 8192]), &path).unwrap();
         assert!(device.write(0, &[1; 512]).is_err());
     }
 
     #[test]
     fn device_is_not_opened_for_writing_until_first_write() {
-        let folder = world::TestDir::new();
-        let path = folder.put("disk", vec![7; 8192]);
+        let test_dir = world::TestDir::new();
+        let path = test_dir.put("disk", vec![7; 8192]);
         let is_writer = |entry: &std::fs::DirEntry| {
             let info = format!("/proc/self/fdinfo/{}", entry.file_name().display());
             let flags = std::fs::read_to_string(info).unwrap_or_default();
@@ -279,7 +279,7 @@ mod tests {
         device.flush().unwrap();
         assert_eq!(writers(), 0);
         // The name may refer to something else by now.
-        let other = folder.path("other");
+        let other = test_dir.path("other");
         std::fs::rename(&path, &other).unwrap();
         device.write(0, &[1; 512]).unwrap();
         device.flush().unwrap();

@@ -92,11 +92,11 @@ mod tests {
     fn only_changes_that_outdate_a_kernel_table_are_found() {
         let disks = Disks::new(&[32, 32]);
         let mut random = SeededRandom::new(1);
-        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+        let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
         let mut group = disks.new_group("vg", &disks.pvs());
         for name in ["mapped", "other"] {
             let request = CreateLv { name: Some(name), ..CreateLv::linear(&group, SizeSpec::Extents(1)) };
-            group = create(&group, &request, &mut occasion).unwrap();
+            group = create(&group, &request, &mut context).unwrap();
         }
         let id = [group.uuid, group.lvs[0].uuid].map(|uuid| uuid.to_string().replace('-', "")).concat();
         disks.folder.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
@@ -105,7 +105,7 @@ mod tests {
         for (index, expected) in [(0, true), (1, false)] {
             let name = &group.lvs[index].name;
             let mirrored =
-                clvm_volume::convert::add_image(&group, name, &PvSelection::all(&group), &mut occasion);
+                clvm_volume::convert::add_image(&group, name, &PvSelection::all(&group), &mut context);
             assert_eq!(is_outdated(&mirrored.unwrap()), expected);
             assert_eq!(is_outdated(&clvm_volume::remove::remove(&group, name).unwrap()), expected);
             let mut renamed = group.clone();

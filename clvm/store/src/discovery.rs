@@ -40,11 +40,11 @@ impl UnderlyingDevices {
 
     /// Whether a device or file is in the set, under any of its names.
     pub fn has(&self, name: &str) -> bool {
-        let is_it = |key: DiskIdentity| self.keys.contains(&key);
+        let is_underlying = |key: DiskIdentity| self.keys.contains(&key);
         let path = Path::new(name);
         self.names.iter().any(|below| below == name)
             || !self.keys.is_empty()
-                && (DiskIdentity::of(path).is_some_and(is_it) || backing_file(path).is_some_and(is_it))
+                && (DiskIdentity::of(path).is_some_and(is_underlying) || backing_file(path).is_some_and(is_underlying))
     }
 }
 
@@ -77,7 +77,7 @@ pub fn places(
     for dir in conf.list("devices/scan") {
         gather(Path::new(&dir), dir.starts_with("/dev"), 0, &mut found);
     }
-    let mut places: Vec<PvCandidate> = Vec::new();
+    let mut candidates: Vec<PvCandidate> = Vec::new();
     let mut found: Vec<(DiskIdentity, Vec<String>)> = found.into_iter().collect();
     // Sort files by name, because their inode numbers are arbitrary.
     found.sort_by_cached_key(|(key, names)| match key {
@@ -87,8 +87,8 @@ pub fn places(
     let mut backing: Vec<DiskIdentity> = Vec::new();
     let only_identities: Vec<DiskIdentity> = only.iter().filter_map(DiskIdentity::of).collect();
     for (key, mut names) in found {
-        let is_meant = only.is_empty() || only_identities.contains(&key);
-        if !is_meant || !filters.iter().all(|filter| filter.accepts(&names)) {
+        let is_selected = only.is_empty() || only_identities.contains(&key);
+        if !is_selected || !filters.iter().all(|filter| filter.accepts(&names)) {
             continue;
         }
         if let Some(dir) = key.sysfs() {
@@ -102,10 +102,10 @@ pub fn places(
         }
         let is_preferred = |name: &str| !preferred.is_empty() && preferred.accepts(&[name]);
         names.sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
-        places.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity: key });
+        candidates.push(PvCandidate { path: PathBuf::from(&names[0]), names, identity: key });
     }
-    places.retain(|place| !backing.contains(&place.identity));
-    Ok(places)
+    candidates.retain(|candidate| !backing.contains(&candidate.identity));
+    Ok(candidates)
 }
 
 /// Converts `preferred_names`, which are patterns without an accept or reject prefix, to filter patterns.
@@ -130,11 +130,11 @@ fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<DiskIdent
             gather(&path, is_dev, depth + 1, found);
             continue;
         }
-        let Ok(known) = fs::metadata(&path) else { continue };
-        let key = if known.file_type().is_block_device() {
-            DiskIdentity::Block(known.rdev())
-        } else if known.is_file() && !is_dev && known.len() > 0 {
-            DiskIdentity::File(known.dev(), known.ino())
+        let Ok(metadata) = fs::metadata(&path) else { continue };
+        let key = if metadata.file_type().is_block_device() {
+            DiskIdentity::Block(metadata.rdev())
+        } else if metadata.is_file() && !is_dev && metadata.len() > 0 {
+            DiskIdentity::File(metadata.dev(), metadata.ino())
         } else {
             continue;
         };
@@ -187,33 +187,33 @@ mod tests {
 
     #[test]
     fn scan_finds_files_in_directory_by_preferred_name() {
-        let folder = world::TestDir::new();
-        let b = folder.put("disks/b", "x");
-        let a = folder.put("disks/deep/a", "x");
-        folder.put("disks/empty", "");
-        std::os::unix::fs::symlink(&b, folder.path("disks/0")).unwrap();
-        let dir = folder.path("disks");
+        let test_dir = world::TestDir::new();
+        let b = test_dir.put("disks/b", "x");
+        let a = test_dir.put("disks/deep/a", "x");
+        test_dir.put("disks/empty", "");
+        std::os::unix::fs::symlink(&b, test_dir.path("disks/0")).unwrap();
+        let dir = test_dir.path("disks");
         let conf = |more: &str| {
             let text = format!("devices {{ scan = \"{}\" {more} }}", dir.display());
-            LvmConf::read(folder.root(), None, &[&text]).unwrap()
+            LvmConf::read(test_dir.root(), None, &[&text]).unwrap()
         };
         let paths = |conf: &LvmConf, only: &[String]| -> Vec<PathBuf> {
             places(conf, only, &UnderlyingDevices::default())
                 .unwrap()
                 .into_iter()
-                .map(|place| place.path)
+                .map(|candidate| candidate.path)
                 .collect()
         };
         assert_eq!(paths(&conf(""), &[]), [b.clone(), a.clone()]);
         assert_eq!(paths(&conf("filter=[\"r|/a$|\"]"), &[]), std::slice::from_ref(&b));
         assert_eq!(paths(&conf(""), &[a.to_string_lossy().into_owned()]), std::slice::from_ref(&a));
-        let link = folder.path("disks/0").to_string_lossy().into_owned();
+        let link = test_dir.path("disks/0").to_string_lossy().into_owned();
         let others = places(&conf(""), &[], &UnderlyingDevices::new(vec![link])).unwrap();
         assert_eq!(
-            others.iter().map(|place| &place.path).collect::<Vec<_>>(),
+            others.iter().map(|candidate| &candidate.path).collect::<Vec<_>>(),
             [&a],
-            "another device lies on it"
+            "a device that underlies another must be skipped"
         );
-        assert_eq!(paths(&conf("preferred_names=[\"/0$\"]"), &[]).first(), Some(&folder.path("disks/0")));
+        assert_eq!(paths(&conf("preferred_names=[\"/0$\"]"), &[]).first(), Some(&test_dir.path("disks/0")));
     }
 }

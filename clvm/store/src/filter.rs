@@ -18,28 +18,28 @@ impl DeviceFilter {
     /// A pattern is invalid.
     pub fn new(name: &str, patterns: &[String]) -> Result<DeviceFilter, ConfError> {
         let read = |pattern: &String| {
-            let wrong = |right: &str| ConfError::Value {
+            let invalid = |expected: &str| ConfError::Value {
                 name: name.to_owned(),
                 found: format!("{pattern:?}"),
-                right: right.to_owned(),
+                right: expected.to_owned(),
             };
-            let mut letters = pattern.chars();
-            let is_accepted = match letters.next() {
+            let mut chars = pattern.chars();
+            let is_accepted = match chars.next() {
                 Some('a') => true,
                 Some('r') => false,
-                _ => return Err(wrong("a pattern begins with a (accept) or r (reject)")),
+                _ => return Err(invalid("a pattern must start with a (accept) or r (reject)")),
             };
-            let end = match letters.next() {
+            let end = match chars.next() {
                 Some('(') => ')',
                 Some('[') => ']',
                 Some('{') => '}',
                 Some(other) => other,
-                None => return Err(wrong("a or r is followed by a pattern, as in a|^/dev/sd|")),
+                None => return Err(invalid("a or r must be followed by a pattern, as in a|^/dev/sd|")),
             };
             let inside =
-                letters.as_str().strip_suffix(end).filter(|inside| inside.len() <= PATTERN_BYTES_MAX);
-            let inside = inside.ok_or_else(|| wrong(&format!("a pattern that begins so ends with {end}")))?;
-            let regex = Regex::new(inside).map_err(|e| wrong(&e.to_string()))?;
+                chars.as_str().strip_suffix(end).filter(|inside| inside.len() <= PATTERN_BYTES_MAX);
+            let inside = inside.ok_or_else(|| invalid(&format!("the pattern must end with {end}")))?;
+            let regex = Regex::new(inside).map_err(|e| invalid(&e.to_string()))?;
             Ok((is_accepted, regex))
         };
         patterns.iter().map(read).collect::<Result<_, _>>().map(DeviceFilter)
@@ -87,7 +87,7 @@ mod tests {
         let some = filter(&["a|^/dev/loop[45]$|", "r|.*|"]).unwrap();
         assert!(some.accepts(&["/dev/loop4"]));
         assert!(!some.accepts(&["/dev/loop45"]));
-        assert!(some.accepts(&["/dev/disk/by-id/x", "/dev/loop5"]), "one name is enough");
+        assert!(some.accepts(&["/dev/disk/by-id/x", "/dev/loop5"]), "one accepted name must be enough");
         let others = filter(&["r/cdrom/"]).unwrap();
         assert!(others.accepts(&["/dev/sda"]) && !others.accepts(&["/dev/cdrom1"]));
         assert!(DeviceFilter::default().accepts(&["/dev/sda"]));
@@ -95,11 +95,11 @@ mod tests {
 
     #[test]
     fn invalid_pattern_is_reported() {
-        for (pattern, right) in
+        for (pattern, expected) in
             [("x|a|", "begins with a"), ("a|a", "ends with |"), ("a|(|", ""), ("a", "followed")]
         {
-            let said = filter(&[pattern]).unwrap_err().to_string();
-            assert!(said.starts_with("devices/filter cannot be") && said.contains(right), "{said}");
+            let message = filter(&[pattern]).unwrap_err().to_string();
+            assert!(message.starts_with("devices/filter cannot be") && message.contains(expected), "{message}");
         }
     }
 }

@@ -62,7 +62,7 @@ pub struct LockHolder {
 
 fn named(holders: &[LockHolder]) -> String {
     let one = |LockHolder { pid, command, age }: &LockHolder| {
-        let age = age.map_or_else(String::new, |age| format!(", which runs for {age} s"));
+        let age = age.map_or_else(String::new, |age| format!(", running for {age} s"));
         format!("process {pid} ({command}){age}")
     };
     if holders.is_empty() {
@@ -72,8 +72,8 @@ fn named(holders: &[LockHolder]) -> String {
     }
 }
 
-fn waited(limit: Duration) -> String {
-    if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) }
+fn waited(timeout: Duration) -> String {
+    if timeout.is_zero() { String::new() } else { format!("; waited {} s", timeout.as_secs()) }
 }
 
 /// A held lock. Dropping it releases it.
@@ -111,48 +111,48 @@ pub fn global_path(conf: &LvmConf) -> PathBuf {
     conf.path("global/locking_dir").join("P_global")
 }
 
-/// Takes a lock, waiting up to `limit`.
+/// Takes a lock, waiting up to `timeout`.
 ///
 /// # Errors
 /// The wait timed out, or the file cannot be created.
-pub fn take(path: &Path, mode: VgLockMode, limit: Duration) -> Result<VgLock, LockError> {
+pub fn take(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
-    let until = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     let mut name = path.as_os_str().to_owned();
     name.push(":aux");
-    let line = wait(Path::new(&name), FlockOperation::LockExclusive, until, limit)
+    let queue_lock = wait(Path::new(&name), FlockOperation::LockExclusive, deadline, timeout)
         // Report the holders of the lock itself, because the first in the queue is only waiting for it.
         .map_err(|error| with_holders_of(error, path))?;
-    let wanted = match mode {
+    let operation = match mode {
         VgLockMode::Write => FlockOperation::LockExclusive,
         VgLockMode::Read => {
-            drop(line);
-            return wait(path, FlockOperation::LockShared, until, limit);
+            drop(queue_lock);
+            return wait(path, FlockOperation::LockShared, deadline, timeout);
         }
     };
-    wait(path, wanted, until, limit)
+    wait(path, operation, deadline, timeout)
 }
 
 fn with_holders_of(error: LockError, path: &Path) -> LockError {
     match error {
-        LockError::Taken { holders, limit, .. } => {
+        LockError::Taken { holders, limit: timeout, .. } => {
             let real = File::open(path).map(|file| self::holders(&file)).unwrap_or_default();
             let holders = if real.is_empty() { holders } else { real };
-            LockError::Taken { path: path.to_owned(), holders, limit }
+            LockError::Taken { path: path.to_owned(), holders, limit: timeout }
         }
         other => other,
     }
 }
 
-fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) -> Result<VgLock, LockError> {
+fn wait(path: &Path, operation: FlockOperation, deadline: Instant, timeout: Duration) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     loop {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(failed)?;
-        let file = lock(file, wanted, until).map_err(|refused| match refused {
-            Ok(file) => LockError::Taken { path: path.to_owned(), holders: holders(&file), limit },
+        let file = lock(file, operation, deadline).map_err(|refused| match refused {
+            Ok(file) => LockError::Taken { path: path.to_owned(), holders: holders(&file), limit: timeout },
             Err(source) => failed(source),
         })?;
         // The previous holder may have removed the file.
@@ -164,32 +164,32 @@ fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) ->
 
 /// Locks a file with a deadline. If the lock is busy, a thread waits for it in the kernel's queue, because flock has no timeout.
 /// A lock that is granted too late is released by closing the file.
-fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Result<File, io::Error>> {
-    let at_once = match wanted {
+fn lock(file: File, operation: FlockOperation, deadline: Instant) -> Result<File, Result<File, io::Error>> {
+    let non_blocking = match operation {
         FlockOperation::LockShared => FlockOperation::NonBlockingLockShared,
         _ => FlockOperation::NonBlockingLockExclusive,
     };
-    match flock(&file, at_once) {
+    match flock(&file, non_blocking) {
         Ok(()) => return Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {}
         Err(e) => return Err(Err(e.into())),
     }
-    let again = file.try_clone().map_err(Err)?;
-    let (tell, hear) = channel();
+    let file_clone = file.try_clone().map_err(Err)?;
+    let (sender, receiver) = channel();
     task::detach("lvm-lock", move || {
         let taken = loop {
-            match flock(&file, wanted) {
+            match flock(&file, operation) {
                 Err(rustix::io::Errno::INTR) => {}
                 taken => break taken,
             }
         };
         // If the waiter has timed out, it has closed its clone of the file, and dropping this one releases the lock.
-        drop(tell.send(taken.map(|()| file).map_err(io::Error::from)));
+        drop(sender.send(taken.map(|()| file).map_err(io::Error::from)));
     })
     .map_err(Err)?;
-    match hear.recv_timeout(until.saturating_duration_since(Instant::now())) {
+    match receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         Ok(taken) => taken.map_err(Err),
-        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => Err(Ok(again)),
+        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => Err(Ok(file_clone)),
     }
 }
 
@@ -205,27 +205,27 @@ fn age(pid: u32) -> Option<u64> {
 /// Returns the processes that have locked a file. A line of /proc/locks looks like `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0
 /// EOF`, and a waiter's line has `->` before `FLOCK`.
 fn holders(file: &File) -> Vec<LockHolder> {
-    let Ok(inode) = file.metadata().map(|known| known.ino().to_string()) else { return Vec::new() };
+    let Ok(inode) = file.metadata().map(|metadata| metadata.ino().to_string()) else { return Vec::new() };
     let find = || -> Vec<u32> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
         let holder = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let is_it = fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
-            if is_it { fields[4].parse().ok() } else { None }
+            let is_holder = fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
+            if is_holder { fields[4].parse().ok() } else { None }
         };
         locks.lines().filter_map(holder).collect()
     };
     // Retry, because a read of /proc/locks can skip entries while other processes take locks.
     let pids = (0..5).map(|_| find()).find(|pids| !pids.is_empty()).unwrap_or_default();
     let command = |pid: u32| {
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let words: Vec<String> = line
+        let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let arguments: Vec<String> = cmdline
             .split(|byte| *byte == 0)
-            .filter(|word| !word.is_empty())
+            .filter(|argument| !argument.is_empty())
             .take(8)
-            .map(|word| String::from_utf8_lossy(word).into_owned())
+            .map(|argument| String::from_utf8_lossy(argument).into_owned())
             .collect();
-        LockHolder { pid, command: words.join(" "), age: age(pid) }
+        LockHolder { pid, command: arguments.join(" "), age: age(pid) }
     };
     pids.into_iter().map(command).collect()
 }
@@ -236,31 +236,31 @@ mod tests {
 
     #[test]
     fn lock_allows_one_writer_or_many_readers() {
-        let folder = world::TestDir::new();
-        let path = folder.path("run/lock/lvm/V_vgx");
+        let test_dir = world::TestDir::new();
+        let path = test_dir.path("run/lock/lvm/V_vgx");
         let now = Duration::ZERO;
         let readers =
             [take(&path, VgLockMode::Read, now).unwrap(), take(&path, VgLockMode::Read, now).unwrap()];
-        let said = take(&path, VgLockMode::Write, now).unwrap_err().to_string();
+        let message = take(&path, VgLockMode::Write, now).unwrap_err().to_string();
         let pid = format!("V_vgx is locked by process {} (", std::process::id());
-        assert!(said.contains(&pid) && said.contains("), which runs for "), "{said}");
+        assert!(message.contains(&pid) && message.contains("), which runs for "), "{message}");
         drop(readers);
         let writer = take(&path, VgLockMode::Write, now).unwrap();
         assert!(matches!(take(&path, VgLockMode::Read, now), Err(LockError::Taken { .. })));
         drop(writer);
-        assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 0, "nothing is left");
+        assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 0, "lock files were left behind");
     }
 
     #[test]
     fn waiter_acquires_lock_after_release() {
-        let folder = world::TestDir::new();
-        let path = folder.path("V_vgx");
+        let test_dir = world::TestDir::new();
+        let path = test_dir.path("V_vgx");
         let first = take(&path, VgLockMode::Write, Duration::ZERO).unwrap();
-        let waits = {
+        let waiter = {
             let path = path.clone();
             std::thread::spawn(move || take(&path, VgLockMode::Write, LOCK_TIMEOUT).is_ok())
         };
         drop(first);
-        assert!(waits.join().unwrap());
+        assert!(waiter.join().unwrap());
     }
 }

@@ -71,7 +71,8 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         let has_text = |area: &FoundArea| matches!(area.committed, Some(Ok(_)));
         if has_text(old) && found.areas.iter().filter(|area| has_text(area)).count() == 1 {
             return Err(io::Error::other(
-                "its only metadata lie at its end, and would have to move: pvchange --metadataignore n, or vgck --updatemetadata, first",
+                "the PV's only metadata copy is at its end and would have to move; run pvchange --metadataignore n or vgck \
+                 --updatemetadata first",
             ));
         }
         if (old.area.offset..old.area.end()).contains(&new.offset) {
@@ -118,7 +119,7 @@ mod tests {
         let disks = Disks::new(&[16]);
         assert!(disks.look().found[0].is_some());
         super::remove(&*disks.devices()[0]).unwrap();
-        let looked = disks.look();
-        assert!(looked.found[0].is_none() && looked.remarks.is_empty());
+        let scan = disks.look();
+        assert!(scan.found[0].is_none() && scan.remarks.is_empty());
     }
 }

@@ -101,7 +101,7 @@ impl ScanRules {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScanWarning {
     /// The device did not respond in time.
-    #[error("Device {0} did not answer within {1} s and is passed over.")]
+    #[error("Device {0} did not answer within {1} s and was skipped.")]
     Silent(String, u64),
     /// The device's first sectors cannot be read.
     #[error("Device {0} cannot be read: {1}.")]
@@ -125,84 +125,84 @@ enum ScanEvent {
 }
 
 /// Scans devices that have already been selected.
-pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> ScanResult {
-    scan_with_rules(devices, limit, &ScanRules::default())
+pub fn look(devices: Vec<Arc<dyn Device>>, timeout: Duration) -> ScanResult {
+    scan_with_rules(devices, timeout, &ScanRules::default())
 }
 
 /// Scans devices, and applies `rules`. Several names of one device count once.
-pub fn scan_with_rules(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &ScanRules) -> ScanResult {
-    let (mut looked, mut seen) = (ScanResult::default(), HashSet::new());
+pub fn scan_with_rules(mut devices: Vec<Arc<dyn Device>>, timeout: Duration, rules: &ScanRules) -> ScanResult {
+    let (mut scanned, mut seen) = (ScanResult::default(), HashSet::new());
     devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
     if let Some(file) = &rules.devices_file {
         let unlisted = devices.extract_if(.., |device| !file.needs_read_to_match(&**device));
-        looked.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
+        scanned.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
     }
-    let answers = read_all(&devices, limit, rules.arrays);
+    let results = read_all(&devices, timeout, rules.arrays);
     let pv =
-        |answer: &Option<DeviceScanResult>| Some(answer.as_ref()?.as_ref().ok()?.as_ref().ok()?.label.uuid);
+        |result: &Option<DeviceScanResult>| Some(result.as_ref()?.as_ref().ok()?.as_ref().ok()?.label.uuid);
     let listed = rules.devices_file.as_ref().map(|file| {
         file.lists(
-            &devices.iter().zip(&answers).map(|(device, answer)| (&**device, pv(answer))).collect::<Vec<_>>(),
+            &devices.iter().zip(&results).map(|(device, result)| (&**device, pv(result))).collect::<Vec<_>>(),
         )
     });
-    for (at, (device, answer)) in devices.into_iter().zip(answers).enumerate() {
+    for (at, (device, result)) in devices.into_iter().zip(results).enumerate() {
         // A device that could not be read may be a listed one.
-        if matches!(answer, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
-            looked.unlisted.push(device.name().to_owned());
+        if matches!(result, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
+            scanned.unlisted.push(device.name().to_owned());
         } else {
-            looked.take(device, answer, limit);
+            scanned.take(device, result, timeout);
         }
     }
-    looked.deduplicate_pvs(&rules.in_use);
-    looked.survey = AssembledGroups::of(&looked.found);
-    looked.assign_pv_devices();
-    looked
+    scanned.deduplicate_pvs(&rules.in_use);
+    scanned.survey = AssembledGroups::of(&scanned.found);
+    scanned.assign_pv_devices();
+    scanned
 }
 
 /// Returns the result for each device, or `None` if it did not respond in time.
 fn read_all(
     devices: &[Arc<dyn Device>],
-    limit: Duration,
+    timeout: Duration,
     arrays: ArrayChecks,
 ) -> Vec<Option<DeviceScanResult>> {
-    let mut answers: Vec<Option<DeviceScanResult>> = devices.iter().map(|_| None).collect();
+    let mut results: Vec<Option<DeviceScanResult>> = devices.iter().map(|_| None).collect();
     let queue: Arc<ScanQueue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
-    let (tell, hear) = channel();
-    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| start_reader(&queue, &tell, arrays));
+    let (sender, receiver) = channel();
+    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| start_reader(&queue, &sender, arrays));
     let mut open: HashMap<usize, Instant> = HashMap::new();
     let mut left = devices.len();
     while left > 0 {
-        let next = open.values().min().map_or(limit, |begun| limit.saturating_sub(begun.elapsed()));
-        match hear.recv_timeout(next) {
+        let next = open.values().min().map_or(timeout, |started| timeout.saturating_sub(started.elapsed()));
+        match receiver.recv_timeout(next) {
             Ok(ScanEvent::Begun(at)) => drop(open.insert(at, Instant::now())),
-            Ok(ScanEvent::Read(at, answer)) => {
+            Ok(ScanEvent::Read(at, result)) => {
                 // Ignore a late result from a device that has timed out.
                 if open.remove(&at).is_some() {
                     left -= 1;
-                    answers[at] = Some(*answer);
+                    results[at] = Some(*result);
                 }
             }
             Err(RecvTimeoutError::Timeout) => {
                 let late: Vec<usize> =
-                    open.iter().filter(|(_, begun)| begun.elapsed() >= limit).map(|(at, _)| *at).collect();
+                    open.iter().filter(|(_, started)| started.elapsed() >= timeout).map(|(at, _)| *at).collect();
                 for at in late {
                     open.remove(&at);
                     left -= 1;
                     // Replace the thread, which is stuck on the device.
-                    start_reader(&queue, &tell, arrays);
+                    start_reader(&queue, &sender, arrays);
                 }
             }
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    answers
+    results
 }
 
 /// Starts a thread that scans queued devices. If that fails, the caller scans them, without a timeout.
 fn start_reader(queue: &Arc<ScanQueue>, events: &Sender<ScanEvent>, arrays: ArrayChecks) {
     let (own_queue, own_events) = (queue.clone(), events.clone());
     if let Err(e) = task::detach("lvm-scan", move || scan_queued(&own_queue, &own_events, arrays)) {
-        tracing::error!("cannot start a thread to scan devices: {e}");
+        tracing::error!(error = %e, "cannot start a device scan thread");
         scan_queued(queue, events, arrays);
     }
 }
@@ -236,25 +236,25 @@ pub fn scan(device: &dyn Device) -> DeviceScanResult {
     let mut scan = DeviceScan::default();
     while let Some(Range { start, end }) = scan.wanted() {
         // A device may be smaller than its label says, or too small for a label.
-        let is_there = end <= device.size_bytes();
-        let mut bytes = vec![0; if is_there { (end - start) as usize } else { 0 }];
+        let is_in_range = end <= device.size_bytes();
+        let mut bytes = vec![0; if is_in_range { (end - start) as usize } else { 0 }];
         match device.read(start, &mut bytes) {
             Err(e) if start == 0 => return Err(e),
-            read => scan.read((is_there && read.is_ok()).then_some(&bytes)),
+            read => scan.read((is_in_range && read.is_ok()).then_some(&bytes)),
         }
     }
     Ok(scan.finish())
 }
 
 impl ScanResult {
-    fn take(&mut self, device: Arc<dyn Device>, answer: Option<DeviceScanResult>, limit: Duration) {
+    fn take(&mut self, device: Arc<dyn Device>, result: Option<DeviceScanResult>, timeout: Duration) {
         let (name, mut found) = (|| device.name().to_owned(), None);
-        match answer {
+        match result {
             Some(Ok(Ok(pv))) => found = Some(pv),
             Some(Ok(Err(LabelError::None))) => {}
             Some(Ok(Err(error))) => self.remarks.push(ScanWarning::Label(name(), error)),
             Some(Err(error)) => self.remarks.push(ScanWarning::Unreadable(name(), error.to_string())),
-            None => self.remarks.push(ScanWarning::Silent(name(), limit.as_secs())),
+            None => self.remarks.push(ScanWarning::Silent(name(), timeout.as_secs())),
         }
         self.found.push(found);
         self.devices.push(device);
@@ -304,10 +304,10 @@ impl ScanResult {
     }
 
     fn assign_pv_devices(&mut self) {
-        let place = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
-        let places: HashMap<Uuid, usize> = self.found.iter().enumerate().filter_map(place).collect();
+        let index_entry = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
+        let device_indices: HashMap<Uuid, usize> = self.found.iter().enumerate().filter_map(index_entry).collect();
         for pv in self.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {
-            match places.get(&pv.uuid) {
+            match device_indices.get(&pv.uuid) {
                 Some(at) => self.devices[*at].name().clone_into(&mut pv.device),
                 None => pv.flags.set(&Flags::MISSING, true),
             }
@@ -382,13 +382,13 @@ mod tests {
         for _ in 0..CONCURRENT_SCANS_MAX + 3 {
             devices.insert(0, Arc::new(Hangs));
         }
-        let looked = look(devices, Duration::from_millis(300));
-        assert_eq!(looked.remarks.len(), CONCURRENT_SCANS_MAX + 3);
+        let scanned = look(devices, Duration::from_millis(300));
+        assert_eq!(scanned.remarks.len(), CONCURRENT_SCANS_MAX + 3);
         assert_eq!(
-            looked.remarks[0].to_string(),
+            scanned.remarks[0].to_string(),
             "Device /dev/hangs did not answer within 0 s and is passed over."
         );
-        assert_eq!(looked.named("vgx").count(), 1);
+        assert_eq!(scanned.named("vgx").count(), 1);
     }
 
     #[test]
@@ -400,11 +400,11 @@ mod tests {
         let mut devices = disks.devices();
         devices.truncate(1);
         devices.push(crate::open(&copy).unwrap());
-        let looked = look(devices, DEVICE_SCAN_TIMEOUT);
-        assert!(matches!(&looked.remarks[..], [ScanWarning::Twice(name, ..)] if name.ends_with("/copy")));
-        let group = &looked.named("vgx").next().unwrap().group;
-        assert_eq!(group.pvs[0].device, looked.devices[0].name());
+        let scanned = look(devices, DEVICE_SCAN_TIMEOUT);
+        assert!(matches!(&scanned.remarks[..], [ScanWarning::Twice(name, ..)] if name.ends_with("/copy")));
+        let group = &scanned.named("vgx").next().unwrap().group;
+        assert_eq!(group.pvs[0].device, scanned.devices[0].name());
         assert!(!group.pvs[0].flags.has(&Flags::MISSING) && group.pvs[1].flags.has(&Flags::MISSING));
-        assert_eq!(looked.owner(group.pvs[1].uuid).unwrap().name, "vgx");
+        assert_eq!(scanned.owner(group.pvs[1].uuid).unwrap().name, "vgx");
     }
 }

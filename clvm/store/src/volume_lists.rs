@@ -36,8 +36,8 @@ impl VolumeList {
     /// Reads a list from a setting. A host that has tags but no [`VOLUME_LIST`] activates the volumes that have one of its tags.
     pub fn of(conf: &LvmConf, setting: &str) -> VolumeList {
         let host_tags = host_tags(conf);
-        let usual = (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
-        VolumeList { entries: conf.get(setting).map(|_| conf.list(setting)).or(usual), host_tags }
+        let default_entries = (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
+        VolumeList { entries: conf.get(setting).map(|_| conf.list(setting)).or(default_entries), host_tags }
     }
 
     /// Reads the list of volumes that are activated read-only. It is empty if the setting is absent.
@@ -48,11 +48,11 @@ impl VolumeList {
     /// Whether the list names an LV, its VG, or a tag of either. `@*` stands for the host's tags.
     pub fn admits(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         let has = |tag: &str| group.tags.iter().chain(&lv.tags).any(|has| has == tag);
-        let is_it = |entry: &String| match entry.strip_prefix('@') {
+        let is_match = |entry: &String| match entry.strip_prefix('@') {
             Some("*") => self.host_tags.iter().any(|tag| has(tag)),
             Some(tag) => has(tag),
             None => *entry == group.name || entry.split_once('/') == Some((&group.name, &lv.name)),
         };
-        self.entries.as_ref().is_none_or(|entries| entries.iter().any(is_it))
+        self.entries.as_ref().is_none_or(|entries| entries.iter().any(is_match))
     }
 }

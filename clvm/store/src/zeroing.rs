@@ -38,7 +38,7 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
 /// # Errors
 /// A PV is missing, or a write failed.
 pub fn zero_stripe_starts(
-    looked: &ScanResult,
+    scan: &ScanResult,
     next: &VolumeGroup,
     names: &[String],
 ) -> Result<(), ZeroError> {
@@ -51,7 +51,7 @@ pub fn zero_stripe_starts(
             let SegmentArea::Pv { pv, extent } = part else { continue };
             let pv = &next.pvs[*pv];
             let offset = pv.pe_start * SECTOR_BYTES + u64::from(*extent) * extent_bytes;
-            let written = match looked.place(pv.uuid).map(|at| &looked.devices[at]) {
+            let written = match scan.place(pv.uuid).map(|at| &scan.devices[at]) {
                 Some(device) => device.write(offset, &zeroes).and_then(|()| device.flush()),
                 None => Err(io::Error::new(io::ErrorKind::NotFound, "the PV is missing")),
             };

@@ -93,50 +93,50 @@ struct Allocator<'w> {
 pub(crate) fn allocate(
     group: &VolumeGroup,
     choice: &PvSelection,
-    wanted: &AllocationRequest<'_>,
+    request: &AllocationRequest<'_>,
 ) -> Result<Vec<AllocatedAreas>, VgChangeError> {
     let space = ExtentMap::of(group);
     let mut ids = 0..;
-    let mut places = |pv: usize, ranges: &[Range<u32>]| {
+    let mut areas = |pv: usize, ranges: &[Range<u32>]| {
         let free = ranges.iter().flat_map(|range| space.free(pv, range.clone()));
-        let mut places: Vec<FreeArea> = free
+        let mut areas: Vec<FreeArea> = free
             .zip(&mut ids)
             .map(|(free, id)| {
                 let count = free.end - free.start;
                 FreeArea { id, start: free.start, count, left: count }
             })
             .collect();
-        places.sort_by_key(|place| std::cmp::Reverse(place.count));
-        places
+        areas.sort_by_key(|area| std::cmp::Reverse(area.count));
+        areas
     };
-    let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, places(*pv, ranges))).collect();
+    let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, areas(*pv, ranges))).collect();
     let same_site = |one, other| choice.is_same_site(group, one, other);
     let is_same_site = (!choice.sites.is_empty()).then_some(&same_site as &dyn Fn(usize, usize) -> bool);
-    let mut allocator = Allocator { wanted, is_same_site, pvs, given: Vec::new(), missing: wanted.extents };
+    let mut allocator = Allocator { wanted: request, is_same_site, pvs, given: Vec::new(), missing: request.extents };
     allocator.run()?;
     Ok(allocator.given)
 }
 
 /// Inserts an area before the first one that is smaller than `size`, and returns its index.
-fn insert(places: &mut Vec<FreeArea>, place: FreeArea, size: u32) -> usize {
-    let at = places.iter().position(|other| size > other.count).unwrap_or(places.len());
-    places.insert(at, place);
+fn insert(areas: &mut Vec<FreeArea>, area: FreeArea, size: u32) -> usize {
+    let at = areas.iter().position(|other| size > other.count).unwrap_or(areas.len());
+    areas.insert(at, area);
     at
 }
 
 impl Allocator<'_> {
     fn run(&mut self) -> Result<(), VgChangeError> {
         let policy = self.wanted.policy;
-        for turn in Allocation::ALL {
-            if turn > policy || self.missing == 0 {
+        for current_policy in Allocation::ALL {
+            if current_policy > policy || self.missing == 0 {
                 break;
             }
-            let free: u64 = self.pvs.iter().flat_map(|(_, places)| places).map(|p| u64::from(p.count)).sum();
+            let free: u64 = self.pvs.iter().flat_map(|(_, areas)| areas).map(|p| u64::from(p.count)).sum();
             let needed = u64::from(self.missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
             if needed > free && !self.wanted.is_at_most {
                 return Err(VgChangeError::NotEnough(needed, free));
             }
-            match turn {
+            match current_policy {
                 Allocation::Contiguous => drop(self.contiguous()),
                 Allocation::Cling => self.cling(),
                 Allocation::ClingByTags => self.cling_by_tags(),
@@ -163,31 +163,31 @@ impl Allocator<'_> {
     }
 
     fn contiguous(&mut self) -> bool {
-        let wanted = self.wanted;
-        let seen = match &wanted.before {
+        let request = self.wanted;
+        let candidates = match &request.before {
             Some(_) => self.positional(None),
-            None => self.select_area_per_pv(None, wanted.policy == Allocation::Contiguous, self.is_same_site),
+            None => self.select_area_per_pv(None, request.policy == Allocation::Contiguous, self.is_same_site),
         };
-        self.take(seen)
+        self.take(candidates)
     }
 
     /// Allocates the largest area on each leg's own PV. If not every leg has one, uses areas on the PVs of any leg.
     fn cling(&mut self) {
-        let wanted = self.wanted;
+        let request = self.wanted;
         let mut is_by_leg = true;
         while self.missing > 0 {
-            let seen = if is_by_leg {
-                let given = self.given.clone();
-                let is_near = |leg: usize, pv: usize| match &wanted.before {
+            let candidates = if is_by_leg {
+                let allocated = self.given.clone();
+                let is_near = |leg: usize, pv: usize| match &request.before {
                     Some(before) => before[leg].first == pv,
-                    None => given.iter().any(|given| given.at[leg].0 == pv),
+                    None => allocated.iter().any(|allocated| allocated.at[leg].0 == pv),
                 };
                 self.positional(Some(&is_near))
             } else {
-                self.select_area_per_pv(Some(&first_pvs(wanted)), false, None)
+                self.select_area_per_pv(Some(&first_pvs(request)), false, None)
             };
-            if !self.take(seen) {
-                if !is_by_leg || wanted.before.is_none() {
+            if !self.take(candidates) {
+                if !is_by_leg || request.before.is_none() {
                     return;
                 }
                 is_by_leg = false;
@@ -199,8 +199,8 @@ impl Allocator<'_> {
     fn cling_by_tags(&mut self) {
         let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.wanted.before) else { return };
         while self.missing > 0 {
-            let seen = self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
-            if !self.take(seen) {
+            let candidates = self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
+            if !self.take(candidates) {
                 return;
             }
         }
@@ -211,11 +211,11 @@ impl Allocator<'_> {
         let mut is_near = true;
         while self.missing > 0 {
             let near: Option<Vec<usize>> = is_near.then(|| {
-                let given = self.given.iter().flat_map(|given| given.at.iter().map(|(pv, _)| *pv));
-                first_pvs(self.wanted).into_iter().chain(given).collect()
+                let allocated = self.given.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
+                first_pvs(self.wanted).into_iter().chain(allocated).collect()
             });
-            let seen = self.select_area_per_pv(near.as_deref(), false, None);
-            let was_taken = self.take(seen);
+            let candidates = self.select_area_per_pv(near.as_deref(), false, None);
+            let was_taken = self.take(candidates);
             if !was_taken && !is_near {
                 return;
             }
@@ -229,17 +229,17 @@ impl Allocator<'_> {
         self.clear_tentative_areas();
         let before = self.wanted.before.as_deref().unwrap_or_default();
         let mut legs: Vec<Option<CandidateArea>> = vec![None; self.wanted.legs];
-        for (pv, places) in &self.pvs {
-            let most = if is_near.is_some() { 1 } else { places.len() };
-            let found = places.iter().take(most).find_map(|place| {
+        for (pv, areas) in &self.pvs {
+            let max_areas = if is_near.is_some() { 1 } else { areas.len() };
+            let found = areas.iter().take(max_areas).find_map(|area| {
                 let free = || (0..legs.len()).filter(|&leg| legs[leg].is_none());
-                let behind = free().find(|&leg| before.get(leg).is_some_and(|b| b.end == (*pv, place.start)));
+                let behind = free().find(|&leg| before.get(leg).is_some_and(|b| b.end == (*pv, area.start)));
                 let leg =
                     behind.or_else(|| free().find(|&leg| is_near.is_some_and(|is_near| is_near(leg, *pv))));
-                Some((leg?, place))
+                Some((leg?, area))
             });
-            if let Some((leg, place)) = found {
-                legs[leg] = Some(CandidateArea { pv: *pv, id: place.id, count: place.count });
+            if let Some((leg, area)) = found {
+                legs[leg] = Some(CandidateArea { pv: *pv, id: area.id, count: area.count });
             }
         }
         legs.into_iter().collect::<Option<_>>().unwrap_or_default()
@@ -257,109 +257,109 @@ impl Allocator<'_> {
         self.clear_tentative_areas();
         let (needed, missing, multiple) = (self.needed(), self.missing, self.wanted.multiple);
         let before = self.wanted.before.as_deref().unwrap_or_default();
-        let mut seen = Vec::new();
-        for (pv, places) in &mut self.pvs {
+        let mut candidates = Vec::new();
+        for (pv, areas) in &mut self.pvs {
             let (mut best, mut at) = (None, 0);
-            while let Some(place) = places.get(at) {
-                if place.left == 0 {
+            while let Some(area) = areas.get(at) {
+                if area.left == 0 {
                     at += 1;
                     continue;
                 }
-                let has_enough_votes = u64::from(place.left) * u64::from(multiple) >= u64::from(missing);
+                let is_large_enough = u64::from(area.left) * u64::from(multiple) >= u64::from(missing);
                 let is_suitable = match near {
                     Some(near) => {
-                        near.contains(pv) || before.iter().any(|trail| trail.end == (*pv, place.start))
+                        near.contains(pv) || before.iter().any(|location| location.end == (*pv, area.start))
                     }
-                    None => has_enough_votes || (!is_whole && best.is_none()),
+                    None => is_large_enough || (!is_whole && best.is_none()),
                 };
                 if !is_suitable {
                     break;
                 }
-                best = Some(CandidateArea { pv: *pv, id: place.id, count: place.left.min(needed) });
-                at = look(places, at, needed);
+                best = Some(CandidateArea { pv: *pv, id: area.id, count: area.left.min(needed) });
+                at = look(areas, at, needed);
             }
-            seen.extend(best);
+            candidates.extend(best);
         }
-        seen.sort_by_key(|seen| std::cmp::Reverse(seen.count));
+        candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
         if let Some(is_same_site) = is_same_site {
-            for one in std::mem::take(&mut seen) {
-                if !seen.iter().any(|other| is_same_site(other.pv, one.pv)) {
-                    seen.push(one);
+            for one in std::mem::take(&mut candidates) {
+                if !candidates.iter().any(|other| is_same_site(other.pv, one.pv)) {
+                    candidates.push(one);
                 }
             }
         }
-        if seen.len() < self.wanted.legs {
+        if candidates.len() < self.wanted.legs {
             return Vec::new();
         }
-        seen.truncate(self.wanted.legs);
-        seen
+        candidates.truncate(self.wanted.legs);
+        candidates
     }
 
     /// Collects areas until there are enough for all legs. One area may serve several legs.
     fn anywhere(&mut self) -> bool {
         self.clear_tentative_areas();
         let (needed, legs) = (self.needed(), self.wanted.legs);
-        let mut seen = Vec::new();
+        let mut candidates = Vec::new();
         loop {
-            let before = seen.len();
-            for (pv, places) in &mut self.pvs {
+            let before = candidates.len();
+            for (pv, areas) in &mut self.pvs {
                 let mut at = 0;
-                while let Some(place) = places.get(at) {
-                    if place.left == 0 {
+                while let Some(area) = areas.get(at) {
+                    if area.left == 0 {
                         at += 1;
                         continue;
                     }
                     // Areas beyond the number of legs are examined, but not reserved.
-                    let wanted = if seen.len() < legs { needed } else { 0 };
-                    seen.push(CandidateArea { pv: *pv, id: place.id, count: place.left.min(wanted) });
-                    at = look(places, at, wanted);
+                    let reserved = if candidates.len() < legs { needed } else { 0 };
+                    candidates.push(CandidateArea { pv: *pv, id: area.id, count: area.left.min(reserved) });
+                    at = look(areas, at, reserved);
                 }
-                if seen.len() >= legs {
+                if candidates.len() >= legs {
                     break;
                 }
             }
-            if seen.len() >= legs || seen.len() == before {
+            if candidates.len() >= legs || candidates.len() == before {
                 break;
             }
         }
-        if seen.len() < legs {
+        if candidates.len() < legs {
             return false;
         }
-        seen.sort_by_key(|seen| std::cmp::Reverse(seen.count));
-        seen.truncate(legs);
-        self.take(seen)
+        candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
+        candidates.truncate(legs);
+        self.take(candidates)
     }
 
     /// Cancels all tentative reservations, keeping the order that they have left.
     fn clear_tentative_areas(&mut self) {
-        for (_, places) in &mut self.pvs {
+        for (_, areas) in &mut self.pvs {
             let mut at = 0;
-            while let Some(&place) = places.get(at) {
-                if place.left == place.count {
+            while let Some(&area) = areas.get(at) {
+                if area.left == area.count {
                     at += 1;
                     continue;
                 }
-                places.remove(at);
-                at = 1 + insert(places, FreeArea { left: place.count, ..place }, place.count);
+                areas.remove(at);
+                at = 1 + insert(areas, FreeArea { left: area.count, ..area }, area.count);
             }
         }
     }
 
     /// Allocates to each leg as much as the smallest selected area has. Returns whether anything was allocated.
-    fn take(&mut self, seen: Vec<CandidateArea>) -> bool {
-        let count = seen.iter().map(|seen| seen.count).min().unwrap_or(0).min(self.needed());
+    fn take(&mut self, candidates: Vec<CandidateArea>) -> bool {
+        let count = candidates.iter().map(|candidate| candidate.count).min().unwrap_or(0).min(self.needed());
         if count == 0 {
             return false;
         }
-        let mut at = Vec::with_capacity(seen.len());
-        for CandidateArea { pv, id, .. } in seen {
-            let Some((_, places)) = self.pvs.iter_mut().find(|(of, _)| *of == pv) else { continue };
-            let Some(index) = places.iter().position(|place| place.id == id) else { continue };
-            let place = places.remove(index);
-            at.push((pv, place.start));
-            let left = place.count.saturating_sub(count);
+        let mut at = Vec::with_capacity(candidates.len());
+        for CandidateArea { pv, id, .. } in candidates {
+            let Some((_, areas)) = self.pvs.iter_mut().find(|(of, _)| *of == pv) else { continue };
+            let Some(index) = areas.iter().position(|area| area.id == id) else { continue };
+            let area = areas.remove(index);
+            at.push((pv, area.start));
+            let left = area.count.saturating_sub(count);
             if left > 0 {
-                insert(places, FreeArea { start: place.start + count, count: left, left, ..place }, left);
+                insert(areas, FreeArea { start: area.start + count, count: left, left, ..area }, left);
             }
         }
         self.missing -= count * self.wanted.multiple;
@@ -369,19 +369,19 @@ impl Allocator<'_> {
 }
 
 /// Returns the PVs on which an LV's legs start.
-fn first_pvs(wanted: &AllocationRequest<'_>) -> Vec<usize> {
-    wanted.before.iter().flatten().map(|trail| trail.first).collect()
+fn first_pvs(request: &AllocationRequest<'_>) -> Vec<usize> {
+    request.before.iter().flatten().map(|location| location.first).collect()
 }
 
 /// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
-fn look(places: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
-    let place = &mut places[at];
-    place.left -= place.left.min(needed);
-    if place.left == 0 {
+fn look(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
+    let area = &mut areas[at];
+    area.left -= area.left.min(needed);
+    if area.left == 0 {
         return at + 1;
     }
-    let place = places.remove(at);
-    1 + insert(places, place, place.left)
+    let area = areas.remove(at);
+    1 + insert(areas, area, area.left)
 }
 
 /// Returns the locations of an LV's legs.
@@ -396,12 +396,12 @@ pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegL
     };
     let count = last.part_extents();
     let (first, last) = (first.parts(), last.parts());
-    let trail = |(leg, part): (usize, &SegmentArea)| {
+    let location = |(leg, part): (usize, &SegmentArea)| {
         let (pv_of_end, extent) = pv(part)?;
         // If the LV started with fewer legs, the other legs have no PV to cling to.
         let first = first.get(leg).map_or(Some(usize::MAX), |part| pv(part).map(|(pv, _)| pv))?;
         Some(LegLocation { first, end: (pv_of_end, extent + count) })
     };
-    let trails: Vec<LegLocation> = last.iter().enumerate().map(trail).collect::<Option<_>>()?;
+    let trails: Vec<LegLocation> = last.iter().enumerate().map(location).collect::<Option<_>>()?;
     if trails.is_empty() { None } else { Some(trails) }
 }

@@ -196,7 +196,7 @@ fn letter(policy: Allocation) -> char {
 
 /// `vg_attr`: six letters.
 pub fn group(group: &VolumeGroup) -> String {
-    let either = |is_so: bool, letter: char| if is_so { letter } else { '-' };
+    let either = |is_set: bool, letter: char| if is_set { letter } else { '-' };
     let flags = &group.flags;
     let is_locked = group.lock_type.as_ref().is_some_and(|kind| kind != "none");
     let letters = [

@@ -51,13 +51,13 @@ pub fn grow(
     name: &str,
     extents: u32,
     choice: PvSelection,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let size = SizeSpec::Extents(extents);
     extend(
         group,
         &ExtendLv { name, size, is_added: false, stripes: None, choice, allocation: None },
-        occasion,
+        context,
     )
 }
 

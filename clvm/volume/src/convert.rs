@@ -17,16 +17,16 @@ pub fn add_image(
     group: &VolumeGroup,
     name: &str,
     choice: &PvSelection,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    add(next(group)?, group, (name, choice), occasion)
+    add(next(group)?, group, (name, choice), context)
 }
 
 fn add(
     mut next: VolumeGroup,
     group: &VolumeGroup,
     (name, choice): (&str, &PvSelection),
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let lv = find(group, name)?;
     let choice = choice.clone().without(&pvs(group, name));
@@ -38,13 +38,13 @@ fn add(
             let mut raid =
                 Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
             // The existing extents become the first image.
-            let mut image = occasion.new_lv(format!("{name}_rimage_0"), Flags::READ.with(&Flags::WRITE));
+            let mut image = context.new_lv(format!("{name}_rimage_0"), Flags::READ.with(&Flags::WRITE));
             image.segments.clone_from(&lv.segments);
             let near = PvSelection::all(group).only(&pvs(group, name));
-            let metadata = match metadata(&next, name, 0, extents, region_size, &near, occasion) {
+            let metadata = match metadata(&next, name, 0, extents, region_size, &near, context) {
                 Ok(metadata) => metadata,
                 // The image's own PV is full, so put its metadata elsewhere.
-                Err(_) => metadata(&next, name, 0, extents, region_size, &choice, occasion)?,
+                Err(_) => metadata(&next, name, 0, extents, region_size, &choice, context)?,
             };
             raid.legs.push(RaidLeg { metadata: Some(metadata.name.clone()), image: image.name.clone() });
             // Take the extents from the LV, so that they never have two owners.
@@ -62,13 +62,13 @@ fn add(
     let number = |leg: &RaidLeg| leg.image.rsplit('_').next().and_then(|number| number.parse::<u32>().ok());
     let number = raid.legs.iter().filter_map(number).max().map_or(0, |highest| highest + 1);
     let region_size = raid.region_size.unwrap_or(crate::create::REGION_SIZE);
-    let metadata = metadata(&next, name, number, extents, region_size, &choice, occasion)?;
+    let metadata = metadata(&next, name, number, extents, region_size, &choice, context)?;
     next.lvs.push(metadata.clone());
-    let mut image = occasion.new_lv(format!("{name}_rimage_{number}"), Flags::READ.with(&Flags::WRITE));
+    let mut image = context.new_lv(format!("{name}_rimage_{number}"), Flags::READ.with(&Flags::WRITE));
     image.flags.set(&Flags::REBUILD, true);
     let grow = GrowRequest { lv: &image, extents, legs: 1, is_striped: true, is_at_most: false };
-    let given = grow.allocate(&next, &choice)?;
-    append(&mut image, given, 0);
+    let allocated = grow.allocate(&next, &choice)?;
+    append(&mut image, allocated, 0);
     let mut raid = raid;
     raid.legs.push(RaidLeg { metadata: Some(metadata.name), image: image.name.clone() });
     next.lvs.push(image);
@@ -110,13 +110,13 @@ fn metadata(
     extents: u32,
     region_size: u32,
     choice: &PvSelection,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> Result<LogicalVolume, VgChangeError> {
-    let mut lv = occasion.new_lv(format!("{name}_rmeta_{number}"), Flags::READ.with(&Flags::WRITE));
+    let mut lv = context.new_lv(format!("{name}_rmeta_{number}"), Flags::READ.with(&Flags::WRITE));
     let extents = metadata_extents(group, extents, region_size);
     let grow = GrowRequest { lv: &lv, extents, legs: 1, is_striped: true, is_at_most: false };
-    let given = grow.allocate(group, choice)?;
-    append(&mut lv, given, 0);
+    let allocated = grow.allocate(group, choice)?;
+    append(&mut lv, allocated, 0);
     Ok(lv)
 }
 
@@ -156,7 +156,7 @@ pub fn repair(
     group: &VolumeGroup,
     name: &str,
     choice: &PvSelection,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> Result<(VolumeGroup, usize), VgChangeError> {
     let lv = find(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
@@ -165,7 +165,7 @@ pub fn repair(
     let count = raid.legs.iter().filter(|leg| is_lost(group, &leg.image)).count();
     let mut repaired = next_of_partial(group)?;
     for _ in 0..count {
-        repaired = add(repaired.clone(), &repaired, (name, choice), occasion)?;
+        repaired = add(repaired.clone(), &repaired, (name, choice), context)?;
         repaired = take(repaired.clone(), &repaired, name, &[])?;
     }
     Ok((repaired, count))
@@ -224,20 +224,20 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
     if raid.level != "raid1" {
         return Err(kind(lv));
     }
-    let is_there = |leg: &RaidLeg| on.is_empty() || pvs(group, &leg.image).iter().any(|pv| on.contains(pv));
-    let there = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_there(leg));
-    let lacks = there().find(|(_, leg)| is_lost(group, &leg.image));
-    let lacks = lacks.or_else(|| there().find(|(_, leg)| !is_whole(group, &leg.image)));
-    let (gone, _) =
-        lacks.or_else(|| there().next()).ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
+    let is_on_pvs = |leg: &RaidLeg| on.is_empty() || pvs(group, &leg.image).iter().any(|pv| on.contains(pv));
+    let candidates = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_on_pvs(leg));
+    let incomplete = candidates().find(|(_, leg)| is_lost(group, &leg.image));
+    let incomplete = incomplete.or_else(|| candidates().find(|(_, leg)| !is_whole(group, &leg.image)));
+    let (removed, _) =
+        incomplete.or_else(|| candidates().next()).ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
     let mut raid = raid.clone();
-    let gone = raid.legs.remove(gone);
+    let removed = raid.legs.remove(removed);
     if !raid.legs.iter().any(|leg| is_whole(group, &leg.image)) {
         return Err(VgChangeError::LastImage(name.to_owned()));
     }
     let names = |leg: RaidLeg| leg.metadata.into_iter().chain([leg.image]);
-    let gone: Vec<String> = names(gone).collect();
-    next.lvs.retain(|lv| !gone.contains(&lv.name));
+    let removed: Vec<String> = names(removed).collect();
+    next.lvs.retain(|lv| !removed.contains(&lv.name));
     if let [last] = &raid.legs[..] {
         let segments = next.lv(&last.image).map(|image| image.segments.clone()).unwrap_or_default();
         let parts: Vec<String> = names(last.clone()).collect();

@@ -84,37 +84,37 @@ impl CreateLv<'_> {
 ///
 /// # Errors
 /// There is not enough free space, or the request is invalid.
-pub fn create(group: &VolumeGroup, wish: &CreateLv<'_>, occasion: &mut ChangeContext<'_>) -> ChangeResult {
+pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeContext<'_>) -> ChangeResult {
     let mut next = next(group)?;
-    let name = new_name(group, wish.name)?;
-    wish.tags.iter().try_for_each(|tag| check_tag(tag))?;
-    let extents = wish.size.extents(group, &wish.choice, occasion)?;
+    let name = new_name(group, request.name)?;
+    request.tags.iter().try_for_each(|tag| check_tag(tag))?;
+    let extents = request.size.extents(group, &request.choice, context)?;
     let mut flags = Flags::READ.with(&Flags::VISIBLE);
-    flags.set(&Flags::WRITE, !wish.is_read_only);
-    let mut lv = occasion.new_lv(name, flags);
-    lv.allocation = wish.allocation.filter(|policy| *policy != Allocation::Inherit);
-    lv.tags.clone_from(&wish.tags);
-    match wish.layout {
+    flags.set(&Flags::WRITE, !request.is_read_only);
+    let mut lv = context.new_lv(name, flags);
+    lv.allocation = request.allocation.filter(|policy| *policy != Allocation::Inherit);
+    lv.tags.clone_from(&request.tags);
+    match request.layout {
         LvLayout::Virtual(kind) => {
             // Like lvm2, limit a percentage to the free extents, although the LV uses none.
             let free = u32::try_from(PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group)))
                 .unwrap_or(u32::MAX);
-            let extents = if wish.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
+            let extents = if request.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
             lv.segments = vec![Segment::new(0, extents, SegmentKind::Other(kind.to_owned()))];
             next.lvs.push(lv);
         }
         LvLayout::Striped { stripes, stripe_size } => {
-            let stripe_size = check_stripes(group, &wish.choice, lv.allocation, stripes, stripe_size)?;
-            let extents = round(group, extents, stripes, occasion)?;
+            let stripe_size = check_stripes(group, &request.choice, lv.allocation, stripes, stripe_size)?;
+            let extents = round(group, extents, stripes, context)?;
             let grow = GrowRequest {
                 lv: &lv,
                 extents,
                 legs: stripes,
                 is_striped: true,
-                is_at_most: wish.size.is_at_most(),
+                is_at_most: request.size.is_at_most(),
             };
-            let given = grow.allocate(&next, &wish.choice)?;
-            append(&mut lv, given, stripe_size);
+            let allocated = grow.allocate(&next, &request.choice)?;
+            append(&mut lv, allocated, stripe_size);
             next.lvs.push(lv);
         }
         LvLayout::Raid1 { images, region_size, is_synced } => {
@@ -123,18 +123,18 @@ pub fn create(group: &VolumeGroup, wish: &CreateLv<'_>, occasion: &mut ChangeCon
             }
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let region_size = region_size_for(group, extents, region_size.unwrap_or(REGION_SIZE));
-            let is_at_most = wish.size.is_at_most();
+            let is_at_most = request.size.is_at_most();
             // A percentage of the free extents covers all images together.
             let extents = if is_at_most { extents / images as u32 } else { extents };
-            raid1(&mut next, lv, extents, images, region_size, &wish.choice, is_at_most, occasion)?;
+            raid1(&mut next, lv, extents, images, region_size, &request.choice, is_at_most, context)?;
         }
     }
     done(next)
 }
 
 /// Returns the name for a new LV, and checks that the VG allows another LV.
-pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, VgChangeError> {
-    let name = name_for(group, wanted)?;
+pub(crate) fn new_name(group: &VolumeGroup, requested: Option<&str>) -> Result<String, VgChangeError> {
+    let name = name_for(group, requested)?;
     let visible = group.visible().into_iter().filter(|is_visible| *is_visible).count();
     if group.max_lv > 0 && visible >= group.max_lv as usize {
         return Err(VgChangeError::MaxLv(group.max_lv, group.name.clone()));
@@ -168,7 +168,7 @@ pub(crate) fn round(
     group: &VolumeGroup,
     extents: u32,
     stripes: usize,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> Result<u32, VgChangeError> {
     let stripes = u32::try_from(stripes).unwrap_or(1).max(1);
     if extents.is_multiple_of(stripes) {
@@ -178,7 +178,7 @@ pub(crate) fn round(
     let rounded = extents.checked_next_multiple_of(stripes).ok_or_else(|| {
         VgChangeError::TooLarge(shown(extents), display_size(group.extent_size.into()), shown(u32::MAX))
     })?;
-    occasion.say(format!(
+    context.say(format!(
         "Rounding size {} ({extents} extents) up to stripe boundary size {} ({rounded} extents).",
         shown(extents),
         shown(rounded)
@@ -208,7 +208,7 @@ impl GrowRequest<'_> {
             return Err(VgChangeError::GroupFull(group.name.clone(), free, self.extents.into()));
         }
         let policy = self.lv.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
-        let wanted = AllocationRequest {
+        let request = AllocationRequest {
             name: &self.lv.name,
             legs: self.legs,
             multiple: if self.is_striped { u32::try_from(self.legs).unwrap_or(1) } else { 1 },
@@ -217,13 +217,13 @@ impl GrowRequest<'_> {
             before: trails(group, self.lv).filter(|trails| trails.len() == self.legs),
             is_at_most: self.is_at_most,
         };
-        allocate(group, choice, &wanted)
+        allocate(group, choice, &request)
     }
 }
 
 /// Appends striped segments to an LV, and merges those that are contiguous on disk.
-pub(crate) fn append(lv: &mut LogicalVolume, given: Vec<AllocatedAreas>, stripe_size: u32) {
-    for AllocatedAreas { count, at } in given {
+pub(crate) fn append(lv: &mut LogicalVolume, allocated: Vec<AllocatedAreas>, stripe_size: u32) {
+    for AllocatedAreas { count, at } in allocated {
         let extents = count * u32::try_from(at.len()).unwrap_or(1);
         let stripes: Vec<SegmentArea> =
             at.into_iter().map(|(pv, extent)| SegmentArea::Pv { pv, extent }).collect();
@@ -265,9 +265,9 @@ fn goes_on(first: &Segment, second: &Segment) -> bool {
 }
 
 /// Adjusts a region size so that it does not exceed the LV, and the bitmap has a bit for every region.
-pub(crate) fn region_size_for(group: &VolumeGroup, extents: u32, wanted: u32) -> u32 {
+pub(crate) fn region_size_for(group: &VolumeGroup, extents: u32, requested: u32) -> u32 {
     let sectors = u64::from(extents) * u64::from(group.extent_size);
-    let mut region = u64::from(wanted.max(1));
+    let mut region = u64::from(requested.max(1));
     if region > sectors {
         region = 1 << sectors.max(1).ilog2();
     }
@@ -285,7 +285,7 @@ pub(crate) fn metadata_extents(group: &VolumeGroup, extents: u32, region_size: u
 }
 
 /// Adds a raid1 with its images, each placed directly after its metadata.
-#[expect(clippy::too_many_arguments, reason = "all of them are of one wish")]
+#[expect(clippy::too_many_arguments, reason = "the arguments all belong to one request")]
 fn raid1(
     group: &mut VolumeGroup,
     mut lv: LogicalVolume,
@@ -294,29 +294,29 @@ fn raid1(
     region_size: u32,
     choice: &PvSelection,
     is_at_most: bool,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> Result<(), VgChangeError> {
     let metadata = metadata_extents(group, extents, region_size);
     let extents = if is_at_most { extents } else { extents.saturating_add(metadata) };
     let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, is_at_most };
-    let given = grow.allocate(group, choice)?;
+    let allocated = grow.allocate(group, choice)?;
     let mut legs = Vec::with_capacity(images);
     let mut parts = Vec::with_capacity(2 * images);
     for leg in 0..images {
-        let mut image = occasion.new_lv(format!("{}_rimage_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
-        let mut state = occasion.new_lv(format!("{}_rmeta_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
+        let mut image = context.new_lv(format!("{}_rimage_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
+        let mut state = context.new_lv(format!("{}_rmeta_{leg}", lv.name), Flags::READ.with(&Flags::WRITE));
         (image.allocation, state.allocation) = (lv.allocation, lv.allocation);
         let mut before = metadata;
-        for part in &given {
+        for part in &allocated {
             let (pv, extent) = part.at[leg];
             let first = before.min(part.count);
             before -= first;
-            let place = |count, extent| vec![AllocatedAreas { count, at: vec![(pv, extent)] }];
+            let area = |count, extent| vec![AllocatedAreas { count, at: vec![(pv, extent)] }];
             if first > 0 {
-                append(&mut state, place(first, extent), 0);
+                append(&mut state, area(first, extent), 0);
             }
             if part.count > first {
-                append(&mut image, place(part.count - first, extent + first), 0);
+                append(&mut image, area(part.count - first, extent + first), 0);
             }
         }
         if image.segments.is_empty() {

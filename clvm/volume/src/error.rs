@@ -19,23 +19,23 @@ pub enum VgChangeError {
     #[error("Volume group {0} is read-only")]
     ReadOnly(String),
     /// A shared VG cannot have a system ID.
-    #[error("Volume group {0} is shared: it has no system ID.")]
+    #[error("Volume group {0} is shared and cannot have a system ID.")]
     Shared(String),
     /// PVs cannot be added to or removed from the VG.
     #[error("Volume group {0} is not resizeable.")]
     NotResizeable(String),
     /// The seqno would overflow, after four billion changes.
-    #[error("Volume group {0} has no seqno left")]
+    #[error("Cannot change volume group {0}: its seqno would overflow.")]
     Seqno(String),
     /// The changed VG would be inconsistent. Nothing was written.
-    #[error("Internal error: the change would leave an invalid group: {0}")]
+    #[error("Internal error: the change would make the volume group inconsistent: {0}")]
     Invalid(#[from] VgInconsistency),
 
     /// The LV name has characters that are unsafe in a path.
     #[error("Logical volume name \"{0}\" is invalid.")]
     Name(String),
     /// The name is too long.
-    #[error("Name \"{0}\" is too long; it may have 127 letters.")]
+    #[error("Name \"{0}\" is too long; the maximum is 127 characters.")]
     NameLength(String),
     /// The name's prefix is reserved for internal LVs.
     #[error("Names starting \"{0}\" are reserved. Please choose a different LV name.")]
@@ -54,14 +54,14 @@ pub enum VgChangeError {
     NoLv(String, String),
     /// The other images are still being rebuilt, or their PVs are missing.
     #[error(
-        "Unable to extract the last image of {0} that has all data: wait until Cpy%Sync is 100, or repair it."
+        "Unable to extract the last in-sync image of {0}: wait until Cpy%Sync is 100, or repair the volume."
     )]
     LastImage(String),
     /// The LV has no origin to merge into.
     #[error("\"{0}\" is not a mergeable logical volume.")]
     NoOrigin(String),
     /// The thin pool has not yet created a pending snapshot of the volume. The fields are the pool and the volume.
-    #[error("Thin pool {0} has yet to make a snapshot of {1}: activate it first.")]
+    #[error("Thin pool {0} has not created a pending snapshot of {1} yet: activate the pool first.")]
     Untold(String, String),
     /// The tag is invalid.
     #[error("Tag \"{0}\" is invalid.")]
@@ -115,7 +115,7 @@ pub enum VgChangeError {
     #[error("Invalid stripe size {0}.")]
     StripeSize(String),
     /// The number of raid images is out of range.
-    #[error("Number of images in LV {0} cannot be {1}: 2 to 10 are possible.")]
+    #[error("Number of images in LV {0} cannot be {1}: it must be between 2 and 10.")]
     Images(String, usize),
 
     /// The chunk size of a snapshot or pool is invalid.
@@ -147,7 +147,7 @@ pub enum VgChangeError {
     #[error("Can't {0} locked logical volume {1}.")]
     Locked(&'static str, String),
     /// Another snapshot is already being merged into the origin.
-    #[error("Cannot merge into {0}: another snapshot is merged there.")]
+    #[error("Cannot merge into {0}: another snapshot is already being merged into it.")]
     Merging(String),
     /// The source of a move has no allocated extents.
     #[error("No data to move for {0}.")]
@@ -178,7 +178,7 @@ pub enum VgChangeError {
     #[error("New size ({0} extents) matches existing size ({1} extents)")]
     SameSize(u32, u32),
     /// The snapshot store already has its maximum useful size.
-    #[error("The snapshot has room for all blocks of its origin already ({0} extents).")]
+    #[error("The snapshot is already large enough for all blocks of its origin ({0} extents).")]
     LargestStore(u32),
     /// An extension would not increase the size. The fields are the new and the old size.
     #[error("New size given ({0} extents) not larger than existing size ({1} extents)")]

@@ -32,8 +32,8 @@ impl ExtentMap {
     pub fn of(group: &VolumeGroup) -> ExtentMap {
         let mut used = vec![Vec::new(); group.pvs.len()];
         for (lv, volume) in group.lvs.iter().enumerate() {
-            for (segment, made) in volume.segments.iter().enumerate() {
-                for_each_pv(made, |pv, start, count| {
+            for (segment, lv_segment) in volume.segments.iter().enumerate() {
+                for_each_pv(lv_segment, |pv, start, count| {
                     if let Some(used) = used.get_mut(pv) {
                         used.push(UsedExtents { start, count, lv, segment });
                     }
@@ -76,11 +76,11 @@ impl ExtentMap {
     }
 }
 
-/// Calls `see` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
-pub(crate) fn for_each_pv(segment: &Segment, mut see: impl FnMut(usize, u32, u32)) {
+/// Calls `visit` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
+pub(crate) fn for_each_pv(segment: &Segment, mut visit: impl FnMut(usize, u32, u32)) {
     for part in segment.parts() {
         if let SegmentArea::Pv { pv, extent } = part {
-            see(*pv, *extent, segment.part_extents());
+            visit(*pv, *extent, segment.part_extents());
         }
     }
     // In an unrecognized type, a list like ["pv0", 5] also refers to extents. Assume the worst case, the segment's whole length.
@@ -94,7 +94,7 @@ pub(crate) fn for_each_pv(segment: &Segment, mut see: impl FnMut(usize, u32, u32
                 && let Some(pv) = name.strip_prefix("pv").and_then(|number| number.parse().ok())
                 && let Ok(extent) = u32::try_from(*extent)
             {
-                see(pv, extent, segment.extent_count);
+                visit(pv, extent, segment.extent_count);
             }
         }
     }

@@ -80,35 +80,35 @@ impl<'a> CreateGroup<'a> {
 ///
 /// # Errors
 /// The name is invalid, or a PV cannot be added.
-pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut ChangeContext<'_>) -> ChangeResult {
-    clvm_metadata::vg::check_name(wish.name).map_err(|_| VgChangeError::GroupName(wish.name.to_owned()))?;
-    wish.tags.iter().try_for_each(|tag| check_tag(tag))?;
-    match wish.extent_size {
+pub fn create_group(request: &CreateGroup<'_>, pvs: &[NewPv], context: &mut ChangeContext<'_>) -> ChangeResult {
+    clvm_metadata::vg::check_name(request.name).map_err(|_| VgChangeError::GroupName(request.name.to_owned()))?;
+    request.tags.iter().try_for_each(|tag| check_tag(tag))?;
+    match request.extent_size {
         0 => return Err(VgChangeError::ExtentSizeZero),
         size if !size.is_power_of_two() && !size.is_multiple_of(EXTENT_SIZE_STEP) => {
             return Err(VgChangeError::ExtentSize);
         }
         _ => {}
     }
-    if wish.allocation == Some(Allocation::Inherit) {
+    if request.allocation == Some(Allocation::Inherit) {
         return Err(VgChangeError::Inherit);
     }
     let mut flags = Flags::RESIZEABLE.with(&Flags::READ).with(&Flags::WRITE);
-    flags.set(&Flags::CLUSTERED, wish.is_clustered);
+    flags.set(&Flags::CLUSTERED, request.is_clustered);
     let mut group = VolumeGroup {
-        name: wish.name.to_owned(),
-        uuid: Uuid::random(occasion.entropy),
+        name: request.name.to_owned(),
+        uuid: Uuid::random(context.entropy),
         seqno: 1,
         format: Some("lvm2".to_owned()),
         flags,
-        tags: wish.tags.clone(),
+        tags: request.tags.clone(),
         system_id: None,
         lock_type: None,
         lock_args: None,
-        extent_size: wish.extent_size,
-        max_lv: wish.max_lv,
-        max_pv: wish.max_pv,
-        allocation: wish.allocation.filter(|policy| *policy != Allocation::Normal),
+        extent_size: request.extent_size,
+        max_lv: request.max_lv,
+        max_pv: request.max_pv,
+        allocation: request.allocation.filter(|policy| *policy != Allocation::Normal),
         profile: None,
         metadata_copies: 0,
         pvs: Vec::new(),
@@ -146,9 +146,9 @@ fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), VgChangeError> {
     if group.pvs.iter().any(|other| other.uuid == pv.uuid || other.device == pv.device) {
         return Err(VgChangeError::PvThere(pv.device.clone(), pv.uuid));
     }
-    let most = if group.max_pv == 0 { PVS_MAX as u32 } else { group.max_pv };
-    if group.pvs.len() >= most as usize {
-        return Err(VgChangeError::MaxPv(pv.device.clone(), group.name.clone(), most));
+    let max_pvs = if group.max_pv == 0 { PVS_MAX as u32 } else { group.max_pv };
+    if group.pvs.len() >= max_pvs as usize {
+        return Err(VgChangeError::MaxPv(pv.device.clone(), group.name.clone(), max_pvs));
     }
     let pe_count = extents_between(group, pv.start, pv.end.min(pv.dev_size));
     if pe_count == 0 || pe_count == u32::MAX {
@@ -175,15 +175,15 @@ fn find(group: &VolumeGroup, pv: &str) -> Result<usize, VgChangeError> {
 }
 
 /// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
-fn take_out(group: &mut VolumeGroup, gone: &[usize]) {
-    let moved = |pv: usize| pv - gone.iter().filter(|gone| **gone < pv).count();
+fn take_out(group: &mut VolumeGroup, removed: &[usize]) {
+    let moved = |pv: usize| pv - removed.iter().filter(|removed| **removed < pv).count();
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
         if let SegmentArea::Pv { pv, .. } = part {
             *pv = moved(*pv);
         }
     }
     let mut at = 0..;
-    group.pvs.retain(|_| !at.next().is_some_and(|at| gone.contains(&at)));
+    group.pvs.retain(|_| !at.next().is_some_and(|at| removed.contains(&at)));
 }
 
 /// `vgreduce VG PV`: removes a PV from a VG.
@@ -213,8 +213,8 @@ fn check_pvs_renumberable(group: &VolumeGroup) -> Result<(), VgChangeError> {
         for_each_pv(segment, |_, _, _| has_any = true);
         has_any && matches!(segment.kind, SegmentKind::Other(_))
     };
-    let is_sure = !group.lvs.iter().flat_map(|lv| &lv.segments).any(has_pvs);
-    if is_sure { Ok(()) } else { Err(VgChangeError::Unknown(group.name.clone())) }
+    let is_safe = !group.lvs.iter().flat_map(|lv| &lv.segments).any(has_pvs);
+    if is_safe { Ok(()) } else { Err(VgChangeError::Unknown(group.name.clone())) }
 }
 
 /// Returns the LVs that depend on missing PVs. Each LV follows the ones that it is stacked on.
@@ -250,27 +250,27 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
     if missing.len() == group.pvs.len() {
         return Err(VgChangeError::LastPv(group.pvs[0].device.clone(), group.name.clone()));
     }
-    let in_pieces = partial(group);
-    if !in_pieces.is_empty() && !is_forced {
+    let partial_lvs = partial(group);
+    if !partial_lvs.is_empty() && !is_forced {
         let visible = group.visible();
         let is_visible =
             |lv: &&&LogicalVolume| group.lvs.iter().zip(&visible).any(|(o, v)| *v && o.name == lv.name);
-        let names: Vec<&str> = in_pieces.iter().filter(is_visible).map(|lv| lv.name.as_str()).collect();
+        let names: Vec<&str> = partial_lvs.iter().filter(is_visible).map(|lv| lv.name.as_str()).collect();
         return Err(VgChangeError::Partial(group.name.clone(), names.join(" ")));
     }
     check_pvs_renumberable(group)?;
     let unsupported = crate::unsupported::affected(group);
-    if let Some((lv, kind)) = in_pieces.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?))) {
+    if let Some((lv, kind)) = partial_lvs.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?))) {
         return Err(crate::unsupported::refusal(group, &lv.name, kind, "remove missing PVs from"));
     }
-    let lost = unreadable(group, &in_pieces);
+    let lost = unreadable(group, &partial_lvs);
     let is_lost = |name: &str| lost.contains(&name);
-    for lv in in_pieces.iter().filter(|lv| is_lost(&lv.name) && !is_part(group, &lv.name)) {
-        for gone in dependents(&next, &lv.name).iter().chain([&lv.name]) {
-            remove_one(&mut next, gone)?;
+    for lv in partial_lvs.iter().filter(|lv| is_lost(&lv.name) && !is_part(group, &lv.name)) {
+        for removed in dependents(&next, &lv.name).iter().chain([&lv.name]) {
+            remove_one(&mut next, removed)?;
         }
     }
-    for segment in in_pieces.iter().filter(|lv| !is_lost(&lv.name)).flat_map(|lv| &lv.segments) {
+    for segment in partial_lvs.iter().filter(|lv| !is_lost(&lv.name)).flat_map(|lv| &lv.segments) {
         let SegmentKind::Raid(raid) = &segment.kind else { continue };
         for leg in &raid.legs {
             let parts = leg.metadata.iter().chain([&leg.image]);

@@ -19,7 +19,7 @@
 //! | [`attributes`] | the attribute strings of `lvs`, `vgs` and `pvs` |
 //!
 //! No function here reads a device or knows whether an LV is active. The caller checks that, and supplies randomness and the time
-//! as an [`ChangeContext`]. Extents are allocated where lvm2 would put them, so that users get familiar layouts and a test can compare
+//! as a [`ChangeContext`]. Extents are allocated where lvm2 would put them, so that users get familiar layouts and a test can compare
 //! the two.
 
 pub mod allocate;

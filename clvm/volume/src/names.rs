@@ -39,9 +39,9 @@ pub fn check_lv_name(name: &str) -> Result<(), VgChangeError> {
 
 /// Checks that a tag is valid.
 pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
-    let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
-    let is_good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_uuid_char);
-    if is_good { Ok(()) } else { Err(VgChangeError::Tag(tag.to_owned())) }
+    let is_tag_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
+    let is_valid = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_tag_char);
+    if is_valid { Ok(()) } else { Err(VgChangeError::Tag(tag.to_owned())) }
 }
 
 /// Returns `prefix` followed by the number after the highest one that the VG's LVs use with it.
@@ -61,8 +61,8 @@ pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
 }
 
 /// Validates the requested name of a new LV, or generates one.
-pub(crate) fn name_for(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, VgChangeError> {
-    let Some(name) = wanted else { return Ok(numbered(group, "lvol")) };
+pub(crate) fn name_for(group: &VolumeGroup, requested: Option<&str>) -> Result<String, VgChangeError> {
+    let Some(name) = requested else { return Ok(numbered(group, "lvol")) };
     check_lv_name(name)?;
     if group.lv(name).is_some() {
         return Err(VgChangeError::Exists(name.to_owned(), group.name.clone()));

@@ -148,9 +148,9 @@ fn is_allocatable(flags: &Flags) -> bool {
 /// # Errors
 /// The text is not a range, or the range exceeds the PV.
 pub fn parse_range(text: &str, count: u32) -> Result<Range<u32>, VgChangeError> {
-    let wrong = || VgChangeError::Ranges(text.to_owned());
+    let invalid = || VgChangeError::Ranges(text.to_owned());
     let number = |text: &str, otherwise: u32| {
-        if text.is_empty() { Ok(otherwise) } else { text.parse::<u32>().map_err(|_| wrong()) }
+        if text.is_empty() { Ok(otherwise) } else { text.parse::<u32>().map_err(|_| invalid()) }
     };
     let last = count.saturating_sub(1);
     let (start, end) = if let Some((start, len)) = text.split_once('+') {
@@ -159,7 +159,7 @@ pub fn parse_range(text: &str, count: u32) -> Result<Range<u32>, VgChangeError> 
     } else if let Some((start, end)) = text.split_once('-') {
         (number(start, 0)?, number(end, last)?)
     } else if text.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     } else {
         let start = number(text, 0)?;
         (start, start)

@@ -124,34 +124,34 @@ struct MovedArea {
 /// There is nothing to move, or not enough free space.
 pub fn begin(
     group: &VolumeGroup,
-    wish: &PvMoveRequest<'_>,
-    occasion: &mut ChangeContext<'_>,
+    request: &PvMoveRequest<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let mut next = next(group)?;
-    let (from, ranges) = &wish.from;
-    let only: Option<Vec<String>> = match wish.lv {
+    let (from, ranges) = &request.from;
+    let only: Option<Vec<String>> = match request.lv {
         None => None,
         Some(name) if group.lv(name).is_none() => {
             return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone()));
         }
         Some(name) => Some(lv_with_sub_lvs(group, name)),
     };
-    let is_meant = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
+    let is_selected = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
     ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
-    let policy = wish.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
-    let choice = wish.choice.clone().without(&twins(group, *from));
+    let policy = request.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
+    let choice = request.choice.clone().without(&twins(group, *from));
     let choice = match policy {
         Allocation::Anywhere => choice.without_extents(*from, ranges),
         _ => choice.without(&[*from]),
     };
     let name = numbered(group, "pvmove");
-    let given = loop {
-        let pieces = pieces(&next, *from, ranges, is_meant);
+    let allocated = loop {
+        let pieces = pieces(&next, *from, ranges, is_selected);
         let extents = pieces.iter().map(|piece| piece.count).sum();
         if extents == 0 {
             return Err(VgChangeError::NothingToMove(group.name.clone()));
         }
-        let wanted = AllocationRequest {
+        let allocation_request = AllocationRequest {
             name: &name,
             legs: 1,
             multiple: 1,
@@ -160,20 +160,20 @@ pub fn begin(
             before: None,
             is_at_most: false,
         };
-        let given = allocate(&next, &choice, &wanted)?;
-        if !split_at_bounds(&mut next, &pieces, given.iter().map(|given| given.count)) {
-            break given;
+        let allocated = allocate(&next, &choice, &allocation_request)?;
+        if !split_at_bounds(&mut next, &pieces, allocated.iter().map(|allocated| allocated.count)) {
+            break allocated;
         }
     };
-    let mut free = given.iter().map(|given| (given.at[0], given.count));
-    let mut place = free.next();
+    let mut free = allocated.iter().map(|allocated| (allocated.at[0], allocated.count));
+    let mut destination = free.next();
     let region_size = REGION_SIZE_MAX.min(1 << group.extent_size.trailing_zeros());
-    let mut moving = occasion
+    let mut moving = context
         .new_lv(name.clone(), Flags::READ.with(&Flags::WRITE).with(&Flags::PVMOVE).with(&Flags::LOCKED));
     moving.allocation = Some(Allocation::Contiguous);
     let mut start = 0;
-    for piece in pieces(&next, *from, ranges, is_meant) {
-        let Some(((pv, extent), left)) = place else { break };
+    for piece in pieces(&next, *from, ranges, is_selected) {
+        let Some(((pv, extent), left)) = destination else { break };
         let images =
             vec![SegmentArea::Pv { pv: *from, extent: piece.extent }, SegmentArea::Pv { pv, extent }];
         let mirror = Mirror { extents_moved: Some(0), log: None, region_size: Some(region_size), images };
@@ -183,7 +183,7 @@ pub fn begin(
         lv.segments[piece.segment].parts_mut()[piece.part] =
             SegmentArea::Lv { name: name.clone(), extent: start };
         start += piece.count;
-        place = if left > piece.count {
+        destination = if left > piece.count {
             Some(((pv, extent + piece.count), left - piece.count))
         } else {
             free.next()
@@ -219,7 +219,7 @@ fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
         segments.for_each(|segment| crate::extent_map::for_each_pv(segment, |pv, _, _| pvs.push(pv)));
         pvs
     };
-    let mut twins = Vec::new();
+    let mut sibling_pvs = Vec::new();
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
         let images: Vec<Vec<usize>> = match &segment.kind {
             SegmentKind::Raid(raid) => raid.legs.iter().map(|leg| on(&leg.image)).collect(),
@@ -233,10 +233,10 @@ fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
             _ => continue,
         };
         if images.iter().any(|image| image.contains(&from)) {
-            twins.extend(images.into_iter().filter(|image| !image.contains(&from)).flatten());
+            sibling_pvs.extend(images.into_iter().filter(|image| !image.contains(&from)).flatten());
         }
     }
-    twins
+    sibling_pvs
 }
 
 /// Returns the pieces to move, in LV and segment order. LVs that are part of another move are skipped.
@@ -244,11 +244,11 @@ fn pieces(
     group: &VolumeGroup,
     from: usize,
     ranges: &[Range<u32>],
-    is_meant: impl Fn(&LogicalVolume) -> bool,
+    is_selected: impl Fn(&LogicalVolume) -> bool,
 ) -> Vec<MovedArea> {
     let mut pieces = Vec::new();
     for (at, lv) in
-        group.lvs.iter().enumerate().filter(|(_, lv)| !lv.flags.has(&Flags::LOCKED) && is_meant(lv))
+        group.lvs.iter().enumerate().filter(|(_, lv)| !lv.flags.has(&Flags::LOCKED) && is_selected(lv))
     {
         for (segment_at, segment) in lv.segments.iter().enumerate() {
             for (part, on) in segment.parts().iter().enumerate() {
@@ -379,8 +379,8 @@ fn end(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> Ch
             let segment = moving.segments.iter().rfind(|segment| segment.start_extent <= *extent);
             let Some(segment) = segment else { continue };
             // In older VGs, lvm2 leaves linear pieces, which have only one part.
-            let place = segment.parts().get(image(segment)).or(segment.parts().first());
-            if let Some(SegmentArea::Pv { pv, extent: first }) = place {
+            let destination = segment.parts().get(image(segment)).or(segment.parts().first());
+            if let Some(SegmentArea::Pv { pv, extent: first }) = destination {
                 *part = SegmentArea::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };
             }
         }

@@ -26,8 +26,8 @@ pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
     if crate::pvmove::is_moving(group, name) {
         return Err(VgChangeError::Locked("remove", name.to_owned()));
     }
-    for gone in dependents(group, name).iter().map(String::as_str).chain([name]) {
-        remove_one(&mut next, gone)?;
+    for removed in dependents(group, name).iter().map(String::as_str).chain([name]) {
+        remove_one(&mut next, removed)?;
     }
     let has_pool = next.lvs.iter().any(is_pool);
     if !has_pool && name != SPARE_LV_NAME {

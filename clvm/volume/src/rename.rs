@@ -55,16 +55,16 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
             *name = new;
         }
     };
-    let mut is_sure = true;
+    let mut is_safe = true;
     for lv in &mut next.lvs {
         for segment in &mut lv.segments {
             segment.for_each_lv_mut(rename);
-            is_sure &= segment.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
+            is_safe &= segment.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
         }
         rename(&mut lv.name);
     }
-    is_sure &= next.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
-    if !is_sure || !is_known(&group.lvs[at]) {
+    is_safe &= next.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
+    if !is_safe || !is_known(&group.lvs[at]) {
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
     done(next)

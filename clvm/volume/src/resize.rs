@@ -56,27 +56,27 @@ fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 ///
 /// # Errors
 /// There is not enough free space, or the new size is not larger.
-pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeContext<'_>) -> ChangeResult {
+pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeContext<'_>) -> ChangeResult {
     let mut next = next(group)?;
-    let lv = extent_holding_lv(group, wish.name)?;
-    let (old, asked) = (lv.extents(), wish.size.new_extents(group, &wish.choice, occasion)?);
-    let more = match wish.is_added {
-        true => asked,
-        false if wish.size.is_at_most() => asked.saturating_sub(taken(group, lv)),
-        false => asked.saturating_sub(old),
+    let lv = extent_holding_lv(group, request.name)?;
+    let (old, requested) = (lv.extents(), request.size.new_extents(group, &request.choice, context)?);
+    let more = match request.is_added {
+        true => requested,
+        false if request.size.is_at_most() => requested.saturating_sub(taken(group, lv)),
+        false => requested.saturating_sub(old),
     };
     if more == 0 {
-        let asked = match lv.segments.first().map(|segment| &segment.kind) {
+        let requested = match lv.segments.first().map(|segment| &segment.kind) {
             // A percentage covers all images together.
-            Some(SegmentKind::Raid(raid)) if wish.size.is_at_most() => {
-                (asked / raid.legs.len().max(1) as u32).min(old)
+            Some(SegmentKind::Raid(raid)) if request.size.is_at_most() => {
+                (requested / raid.legs.len().max(1) as u32).min(old)
             }
-            _ => whole_stripes(lv, asked),
+            _ => whole_stripes(lv, requested),
         };
-        return Err(if asked == old {
-            VgChangeError::SameSize(asked, old)
+        return Err(if requested == old {
+            VgChangeError::SameSize(requested, old)
         } else {
-            VgChangeError::NotLarger(asked, old)
+            VgChangeError::NotLarger(requested, old)
         });
     }
     if old.checked_add(more).is_none_or(|new| new == u32::MAX) {
@@ -86,12 +86,12 @@ pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeCon
             u32::MAX.to_string(),
         ));
     }
-    let more = limit_store(group, lv, more, occasion)?;
+    let more = limit_store(group, lv, more, context)?;
     let name = lv.name.clone();
     let mut lv = lv.clone();
-    lv.allocation = wish.allocation.or(lv.allocation);
+    lv.allocation = request.allocation.or(lv.allocation);
     let is_striped = matches!(lv.segments.last().map(|segment| &segment.kind), Some(SegmentKind::Striped(_)));
-    if !is_striped && wish.stripes.is_some_and(|(stripes, _)| stripes > 1) {
+    if !is_striped && request.stripes.is_some_and(|(stripes, _)| stripes > 1) {
         let kind = lv.segments.last().map_or("", |segment| segment.type_name());
         return Err(VgChangeError::Kind(name, format!("{kind} with --stripes")));
     }
@@ -108,35 +108,35 @@ pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeCon
             if needed(old + more) > needed(old) {
                 return Err(VgChangeError::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
             }
-            let is_at_most = wish.size.is_at_most();
+            let is_at_most = request.size.is_at_most();
             // A percentage of the free extents covers all images together.
             let more = if is_at_most { more / raid.legs.len() as u32 } else { more };
             let grow =
                 GrowRequest { lv: &lv, extents: more, legs: raid.legs.len(), is_striped: false, is_at_most };
-            let given = grow.allocate(&next, &wish.choice)?;
+            let allocated = grow.allocate(&next, &request.choice)?;
             for (leg, raid_leg) in raid.legs.iter().enumerate() {
                 let Some(image) = next.lv_mut(&raid_leg.image) else { continue };
-                let of_leg = given.iter().map(|part| crate::allocate::AllocatedAreas {
+                let of_leg = allocated.iter().map(|part| crate::allocate::AllocatedAreas {
                     count: part.count,
                     at: vec![part.at[leg]],
                 });
                 append(image, of_leg.collect(), 0);
             }
             if let Some(last) = lv.segments.last_mut() {
-                last.extent_count += given.iter().map(|part| part.count).sum::<u32>();
+                last.extent_count += allocated.iter().map(|part| part.count).sum::<u32>();
             }
         }
         Some(SegmentKind::Striped(striped)) => {
-            let (stripes, stripe_size) = wish.stripes.unwrap_or((striped.stripes.len(), striped.stripe_size));
+            let (stripes, stripe_size) = request.stripes.unwrap_or((striped.stripes.len(), striped.stripe_size));
             if stripes > 1 && (stripe_size == 0 || !stripe_size.is_power_of_two()) {
                 return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
             }
-            let more = round(group, more, stripes, occasion)?;
-            let is_at_most = wish.size.is_at_most();
+            let more = round(group, more, stripes, context)?;
+            let is_at_most = request.size.is_at_most();
             let grow =
                 GrowRequest { lv: &lv, extents: more, legs: stripes.max(1), is_striped: true, is_at_most };
-            let given = grow.allocate(&next, &wish.choice)?;
-            append(&mut lv, given, stripe_size);
+            let allocated = grow.allocate(&next, &request.choice)?;
+            append(&mut lv, allocated, stripe_size);
         }
         other => {
             let kind = other.map_or_else(String::new, |kind| {
@@ -154,18 +154,18 @@ fn limit_store(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     more: u32,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> Result<u32, VgChangeError> {
     let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, &lv.name) else { return Ok(more) };
     let origin = group.lv(&snapshot.origin).map_or(0, LogicalVolume::extents);
-    let most = crate::snapshot::store_extents_max(group, origin, snapshot.chunk_size);
+    let max_extents = crate::snapshot::store_extents_max(group, origin, snapshot.chunk_size);
     let old = lv.extents();
-    if old + more <= most {
+    if old + more <= max_extents {
         return Ok(more);
     }
-    let size = display_size(u64::from(most) * u64::from(group.extent_size));
-    occasion.say(format!("Reached maximum COW size {size} ({most} extents)."));
-    if most > old { Ok(most - old) } else { Err(VgChangeError::LargestStore(old)) }
+    let size = display_size(u64::from(max_extents) * u64::from(group.extent_size));
+    context.say(format!("Reached maximum COW size {size} ({max_extents} extents)."));
+    if max_extents > old { Ok(max_extents - old) } else { Err(VgChangeError::LargestStore(old)) }
 }
 
 /// `lvreduce`: reduces an LV to `extents`. The data beyond them is lost, and this function cannot tell whether it is in use. For
@@ -202,8 +202,8 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         // If the usage is unknown, assume that the store is full.
         let used = store_used.unwrap_or(size(old));
         if used > size(extents) {
-            let least = used.div_ceil(group.extent_size.into()) * u64::from(group.extent_size);
-            return Err(VgChangeError::ReduceStore(name.to_owned(), display_size(used), display_size(least)));
+            let min_sectors = used.div_ceil(group.extent_size.into()) * u64::from(group.extent_size);
+            return Err(VgChangeError::ReduceStore(name.to_owned(), display_size(used), display_size(min_sectors)));
         }
     }
     let mut lv = lv.clone();

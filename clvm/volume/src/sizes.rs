@@ -32,9 +32,9 @@ impl SizeSpec {
         self,
         group: &VolumeGroup,
         choice: &PvSelection,
-        occasion: &mut ChangeContext<'_>,
+        context: &mut ChangeContext<'_>,
     ) -> Result<u32, VgChangeError> {
-        self.count(group, choice, occasion, |hundredths| hundredths / 100)
+        self.count(group, choice, context, |hundredths| hundredths / 100)
     }
 
     /// Converts the amount to extents for resizing an existing LV. A percentage is rounded up too.
@@ -45,16 +45,16 @@ impl SizeSpec {
         self,
         group: &VolumeGroup,
         choice: &PvSelection,
-        occasion: &mut ChangeContext<'_>,
+        context: &mut ChangeContext<'_>,
     ) -> Result<u32, VgChangeError> {
-        self.count(group, choice, occasion, |hundredths| hundredths.div_ceil(100))
+        self.count(group, choice, context, |hundredths| hundredths.div_ceil(100))
     }
 
     fn count(
         self,
         group: &VolumeGroup,
         choice: &PvSelection,
-        occasion: &mut ChangeContext<'_>,
+        context: &mut ChangeContext<'_>,
         round: fn(u64) -> u64,
     ) -> Result<u32, VgChangeError> {
         let size: u64 = group.extent_size.into();
@@ -65,7 +65,7 @@ impl SizeSpec {
                 let extents = sectors.div_ceil(size);
                 if !sectors.is_multiple_of(size) {
                     let rounded = display_size(extents.saturating_mul(size));
-                    occasion.say(format!("Rounding up size to full physical extent {rounded}"));
+                    context.say(format!("Rounding up size to full physical extent {rounded}"));
                 }
                 extents
             }
@@ -80,11 +80,11 @@ impl SizeSpec {
             Ok(0) => Err(VgChangeError::NothingAsked),
             Ok(extents) if extents < u32::MAX => Ok(extents),
             _ => {
-                let most = display_size(u64::from(u32::MAX) * size);
+                let max_size = display_size(u64::from(u32::MAX) * size);
                 Err(VgChangeError::TooLarge(
                     display_size(extents.saturating_mul(size)),
                     display_size(size),
-                    most,
+                    max_size,
                 ))
             }
         }
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn sizes_are_formatted_with_binary_units() {
-        for (sectors, words) in [
+        for (sectors, expected) in [
             (0, "0 "),
             (1, "512 B"),
             (2, "1.00 KiB"),
@@ -122,7 +122,7 @@ mod tests {
             (4_184_064, "<2.00 GiB"),
             (2_097_152, "1.00 GiB"),
         ] {
-            assert_eq!(display_size(sectors), words, "{sectors}");
+            assert_eq!(display_size(sectors), expected, "{sectors}");
         }
     }
 }

@@ -68,45 +68,45 @@ pub fn store_extents_max(group: &VolumeGroup, origin_extents: u32, chunk_size: u
 /// There is not enough free space, or the origin cannot have snapshots.
 pub fn create_snapshot(
     group: &VolumeGroup,
-    wish: &CreateSnapshot<'_>,
-    occasion: &mut ChangeContext<'_>,
+    request: &CreateSnapshot<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let mut next = next(group)?;
-    let name = new_name(group, wish.name)?;
-    let origin = check_origin(group, wish.origin)?;
-    let chunk = wish.chunk_size;
+    let name = new_name(group, request.name)?;
+    let origin = check_origin(group, request.origin)?;
+    let chunk = request.chunk_size;
     if !chunk.is_power_of_two() || !(CHUNK_SIZE..=CHUNK_SIZE_MAX).contains(&chunk) {
         return Err(VgChangeError::ChunkSize(display_size(chunk.into())));
     }
-    let most = store_extents_max(group, origin.extents(), chunk);
-    let mut extents = wish.size.extents(group, &wish.choice, occasion)?;
-    if extents > most {
-        occasion
-            .say(format!("Reducing COW size {extents} extents down to maximum usable size {most} extents."));
-        extents = most;
+    let max_extents = store_extents_max(group, origin.extents(), chunk);
+    let mut extents = request.size.extents(group, &request.choice, context)?;
+    if extents > max_extents {
+        context
+            .say(format!("Reducing COW size {extents} extents down to maximum usable size {max_extents} extents."));
+        extents = max_extents;
     }
-    let least = (CHUNKS_MIN * u64::from(chunk)).div_ceil(group.extent_size.into());
-    if u64::from(extents) < least {
+    let min_extents = (CHUNKS_MIN * u64::from(chunk)).div_ceil(group.extent_size.into());
+    if u64::from(extents) < min_extents {
         let size = display_size(CHUNKS_MIN * u64::from(chunk));
-        return Err(VgChangeError::StoreSize(CHUNKS_MIN, least, size));
+        return Err(VgChangeError::StoreSize(CHUNKS_MIN, min_extents, size));
     }
     let mut flags = Flags::READ.with(&Flags::WRITE);
-    flags.set(&Flags::WRITE, !wish.is_read_only);
-    let mut store = occasion.new_lv(name, flags);
-    let is_at_most = wish.size.is_at_most();
+    flags.set(&Flags::WRITE, !request.is_read_only);
+    let mut store = context.new_lv(name, flags);
+    let is_at_most = request.size.is_at_most();
     let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, is_at_most };
-    let given = grow.allocate(&next, &wish.choice)?;
-    append(&mut store, given, 0);
+    let allocated = grow.allocate(&next, &request.choice)?;
+    append(&mut store, allocated, 0);
     let flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
-    let mut naming = occasion.new_lv(numbered(&next, "snapshot"), flags);
+    let mut link_lv = context.new_lv(numbered(&next, "snapshot"), flags);
     let snapshot = Snapshot {
         chunk_size: chunk,
         origin: origin.name.clone(),
         store: store.name.clone(),
         is_merging: false,
     };
-    naming.segments = vec![Segment::new(0, origin.extents(), SegmentKind::Snapshot(snapshot))];
-    next.lvs.extend([store, naming]);
+    link_lv.segments = vec![Segment::new(0, origin.extents(), SegmentKind::Snapshot(snapshot))];
+    next.lvs.extend([store, link_lv]);
     done(next)
 }
 

@@ -61,10 +61,10 @@ pub struct PoolLayout {
 /// There is not enough free space.
 pub fn create_pool(
     group: &VolumeGroup,
-    wish: &CreatePool<'_>,
-    occasion: &mut ChangeContext<'_>,
+    request: &CreatePool<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    create_pool_with(group, wish, PoolLayout { stripes: 1, stripe_size: 0, has_spare: true }, occasion)
+    create_pool_with(group, request, PoolLayout { stripes: 1, stripe_size: 0, has_spare: true }, context)
 }
 
 /// Like [`create_pool`], with another layout.
@@ -73,28 +73,28 @@ pub fn create_pool(
 /// There is not enough free space, or there are fewer PVs than stripes.
 pub fn create_pool_with(
     group: &VolumeGroup,
-    wish: &CreatePool<'_>,
+    request: &CreatePool<'_>,
     layout: PoolLayout,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let mut next = next(group)?;
-    let name = new_name(group, wish.name)?;
+    let name = new_name(group, request.name)?;
     let stripe_size =
-        check_stripes(group, &wish.choice, group.allocation, layout.stripes, layout.stripe_size)?;
-    let chunk = u64::from(wish.chunk_size);
+        check_stripes(group, &request.choice, group.allocation, layout.stripes, layout.stripe_size)?;
+    let chunk = u64::from(request.chunk_size);
     if !(u64::from(CHUNK_SIZE)..=u64::from(CHUNK_SIZE_MAX)).contains(&chunk)
         || !chunk.is_multiple_of(CHUNK_SIZE.into())
     {
         return Err(VgChangeError::ChunkSize(display_size(chunk)));
     }
     let extent = u64::from(group.extent_size);
-    let data_extents = wish.size.extents(group, &wish.choice, occasion)?;
-    let data_extents = round(group, data_extents, layout.stripes, occasion)?;
+    let data_extents = request.size.extents(group, &request.choice, context)?;
+    let data_extents = round(group, data_extents, layout.stripes, context)?;
     if u64::from(data_extents) * extent < chunk {
         return Err(VgChangeError::PoolSize("thin-pool"));
     }
-    let metadata_extents = match wish.metadata_size {
-        Some(size) => size.extents(group, &wish.choice, occasion)?,
+    let metadata_extents = match request.metadata_size {
+        Some(size) => size.extents(group, &request.choice, context)?,
         // 64 bytes for the mapping of each chunk.
         None => {
             let sectors = (u64::from(data_extents) * extent).div_ceil(chunk) * 64 / 512;
@@ -105,36 +105,36 @@ pub fn create_pool_with(
     let hidden = Flags::READ.with(&Flags::WRITE);
     let mut part =
         |group: &mut VolumeGroup, name: String, (extents, legs), choice: &PvSelection, is_at_most| {
-            let mut lv = occasion.new_lv(name, hidden.clone());
+            let mut lv = context.new_lv(name, hidden.clone());
             let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, is_at_most };
-            let given = grow.allocate(group, choice)?;
-            append(&mut lv, given, stripe_size);
+            let allocated = grow.allocate(group, choice)?;
+            append(&mut lv, allocated, stripe_size);
             group.lvs.push(lv.clone());
             Ok::<LogicalVolume, VgChangeError>(lv)
         };
     let spare = group.lv(SPARE_LV_NAME).map_or(0, LogicalVolume::extents);
     if spare == 0 && layout.has_spare {
-        part(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &wish.choice, false)?;
+        part(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &request.choice, false)?;
     }
     // If the data may take all remaining space, allocate the metadata first.
-    let is_at_most = wish.size.is_at_most();
+    let is_at_most = request.size.is_at_most();
     let (data_name, metadata_name) = (format!("{name}_tdata"), format!("{name}_tmeta"));
     let (data, metadata) = if is_at_most {
-        let metadata = part(&mut next, metadata_name, (metadata_extents, 1), &wish.choice, false)?;
-        (part(&mut next, data_name, (data_extents, layout.stripes), &wish.choice, true)?, metadata)
+        let metadata = part(&mut next, metadata_name, (metadata_extents, 1), &request.choice, false)?;
+        (part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, true)?, metadata)
     } else {
-        let data = part(&mut next, data_name, (data_extents, layout.stripes), &wish.choice, false)?;
-        let apart = beside(&next, &wish.choice, &data, metadata_extents);
+        let data = part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, false)?;
+        let apart = beside(&next, &request.choice, &data, metadata_extents);
         (data, part(&mut next, metadata_name, (metadata_extents, 1), &apart, false)?)
     };
-    let mut pool = occasion.new_lv(name, hidden.with(&Flags::VISIBLE));
+    let mut pool = context.new_lv(name, hidden.with(&Flags::VISIBLE));
     let kind = ThinPool {
         metadata: metadata.name.clone(),
         data: data.name.clone(),
         transaction_id: 0,
-        chunk_size: wish.chunk_size,
-        discards: wish.discards,
-        zero_new_blocks: wish.zero_new_blocks,
+        chunk_size: request.chunk_size,
+        discards: request.discards,
+        zero_new_blocks: request.zero_new_blocks,
         crop_metadata: None,
         messages: Vec::new(),
     };
@@ -151,16 +151,16 @@ fn beside(group: &VolumeGroup, choice: &PvSelection, data: &LogicalVolume, exten
     data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
     let wanted = data.extents() as usize;
     let best = choice.clone().without(&taken).pvs.into_iter().filter_map(|(pv, ranges)| {
-        let mut places: Vec<Range<u32>> =
+        let mut areas: Vec<Range<u32>> =
             ranges.into_iter().flat_map(|range| space.free(pv, range)).collect();
-        places.sort_by_key(|place| std::cmp::Reverse(place.len()));
-        let place = places.iter().rfind(|place| place.len() >= wanted).or(places.first())?.clone();
-        (place.len() >= extents as usize).then_some((pv, place))
+        areas.sort_by_key(|area| std::cmp::Reverse(area.len()));
+        let area = areas.iter().rfind(|area| area.len() >= wanted).or(areas.first())?.clone();
+        (area.len() >= extents as usize).then_some((pv, area))
     });
     // On a tie, take the last one.
-    match best.rev().min_by_key(|(_, place)| place.len().min(wanted)) {
-        Some((pv, place)) => PvSelection {
-            pvs: vec![(pv, std::iter::once(place.start..place.start + extents).collect())],
+    match best.rev().min_by_key(|(_, area)| area.len().min(wanted)) {
+        Some((pv, area)) => PvSelection {
+            pvs: vec![(pv, std::iter::once(area.start..area.start + extents).collect())],
             sites: Vec::new(),
         },
         None => choice.clone(),
@@ -202,17 +202,17 @@ fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPo
 /// The LV named as the pool is not one, or has no free device ID.
 pub fn create_thin(
     group: &VolumeGroup,
-    wish: &CreateThin<'_>,
-    occasion: &mut ChangeContext<'_>,
+    request: &CreateThin<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let mut next = next(group)?;
-    let name = new_name(group, wish.name)?;
+    let name = new_name(group, request.name)?;
     let thins = group.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {
-        SegmentKind::Thin(thin) if thin.pool == wish.pool => Some(thin.device_id),
+        SegmentKind::Thin(thin) if thin.pool == request.pool => Some(thin.device_id),
         _ => None,
     });
     // Do not reuse a device ID whose deletion is still pending.
-    let deleted = pool_mut(&mut next, wish.pool)?.messages.iter().filter_map(|message| match message {
+    let deleted = pool_mut(&mut next, request.pool)?.messages.iter().filter_map(|message| match message {
         ThinMessage::Delete(device) => Some(*device),
         ThinMessage::Create(_) => None,
     });
@@ -221,30 +221,30 @@ pub fn create_thin(
         return Err(VgChangeError::NoDeviceId);
     }
     let mut flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
-    let (extents, origin, external_origin) = match wish.content {
-        ThinSource::New(size) => (size.extents(group, &PvSelection::all(group), occasion)?, None, None),
+    let (extents, origin, external_origin) = match request.content {
+        ThinSource::New(size) => (size.extents(group, &PvSelection::all(group), context)?, None, None),
         ThinSource::Snapshot(origin) => {
             let no_lv = || VgChangeError::NoLv(origin.to_owned(), group.name.clone());
             let lv = group.lv(origin).ok_or_else(no_lv)?;
             let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-                return Err(VgChangeError::Origin("volumes outside of the pool"));
+                return Err(VgChangeError::Origin("volumes outside the pool"));
             };
-            if thin.pool != wish.pool || lv.flags.has(&Flags::LOCKED) {
-                return Err(VgChangeError::Origin("volumes of another pool, or locked ones"));
+            if thin.pool != request.pool || lv.flags.has(&Flags::LOCKED) {
+                return Err(VgChangeError::Origin("locked volumes or volumes in another pool"));
             }
             flags.set(&Flags::ACTIVATION_SKIP, true);
             (lv.extents(), Some(origin.to_owned()), thin.external_origin.clone())
         }
     };
-    let mut lv = occasion.new_lv(name.clone(), flags);
-    let pool = pool_mut(&mut next, wish.pool)?;
+    let mut lv = context.new_lv(name.clone(), flags);
+    let pool = pool_mut(&mut next, request.pool)?;
     let transaction_id = pool.transaction_id;
     if pool.messages.is_empty() {
         pool.transaction_id += 1;
     }
     pool.messages.push(ThinMessage::Create(name));
     let thin =
-        Thin { pool: wish.pool.to_owned(), transaction_id, device_id, external_origin, origin, merge: None };
+        Thin { pool: request.pool.to_owned(), transaction_id, device_id, external_origin, origin, merge: None };
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Thin(thin))];
     next.lvs.push(lv);
     done(next)
@@ -275,7 +275,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
     let no_origin = || VgChangeError::NoOrigin(format!("{}/{name}", group.name));
     let origin = thin(group, name).and_then(|thin| thin.origin.as_deref()).ok_or_else(no_origin)?;
-    let place = group.lvs.iter().position(|lv| lv.name == origin).ok_or_else(no_origin)?;
+    let origin_index = group.lvs.iter().position(|lv| lv.name == origin).ok_or_else(no_origin)?;
     crate::remove::remove_one(&mut next, origin)?;
     let snapshot = next.lvs.iter().position(|lv| lv.name == name).ok_or_else(no_origin)?;
     let segments = next.lvs.remove(snapshot).segments;
@@ -286,8 +286,8 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
             thin.origin = Some(origin.to_owned());
         }
     }
-    let at = place.min(next.lvs.len());
-    next.lvs.insert(at, LogicalVolume { segments, ..group.lvs[place].clone() });
+    let at = origin_index.min(next.lvs.len());
+    next.lvs.insert(at, LogicalVolume { segments, ..group.lvs[origin_index].clone() });
     done(next)
 }
 

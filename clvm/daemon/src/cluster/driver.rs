@@ -59,7 +59,7 @@ impl Drop for SharedVolumes {
         if let Some(thread) = self.thread.take()
             && thread.join().is_none()
         {
-            tracing::error!("the cluster's part of the volumes panicked");
+            tracing::error!("the volume manager's cluster thread panicked");
         }
     }
 }
@@ -148,7 +148,7 @@ struct WorkerJob {
 
 /// Performs a task that another node requested.
 fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(), VolumeError> {
-    let uuid = |text: &str| text.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{text}: {e}")));
+    let uuid = |text: &str| text.parse::<Uuid>().map_err(|e| VolumeError::new(format!("invalid UUID {text}: {e}")));
     match task {
         VolumeTask::Suspend { group, volumes: names } => {
             let names = names.iter().map(|name| uuid(name)).collect::<Result<Vec<Uuid>, VolumeError>>()?;
@@ -190,7 +190,7 @@ impl SharedVolumesDriver {
                 Ok(DriverInput::Done(requester, result)) => self
                     .machine
                     .as_ref()
-                    .and_then(|(machine, ..)| machine.done(requester, result.map_err(|e| e.words)))
+                    .and_then(|(broadcaster, ..)| broadcaster.done(requester, result.map_err(|e| e.words)))
                     .into_iter()
                     .collect(),
                 Ok(DriverInput::Joined) | Err(RecvTimeoutError::Timeout) => Vec::new(),
@@ -224,7 +224,7 @@ impl SharedVolumesDriver {
             }
         };
         if let Err(e) = task::detach("volumes-group", body) {
-            return tracing::error!("volumes of the cluster cannot be used: {e}");
+            return tracing::error!(error = %e, "cannot start the process group reader; shared volumes are unavailable");
         }
         let start = member.incarnation.0;
         self.machine = Some((Broadcaster::new(member.node, start), Arc::clone(&group), member.node));
@@ -232,13 +232,13 @@ impl SharedVolumesDriver {
     }
 
     fn handle_event(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
-        let Some((machine, group, me)) = &mut self.machine else { return Vec::new() };
-        let actions = machine.hear(event);
+        let Some((broadcaster, group, me)) = &mut self.machine else { return Vec::new() };
+        let actions = broadcaster.hear(event);
         match event {
             GroupEvent::Members(members) => {
                 *lock(&self.link.nodes) = (me.0, members.all.iter().map(|node| node.0).collect());
                 self.volumes.members_changed(&match (members.left.first(), members.joined.first()) {
-                    (Some(node), _) => format!("node {node} was lost"),
+                    (Some(node), _) => format!("node {node} failed or became unreachable"),
                     (None, Some(incarnation)) => format!("node {} has joined the cluster", incarnation.node),
                     (None, None) => "a node has left the cluster".to_owned(),
                 });
@@ -270,10 +270,10 @@ impl SharedVolumesDriver {
 
     /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
     fn send_pending_updates(&mut self) -> Vec<BroadcastAction> {
-        let Some((machine, ..)) = &mut self.machine else { return Vec::new() };
+        let Some((broadcaster, ..)) = &mut self.machine else { return Vec::new() };
         let mut actions = Vec::new();
         self.pending_reloads.retain(|group| {
-            let request = machine.ask(&VolumeTask::Reload { group: group.clone() });
+            let request = broadcaster.ask(&VolumeTask::Reload { group: group.clone() });
             request.map(|(_, action)| actions.push(action)).is_err()
         });
         actions
@@ -285,7 +285,7 @@ impl SharedVolumesDriver {
         reply_sender: SyncSender<Result<NodeErrors, RequestError>>,
     ) -> Vec<BroadcastAction> {
         let request = match &mut self.machine {
-            Some((machine, ..)) => machine.ask(task).map_err(RequestError::Rejected),
+            Some((broadcaster, ..)) => broadcaster.ask(task).map_err(RequestError::Rejected),
             None => Err(RequestError::NotJoined(JoinError::NoCluster)),
         };
         match request {
@@ -293,12 +293,12 @@ impl SharedVolumesDriver {
                 self.outstanding.insert(number, (reply_sender, Instant::now() + PEER_REPLY_TIMEOUT));
                 vec![action]
             }
-            Err(why) => {
+            Err(reason) => {
                 if let (VolumeTask::Reload { group }, true) = (task, self.machine.is_some()) {
                     self.pending_reloads.insert(group.clone());
                 }
                 // The requester is waiting for this reply.
-                let _ = reply_sender.try_send(Err(why));
+                let _ = reply_sender.try_send(Err(reason));
                 Vec::new()
             }
         }
@@ -307,16 +307,16 @@ impl SharedVolumesDriver {
     fn perform(&mut self, actions: Vec<BroadcastAction>) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
-            let Some((machine, group, me)) = &self.machine else { return };
+            let Some((broadcaster, group, me)) = &self.machine else { return };
             match action {
                 BroadcastAction::Send(message) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
-                        tracing::error!("volumes of the cluster: {e}");
+                        tracing::error!(error = %e, "cannot send a volume message to the cluster");
                     }
                 }
                 // The requesting node has already done its own part.
                 BroadcastAction::Do(Some(requester), _) if requester.node == *me => {
-                    actions.extend(machine.done(requester, Ok(())));
+                    actions.extend(broadcaster.done(requester, Ok(())));
                 }
                 BroadcastAction::Do(requester, task) => actions.extend(self.dispatch(requester, task)),
                 BroadcastAction::Answered(number, errors) => {
@@ -325,7 +325,7 @@ impl SharedVolumesDriver {
                         let _ = reply_sender.try_send(Ok(errors));
                     }
                 }
-                BroadcastAction::GiveUp(why) => self.give_up(&why),
+                BroadcastAction::GiveUp(reason) => self.give_up(&reason),
             }
         }
     }
@@ -341,29 +341,29 @@ impl SharedVolumesDriver {
             // If the queue is full, the next marker covers this one.
             let _ = self.suspend_jobs.try_send(WorkerJob { epoch, position, task: None });
         }
-        let why = match refused? {
-            TrySendError::Full(_) => format!("{JOBS_MAX} tasks of other nodes wait here already"),
-            TrySendError::Disconnected(_) => "a thread of the volumes has ended".to_owned(),
+        let reason = match refused? {
+            TrySendError::Full(_) => format!("the task queue is full: {JOBS_MAX} tasks from other nodes are already waiting"),
+            TrySendError::Disconnected(_) => "a volume worker thread has exited".to_owned(),
         };
-        tracing::error!("volumes of the cluster: {why}");
-        let (machine, ..) = self.machine.as_ref()?;
-        machine.done(requester?, Err(why))
+        tracing::error!(error = %reason, "cannot queue a volume task from another node");
+        let (broadcaster, ..) = self.machine.as_ref()?;
+        broadcaster.done(requester?, Err(reason))
     }
 
     /// Stops using the volumes and releases their locks, so that other nodes can use them without this node.
-    fn give_up(&mut self, why: &str) {
+    fn give_up(&mut self, reason: &str) {
         let Some((_, group, _)) = &self.machine else { return };
         self.disconnect();
         self.link.epoch.fetch_add(1, Ordering::AcqRel);
         // The other nodes resume their volumes on their own once this node is fenced.
         self.pending_reloads.clear();
-        self.volumes.give_up(why);
+        self.volumes.give_up(reason);
         for claim in std::mem::take(&mut *lock(&self.link.claims)).into_values() {
             // If the lockspace is lost, its locks are already gone.
             if let Ok(manager) = self.link.manager() {
                 let (lockspace, lock) = claim.lock;
                 if let Err(e) = manager.unlock(&HeldLockRef { lockspace, lock, value: None }) {
-                    tracing::debug!("cannot release a volume lock after eviction: {e}");
+                    tracing::debug!(error = %e, "cannot release a volume lock after eviction");
                 }
             }
         }
@@ -373,12 +373,12 @@ impl SharedVolumesDriver {
 
     /// Fails the requests whose deadline has passed, naming the nodes that have not replied.
     fn fail_expired_requests(&mut self) {
-        let Some((machine, ..)) = &self.machine else { return };
+        let Some((broadcaster, ..)) = &self.machine else { return };
         let now = Instant::now();
         let expired: Vec<u64> =
             self.outstanding.iter().filter(|(_, (_, end))| *end <= now).map(|(number, _)| *number).collect();
         for number in expired {
-            let missing = machine.missing(number);
+            let missing = broadcaster.missing(number);
             if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
                 // The requester may have stopped waiting.
                 let _ = reply_sender.try_send(Err(RequestError::TimedOut { missing }));

@@ -30,12 +30,12 @@ pub enum RequestError {
     NotJoined(JoinError),
     #[error(transparent)]
     Rejected(BroadcastError),
-    #[error("this node is out of its cluster")]
+    #[error("this node is disconnected from its cluster")]
     Disconnected,
-    #[error("the cluster's part of the volumes has ended")]
+    #[error("the volume manager's cluster thread has exited")]
     Stopped,
     #[error(
-        "node {} has not answered for {} s: where it is lost, it has to be fenced first (`fence_tool ls`)",
+        "no reply from node {} within {} s; a failed node must be fenced first (see `fence_tool ls`)",
         .missing.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", "),
         PEER_REPLY_TIMEOUT.as_secs()
     )]
@@ -123,16 +123,16 @@ impl VolumeClusterLink {
         let (reply_sender, replies) = sync_channel(1);
         let mut input = DriverInput::Request(task, reply_sender);
         while let Err(refused) = self.inbox.try_send(input) {
-            let TrySendError::Full(again) = refused else { return Err(RequestError::Stopped) };
+            let TrySendError::Full(unsent) = refused else { return Err(RequestError::Stopped) };
             if self.is_disconnected() {
                 return Err(RequestError::Disconnected);
             }
-            input = again;
+            input = unsent;
             std::thread::sleep(POLL_INTERVAL);
         }
         loop {
             match replies.recv_timeout(POLL_INTERVAL) {
-                Ok(answer) => return answer,
+                Ok(reply) => return reply,
                 Err(RecvTimeoutError::Disconnected) => return Err(RequestError::Stopped),
                 Err(RecvTimeoutError::Timeout) if self.is_disconnected() => {
                     return Err(RequestError::Disconnected);
@@ -146,7 +146,7 @@ impl VolumeClusterLink {
     pub fn broadcast_and_report(&self, task: VolumeTask) -> Vec<String> {
         match self.request(task) {
             Ok(errors) => {
-                errors.into_iter().map(|(node, why)| format!("Error on node {node}: {why}")).collect()
+                errors.into_iter().map(|(node, reason)| format!("Error on node {node}: {reason}")).collect()
             }
             Err(error) => vec![error.to_string()],
         }
@@ -160,8 +160,8 @@ impl VolumeClusterLink {
                 lock(&self.suspended).is_some_and(|since| since.elapsed() >= SUSPENSION_TIMEOUT);
             let error = match self.host.membership() {
                 ClusterMembership::NoCluster => return Ok(false),
-                ClusterMembership::NoQuorum(why) if has_lost_quorum => return Err(JoinError::NoQuorum(why)),
-                ClusterMembership::NoQuorum(why) => JoinError::NoQuorum(why),
+                ClusterMembership::NoQuorum(reason) if has_lost_quorum => return Err(JoinError::NoQuorum(reason)),
+                ClusterMembership::NoQuorum(reason) => JoinError::NoQuorum(reason),
                 ClusterMembership::Quorate => JoinError::NotAdmitted,
             };
             self.wake();

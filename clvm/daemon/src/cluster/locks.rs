@@ -20,14 +20,14 @@ impl VolumeClusterLink {
     /// failed node's locks become free once it is fenced.
     fn acquire_lock_with_retry<T>(
         &self,
-        (space, name): &LockName,
+        (lockspace, name): &LockName,
         (own, timeout): (Option<u64>, Duration),
         attempt: impl Fn(&LockManager, Duration) -> Result<T, LockManagerError>,
     ) -> Result<T, VolumeError> {
         let manager = self.manager()?;
-        let others = || {
+        let other_holders = || {
             let me = manager.me().0;
-            let mut holders = manager.why(space, name).map(|why| why.holders).unwrap_or_default();
+            let mut holders = manager.why(lockspace, name).map(|contention| contention.holders).unwrap_or_default();
             holders.retain(|party| (party.node, Some(party.lock)) != (me, own));
             holders
         };
@@ -39,18 +39,18 @@ impl VolumeClusterLink {
                 {
                     std::thread::sleep(POLL_INTERVAL);
                 }
-                taken => break taken,
+                result => break result,
             }
         };
-        let taken = match first {
-            Err(LockManagerError::Busy(_)) if others().iter().any(|party| party.is_lost) => {
+        let result = match first {
+            Err(LockManagerError::Busy(_)) if other_holders().iter().any(|party| party.is_lost) => {
                 attempt(&manager, PEER_REPLY_TIMEOUT)
             }
-            taken => taken,
+            result => result,
         };
-        taken.map_err(|error| match error {
+        result.map_err(|error| match error {
             LockManagerError::Busy(_) => {
-                VolumeError::busy(format!("in use on {}", LockParty::describe_first_holder(&others())))
+                VolumeError::busy(format!("in use on {}", LockParty::describe_first_holder(&other_holders())))
             }
             error => VolumeError::new(error.to_string()),
         })
@@ -58,7 +58,7 @@ impl VolumeClusterLink {
 
     /// Checks the lease, because a node that was paused may receive the grant of a lock that others now hold.
     fn check(&self) -> Result<(), VolumeError> {
-        let message = "this node may not act: its side of the cluster has no quorum";
+        let message = "this node's cluster partition has no quorum";
         if self.wait_for_valid_lease() { Ok(()) } else { Err(VolumeError::new(message)) }
     }
 
@@ -89,9 +89,9 @@ impl VolumeClusterLink {
             return Ok(is_held);
         }
         self.check().inspect_err(|_| {
-            let back = self.manager().map(|manager| convert(&manager, old, Duration::ZERO));
-            if !matches!(back, Ok(Ok(_))) {
-                tracing::warn!("a lock of the volumes excludes others without need until it is given up");
+            let reverted = self.manager().map(|manager| convert(&manager, old, Duration::ZERO));
+            if !matches!(reverted, Ok(Ok(_))) {
+                tracing::warn!("cannot restore the mode of a volume lock; it blocks other nodes unnecessarily until it is released");
             }
         })?;
         Ok(is_held)
@@ -104,7 +104,7 @@ impl VolumeClusterLink {
             result => result,
         };
         if let Err(e) = self.manager().and_then(|m| unlock(&m).map_err(|e| VolumeError::new(e.to_string()))) {
-            tracing::warn!("a lock of the volumes is not given up: {e}");
+            tracing::warn!(error = %e, "cannot release a volume lock");
         }
     }
 }

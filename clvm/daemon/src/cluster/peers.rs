@@ -51,8 +51,8 @@ impl PeerNodes for ClusterPeers {
         match self.0.request(VolumeTask::Suspend { group: group.to_string(), volumes }) {
             Ok(errors) if errors.is_empty() && self.0.wait_for_valid_lease() => Ok(()),
             Ok(errors) => Err(VolumeError::new(errors.first().map_or_else(
-                || "this node may not act: its side of the cluster has no quorum".to_owned(),
-                |(node, why)| format!("node {node} cannot follow the change: {why}"),
+                || "this node's cluster partition has no quorum".to_owned(),
+                |(node, reason)| format!("node {node} cannot suspend its volumes for the change: {reason}"),
             ))),
             Err(error) => Err(VolumeError::new(error.to_string())),
         }
@@ -90,28 +90,28 @@ impl PeerNodes for ClusterPeers {
     ) -> Result<Option<bool>, VolumeError> {
         let (key, name) = ((group.uuid, volume.uuid), lock_names(group, Some(volume)));
         let mode = |is_exclusive: bool| if is_exclusive { Mode::Ex } else { Mode::Cr };
-        let known = lock(&self.0.claims).get(&key).cloned();
-        let before = known.as_ref().map(|known| known.is_exclusive);
+        let existing = lock(&self.0.claims).get(&key).cloned();
+        let before = existing.as_ref().map(|existing| existing.is_exclusive);
         if before == Some(is_exclusive) {
             return Ok(before);
         }
-        let converted = known.map_or(Ok(None), |known| {
-            let modes = (mode(known.is_exclusive), mode(is_exclusive));
-            let is_held = self.0.convert(&name, known.lock.1, modes)?;
+        let converted = existing.map_or(Ok(None), |existing| {
+            let modes = (mode(existing.is_exclusive), mode(is_exclusive));
+            let is_held = self.0.convert(&name, existing.lock.1, modes)?;
             if !is_held {
                 lock(&self.0.claims).remove(&key);
             }
-            Ok(is_held.then_some(known.lock))
+            Ok(is_held.then_some(existing.lock))
         });
-        let taken = converted.and_then(|lock| match lock {
+        let acquired = converted.and_then(|lock| match lock {
             Some(lock) => Ok(lock),
             None => self.0.lock(&name, mode(is_exclusive), Duration::ZERO),
         });
-        let taken = taken.map_err(|e: VolumeError| {
+        let acquired = acquired.map_err(|e: VolumeError| {
             let message = format!("Logical volume {}/{} is {}", group.name, volume.name, e.words);
             VolumeError { words: message, ..e }
         })?;
-        lock(&self.0.claims).insert(key, VolumeLock { lock: taken, is_exclusive });
+        lock(&self.0.claims).insert(key, VolumeLock { lock: acquired, is_exclusive });
         Ok(before)
     }
 
@@ -123,16 +123,16 @@ impl PeerNodes for ClusterPeers {
 
     fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
         let (lockspace, _) = lock_names(group, None);
-        let taken = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
-        let taken =
-            taken.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
-        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), taken)))
+        let acquired = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
+        let acquired =
+            acquired.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), acquired)))
     }
 
     fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
-        let taken = self.0.lock(&lock_names(group, None), Mode::Ex, GROUP_LOCK_TIMEOUT);
-        let taken =
-            taken.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
-        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), taken)))
+        let acquired = self.0.lock(&lock_names(group, None), Mode::Ex, GROUP_LOCK_TIMEOUT);
+        let acquired =
+            acquired.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), acquired)))
     }
 }

@@ -38,8 +38,8 @@ pub(super) fn head(text: &str) -> Option<(&str, EntryHead<'_>)> {
 #[inline(always)]
 fn value(text: &str) -> Option<(&str, Value<'_>)> {
     if let Some(inside) = text.strip_prefix('"') {
-        let (letters, after) = inside.split_at_checked(quote(inside.as_bytes())?)?;
-        return Some((after.strip_prefix('"')?, Value::Text(letters.into())));
+        let (contents, after) = inside.split_at_checked(quote(inside.as_bytes())?)?;
+        return Some((after.strip_prefix('"')?, Value::Text(contents.into())));
     }
     let (mut number, mut end) = (0, 0);
     let bytes = text.as_bytes();
@@ -47,8 +47,8 @@ fn value(text: &str) -> Option<(&str, Value<'_>)> {
         (number, end) = (number * 10 + i64::from(bytes[end] - b'0'), end + 1);
     }
     let is_plain = end == 1 || end > 1 && bytes[0] != b'0';
-    let is_over = matches!(bytes.get(end)?, b'\n' | b',' | b']');
-    (is_plain && is_over).then(|| (&text[end..], Value::Int(number)))
+    let is_terminated = matches!(bytes.get(end)?, b'\n' | b',' | b']');
+    (is_plain && is_terminated).then(|| (&text[end..], Value::Int(number)))
 }
 
 /// Finds the first quote or backslash, eight bytes at a time. It does not search the last few bytes of the text.
@@ -72,14 +72,14 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
     if let Some(after) = inside.strip_prefix(']') {
         return Some((after, Item::List { values: Vec::new(), per_line: 0 }));
     }
-    let (is_broken, mut rest) = inside.strip_prefix('\n').map_or((false, inside), |rest| (true, rest));
+    let (is_multiline, mut rest) = inside.strip_prefix('\n').map_or((false, inside), |rest| (true, rest));
     let mut values = Vec::with_capacity(4);
     loop {
         let (after, value) = value(rest)?;
         values.push(value);
         match after.strip_prefix(", ") {
             Some(next) => rest = next,
-            None if is_broken => {
+            None if is_multiline => {
                 let per_line = u8::try_from(values.len()).ok()?;
                 return Some((after.strip_prefix("\n]")?, Item::List { values, per_line }));
             }
@@ -91,7 +91,7 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
 /// Whether the grammar gives the same result for whatever the fast path accepts.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn matches_grammar(text: &str) -> bool {
-    head(text).is_none_or(|usual| super::grammar::head(text) == Ok(usual))
+    head(text).is_none_or(|parsed| super::grammar::head(text) == Ok(parsed))
 }
 
 #[cfg(test)]

@@ -39,8 +39,8 @@ impl<I> ParseError<I> for SyntaxError {
 
 pub(super) type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
-pub(super) fn wrong<T>(what: impl Into<Cow<'static, str>>) -> Result<T, Err<SyntaxError>> {
-    Err(Err::Failure(SyntaxError(what.into())))
+pub(super) fn wrong<T>(message: impl Into<Cow<'static, str>>) -> Result<T, Err<SyntaxError>> {
+    Err(Err::Failure(SyntaxError(message.into())))
 }
 
 /// The start of an entry: a section or a field.
@@ -60,7 +60,7 @@ pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
         return Ok((inside, EntryHead::Section(key)));
     }
     let Some(after) = after.strip_prefix('=') else {
-        return wrong(format!("{} is followed by neither = nor {{", shown(&key)));
+        return wrong(format!("expected = or {{ after {}", shown(&key)));
     };
     let (after, item) = preceded(blanks, alt((list, value.map(Item::Value)))).parse(after)?;
     Ok((after, EntryHead::Field(key, item, is_compact_syntax)))
@@ -69,8 +69,8 @@ pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
 fn key(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let bare = word(b"#={}\"'").map(Cow::Borrowed);
     match alt((bare, string, plain_string)).parse(text) {
-        Ok((_, key)) if key.is_empty() => wrong("a key has no letters"),
-        Err(Err::Error(_)) => wrong(format!("a key is expected, not {}", shown(text))),
+        Ok((_, key)) if key.is_empty() => wrong("empty key"),
+        Err(Err::Error(_)) => wrong(format!("expected a key, found {}", shown(text))),
         parsed => parsed,
     }
 }
@@ -108,7 +108,7 @@ fn value(text: &str) -> ParseResult<'_, Value<'_>> {
         Some(b'+' | b'-' | b'.' | b'0'..=b'9') => number(text),
         _ => match word(b"#={}[],\"'").parse(text) {
             Ok((after, word)) => Ok((after, Value::Text(word.into()))),
-            Err(_) => wrong(format!("a value is expected, not {}", shown(text))),
+            Err(_) => wrong(format!("expected a value, found {}", shown(text))),
         },
     }
 }
@@ -125,7 +125,7 @@ fn number(text: &str) -> ParseResult<'_, Value<'_>> {
     let radix = if digits.trim_start_matches(['+', '-']).starts_with('0') { 8 } else { 10 };
     match i64::from_str_radix(digits, radix) {
         Ok(value) => Ok((after, Value::Int(value))),
-        Err(_) => wrong(format!("{} is no number below 2^63", shown(digits))),
+        Err(_) => wrong(format!("invalid number {}: expected an integer below 2^63", shown(digits))),
     }
 }
 
@@ -137,7 +137,7 @@ fn float<'t>(
         Ok((after, digits)) if digits.contains(|c: char| c.is_ascii_digit()) => {
             Ok((after, Value::Float(digits.into())))
         }
-        _ => wrong(format!("{} is no number", shown(text))),
+        _ => wrong(format!("invalid number {}", shown(text))),
     }
 }
 
@@ -151,24 +151,24 @@ fn string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     match bytes.iter().position(is_special) {
         Some(end) if bytes[end] == b'"' => Ok((&inside[end + 1..], inside[..end].into())),
         Some(_) => escaped(inside),
-        None => wrong("a string has no \" at its end"),
+        None => wrong("unterminated string: missing closing \""),
     }
 }
 
 fn escaped(inside: &str) -> ParseResult<'_, Cow<'_, str>> {
-    let (mut text, mut letters) = (String::new(), inside.chars());
-    while let Some(letter) = letters.next() {
-        match letter {
-            '"' => return Ok((letters.as_str(), text.into())),
-            '\\' => match letters.next() {
+    let (mut text, mut chars) = (String::new(), inside.chars());
+    while let Some(character) = chars.next() {
+        match character {
+            '"' => return Ok((chars.as_str(), text.into())),
+            '\\' => match chars.next() {
                 Some(quoted @ ('"' | '\\')) => text.push(quoted),
                 Some(other) => text.extend(['\\', other]),
                 None => break,
             },
-            _ => text.push(letter),
+            _ => text.push(character),
         }
     }
-    wrong("a string has no \" at its end")
+    wrong("unterminated string: missing closing \"")
 }
 
 fn plain_string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
@@ -179,7 +179,7 @@ fn plain_string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
 /// Parses `[value, value]`. The first line with values determines the number of values per line.
 fn list(text: &str) -> ParseResult<'_, Item<'_>> {
     let (mut rest, _) = char('[').parse(text)?;
-    let is_broken = rest.trim_start_matches([' ', '\t']).starts_with('\n');
+    let is_multiline = rest.trim_start_matches([' ', '\t']).starts_with('\n');
     let (mut values, mut per_line) = (Vec::new(), 0);
     loop {
         let (after, ()) = blanks(rest)?;
@@ -190,7 +190,7 @@ fn list(text: &str) -> ParseResult<'_, Item<'_>> {
         let after = after.trim_start_matches([' ', '\t']);
         values.push(value);
         rest = after.strip_prefix(',').unwrap_or(after);
-        if is_broken && per_line == 0 && rest.trim_start_matches([' ', '\t']).starts_with('\n') {
+        if is_multiline && per_line == 0 && rest.trim_start_matches([' ', '\t']).starts_with('\n') {
             per_line = u8::try_from(values.len()).unwrap_or(u8::MAX);
         }
     }

@@ -45,10 +45,10 @@ impl CalendarTime {
     }
 }
 
-/// Appends two-digit numbers separated by `sign`. This must be fast, because a backup has a date for each LV.
-fn push_pairs(out: &mut String, sign: char, numbers: &[i64]) {
+/// Appends two-digit numbers separated by `separator`. This must be fast, because a backup has a date for each LV.
+fn push_pairs(out: &mut String, separator: char, numbers: &[i64]) {
     for (at, number) in numbers.iter().enumerate() {
-        out.extend((at > 0).then_some(sign));
+        out.extend((at > 0).then_some(separator));
         out.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit as u8)));
     }
 }
@@ -76,21 +76,21 @@ impl LocalTime {
 
     /// Formats a time like `date`: `Mon Dec 21 14:37:35 2026`.
     pub fn long(self, seconds: u64) -> String {
-        let (moment, mut time) = (self.moment(seconds), String::new());
-        moment.push_time(&mut time);
-        let CalendarTime { year, month, day, weekday, .. } = moment;
+        let (calendar, mut time) = (self.moment(seconds), String::new());
+        calendar.push_time(&mut time);
+        let CalendarTime { year, month, day, weekday, .. } = calendar;
         format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
     }
 
     /// Formats a time with its UTC offset: `2026-12-21 14:37:35 +0000`.
     pub fn short(self, seconds: u64) -> String {
-        let (moment, mut out) = (self.moment(seconds), String::with_capacity(32));
+        let (calendar, mut out) = (self.moment(seconds), String::with_capacity(32));
         let minutes = i64::from(self.offset_seconds.unsigned_abs() / 60);
-        let written = write!(out, "{}-", moment.year);
-        debug_assert!(written.is_ok(), "a string takes all");
-        push_pairs(&mut out, '-', &[moment.month as i64 + 1, moment.day]);
+        let written = write!(out, "{}-", calendar.year);
+        debug_assert!(written.is_ok(), "writing to a String cannot fail");
+        push_pairs(&mut out, '-', &[calendar.month as i64 + 1, calendar.day]);
         out.push(' ');
-        moment.push_time(&mut out);
+        calendar.push_time(&mut out);
         out.push_str(if self.offset_seconds < 0 { " -" } else { " +" });
         [minutes / 60, minutes % 60].into_iter().for_each(|number| push_pairs(&mut out, ' ', &[number]));
         out
@@ -251,7 +251,7 @@ impl<'u> TextPrinter<'u> {
     }
 
     /// Appends a comment to the last line. The on-disk form has no such comments.
-    pub fn remark(&mut self, words: impl FnOnce(LocalTime) -> String) {
+    pub fn remark(&mut self, comment: impl FnOnce(LocalTime) -> String) {
         let TextFormat::Backup(local) = self.form else { return };
         let line = self.out.trim_end_matches('\n').len();
         self.out.truncate(line);
@@ -266,7 +266,7 @@ impl<'u> TextPrinter<'u> {
             }
         }
         self.out.push_str("# ");
-        self.out.push_str(&words(local));
+        self.out.push_str(&comment(local));
         self.out.push('\n');
     }
 
@@ -278,7 +278,7 @@ impl<'u> TextPrinter<'u> {
     /// Writes a line, or the rest of one, that is the same in both forms.
     pub fn line(&mut self, line: std::fmt::Arguments<'_>) {
         let written = writeln!(self.out, "{line}");
-        debug_assert!(written.is_ok(), "a string takes all");
+        debug_assert!(written.is_ok(), "writing to a String cannot fail");
     }
 
     pub fn push_number(&mut self, number: i128) {
@@ -302,11 +302,11 @@ impl<'u> TextPrinter<'u> {
     pub fn push_text(&mut self, text: &str) {
         self.out.push('"');
         if text.bytes().fold(false, |any, byte| any | (byte == b'"') | (byte == b'\\')) {
-            for letter in text.chars() {
-                if letter == '"' || letter == '\\' {
+            for character in text.chars() {
+                if character == '"' || character == '\\' {
                     self.out.push('\\');
                 }
-                self.out.push(letter);
+                self.out.push(character);
             }
         } else {
             self.out.push_str(text);
@@ -345,8 +345,8 @@ impl<'u> TextPrinter<'u> {
         }
         if entry.key == COMMENT {
             self.out.push_str(COMMENT);
-            if let Item::Value(Value::Text(words)) = &entry.item {
-                self.out.push_str(words);
+            if let Item::Value(Value::Text(comment)) = &entry.item {
+                self.out.push_str(comment);
             }
             return self.out.push('\n');
         }
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(utc.short(951_782_400), "2000-02-29 00:00:00 +0000");
         assert_eq!(LocalTime { offset_seconds: -12600 }.short(951_782_400), "2000-02-28 20:30:00 -0330");
         assert!(!utc.long(u64::MAX).is_empty());
-        for (sectors, words) in [
+        for (sectors, comment) in [
             (0, "0 Kilobytes"),
             (1, "0.5 Kilobytes"),
             (2048, "1024 Kilobytes"),
@@ -437,7 +437,7 @@ mod tests {
             (2_093_056, "1022 Megabytes"),
             (7_331_840, "3.49609 Gigabytes"),
         ] {
-            assert_eq!(format_size_comment(sectors), words);
+            assert_eq!(format_size_comment(sectors), comment);
         }
     }
 }

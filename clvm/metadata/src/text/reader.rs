@@ -33,15 +33,15 @@ impl<'t> TextReader<'t> {
     }
 
     /// Creates an error at the last entry that was read.
-    pub fn error(&self, what: impl Into<String>) -> TextError {
+    pub fn error(&self, message: impl Into<String>) -> TextError {
         let read = &self.text.as_bytes()[..self.text.len() - self.rest.len()];
-        TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), what: what.into() }
+        TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), what: message.into() }
     }
 
     /// Reads the next item. It is inlined so that the result is not moved through memory, which dominated the parse time.
     #[inline(always)]
     pub fn next(&mut self) -> Result<ParseEvent<'t>, TextError> {
-        let (place, start) = match self.rest.as_bytes() {
+        let (position, start) = match self.rest.as_bytes() {
             [b'\n', b'\n', ..] => (LinePosition::Spaced, &self.rest[2..]),
             [b'\n', ..] => (LinePosition::Next, &self.rest[1..]),
             _ => return self.any(),
@@ -64,7 +64,7 @@ impl<'t> TextReader<'t> {
             }
             None => return self.any(),
         };
-        (self.rest, self.place) = (after, place);
+        (self.rest, self.place) = (after, position);
         Ok(next)
     }
 
@@ -81,29 +81,29 @@ impl<'t> TextReader<'t> {
         };
         self.rest = start;
         if start.starts_with('#')
-            && let Ok((after, words)) = comment(start)
+            && let Ok((after, comment_text)) = comment(start)
         {
             (self.rest, self.is_compact_syntax) = (after, false);
-            return Ok(ParseEvent::Field(COMMENT.into(), Item::Value(Value::Text(words.into()))));
+            return Ok(ParseEvent::Field(COMMENT.into(), Item::Value(Value::Text(comment_text.into()))));
         }
         if self.place == LinePosition::Same {
             self.place = LinePosition::Next;
         }
         if start.is_empty() && self.depth > 0 {
-            return Err(self.error("the text ends within a section; } ends it"));
+            return Err(self.error("unexpected end of text inside a section: missing }"));
         }
         if start.is_empty() {
             return Ok(ParseEvent::End);
         }
         if let Some(after) = start.strip_prefix('}') {
             if self.depth == 0 {
-                return Err(self.error("} where no section is open"));
+                return Err(self.error("unexpected } outside a section"));
             }
             self.depth -= 1;
             self.rest = after;
             return Ok(ParseEvent::End);
         }
-        let (after, head) = head(start).map_err(|e| self.said(e))?;
+        let (after, head) = head(start).map_err(|e| self.to_text_error(e))?;
         self.rest = after;
         match head {
             EntryHead::Field(key, item, is_compact_syntax) => {
@@ -111,7 +111,7 @@ impl<'t> TextReader<'t> {
                 Ok(ParseEvent::Field(key, item))
             }
             EntryHead::Section(_) if self.depth == DEPTH_MAX => {
-                Err(self.error(format!("more than {DEPTH_MAX} sections within each other")))
+                Err(self.error(format!("sections are nested more than {DEPTH_MAX} deep")))
             }
             EntryHead::Section(key) => {
                 self.depth += 1;
@@ -120,10 +120,10 @@ impl<'t> TextReader<'t> {
         }
     }
 
-    fn said(&self, error: Err<SyntaxError>) -> TextError {
+    fn to_text_error(&self, error: Err<SyntaxError>) -> TextError {
         match error {
-            Err::Error(wrong) | Err::Failure(wrong) => self.error(wrong.0),
-            Err::Incomplete(_) => self.error("the text is not whole"),
+            Err::Error(syntax_error) | Err::Failure(syntax_error) => self.error(syntax_error.0),
+            Err::Incomplete(_) => self.error("unexpected end of text"),
         }
     }
 
@@ -141,13 +141,13 @@ impl<'t> TextReader<'t> {
 
     /// Converts the last item to a tree entry. For a section, this reads all of its contents.
     pub fn entry(&mut self, next: ParseEvent<'t>) -> Result<Option<Entry<'t>>, TextError> {
-        let (place, is_compact_syntax) = (self.place, self.is_compact_syntax);
+        let (position, is_compact_syntax) = (self.place, self.is_compact_syntax);
         Ok(match next {
             ParseEvent::End => None,
-            ParseEvent::Field(key, item) => Some(Entry { key, item, place, is_compact_syntax }),
+            ParseEvent::Field(key, item) => Some(Entry { key, item, place: position, is_compact_syntax }),
             ParseEvent::Begin(key) => {
                 let item = Item::Section(self.rest_of_section()?);
-                Some(Entry { key, item, place, is_compact_syntax: false })
+                Some(Entry { key, item, place: position, is_compact_syntax: false })
             }
         })
     }

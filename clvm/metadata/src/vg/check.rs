@@ -18,17 +18,18 @@ const SECTORS_MAX: u64 = 1 << 54;
 pub enum VgInconsistency {
     /// A name that is not safe to use as a file name.
     #[error(
-        "{0:?} is no name: it has 1 to {NAME_BYTES_MAX} of the letters a-z A-Z 0-9 + _ . -, and neither begins with - nor is . or .."
+        "invalid name {0:?}: it must have 1 to {NAME_BYTES_MAX} characters from a-z A-Z 0-9 + _ . -, must not start with -, and must \
+         not be . or .."
     )]
     Name(String),
     /// The extent size is zero, or a PV is larger than any device can be.
-    #[error("{0} has an impossible size")]
+    #[error("{0} has an invalid size")]
     Size(String),
     /// A name or UUID is duplicated.
-    #[error("{0} is there twice")]
+    #[error("duplicate name or UUID {0}")]
     Twice(String),
     /// Segments leave a gap, overlap, or have no extents.
-    #[error("a segment of {lv} has {count} extents from {start} on, expected some from {expected} on")]
+    #[error("invalid segment in {lv}: {count} extents starting at {start}, expected a non-empty segment starting at {expected}")]
     Segment {
         /// The LV.
         lv: String,
@@ -40,7 +41,7 @@ pub enum VgInconsistency {
         expected: u32,
     },
     /// A segment refers to an LV that does not exist.
-    #[error("{lv} is made of {name}, which is not there")]
+    #[error("{lv} refers to {name}, which does not exist")]
     Missing {
         /// The LV with the segment.
         lv: String,
@@ -48,7 +49,7 @@ pub enum VgInconsistency {
         name: String,
     },
     /// A segment refers to extents beyond the end of a PV or LV.
-    #[error("{lv} has extents {start} to {end} of {on}, which has {most}")]
+    #[error("{lv} uses extents {start} to {end} of {on}, which has only {most}")]
     Outside {
         /// The LV with the segment.
         lv: String,
@@ -62,7 +63,7 @@ pub enum VgInconsistency {
         most: u32,
     },
     /// An extent is allocated twice.
-    #[error("extent {extent} of {pv} belongs to {one} and to {other}")]
+    #[error("extent {extent} of {pv} is allocated to both {one} and {other}")]
     Overlap {
         /// The PV.
         pv: String,
@@ -74,7 +75,7 @@ pub enum VgInconsistency {
         other: String,
     },
     /// LVs are stacked in a cycle, or too deeply.
-    #[error("{0} lies on itself, or on more than {LAYERS_MAX} layers")]
+    #[error("{0} is stacked on itself, or on more than {LAYERS_MAX} layers")]
     Layers(String),
 }
 
@@ -83,13 +84,13 @@ pub enum VgInconsistency {
 /// # Errors
 /// The name is empty or too long, or has characters that are unsafe in a path.
 pub fn check_name(name: &str) -> Result<(), VgInconsistency> {
-    let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
-    let is_good = (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(is_uuid_char)
+    let is_name_char = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(is_name_char)
         && !name.starts_with('-')
         && name != "."
         && name != "..";
-    if is_good { Ok(()) } else { Err(VgInconsistency::Name(name.to_owned())) }
+    if is_valid { Ok(()) } else { Err(VgInconsistency::Name(name.to_owned())) }
 }
 
 impl VolumeGroup {
@@ -139,13 +140,13 @@ impl VolumeGroup {
         for segment in &lv.segments {
             let &Segment { start_extent: start, extent_count: count, .. } = segment;
             let end = expected.checked_add(count).filter(|_| start == expected && count > 0);
-            let wrong = || VgInconsistency::Segment { lv: lv.name.clone(), start, count, expected };
-            let end = end.ok_or_else(wrong)?;
+            let invalid = || VgInconsistency::Segment { lv: lv.name.clone(), start, count, expected };
+            let end = end.ok_or_else(invalid)?;
             let len = segment.part_extents();
             if u64::from(len) * segment.parts().len() as u64 != u64::from(count)
                 && segment.type_name() == "striped"
             {
-                return Err(wrong());
+                return Err(invalid());
             }
             expected = end;
             let mut missing = None;
@@ -158,7 +159,7 @@ impl VolumeGroup {
                 return Err(VgInconsistency::Missing { lv: lv.name.clone(), name: name.to_owned() });
             }
             for part in segment.parts() {
-                let (start, most) = match part {
+                let (start, extent_count) = match part {
                     SegmentArea::Pv { pv, extent } => {
                         extents.push((*pv, *extent, len, at));
                         (*extent, self.pvs.get(*pv).map_or(0, |pv| pv.pe_count))
@@ -168,12 +169,12 @@ impl VolumeGroup {
                     }
                 };
                 let end = u64::from(start) + u64::from(len);
-                if end > u64::from(most) {
+                if end > u64::from(extent_count) {
                     let on = match part {
                         SegmentArea::Pv { pv, .. } => format!("pv{pv}"),
                         SegmentArea::Lv { name, .. } => name.clone(),
                     };
-                    return Err(VgInconsistency::Outside { lv: lv.name.clone(), on, start, end, most });
+                    return Err(VgInconsistency::Outside { lv: lv.name.clone(), on, start, end, most: extent_count });
                 }
             }
         }

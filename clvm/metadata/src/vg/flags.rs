@@ -36,26 +36,26 @@ macro_rules! flags {
 }
 
 flags! {
-    Status ALLOCATABLE "PV: new extents may go there."
-    Status EXPORTED "VG, PV: nobody uses it before it is imported."
-    Status RESIZEABLE "VG: PVs may join and leave."
+    Status ALLOCATABLE "PV: new extents may be allocated on it."
+    Status EXPORTED "VG, PV: cannot be used until it is imported."
+    Status RESIZEABLE "VG: PVs may be added and removed."
     Status READ "VG, LV: may be read."
     Status WRITE "VG, LV: may be written."
     Flags WRITE_LOCKED "VG, LV: as [`Flags::WRITE`], in the texts of groups that have a `lock_type` or a `system_id`."
-    Status FIXED_MINOR "LV: has the device number that is written down."
-    Status VISIBLE "LV: for users, no part of another one."
-    Status PVMOVE "LV: extents on their way from one PV to another."
-    Status LOCKED "LV: a move goes on; nothing else may change it."
-    Status NOTSYNCED "LV: a mirror that was made without copying."
-    Status REBUILD "LV: a raid image whose data are to be made anew."
-    Status WRITEMOSTLY "LV: a raid image that is read only if no other one is there."
-    Flags ACTIVATION_SKIP "LV: activated only where somebody insists."
+    Status FIXED_MINOR "LV: has a persistent device number."
+    Status VISIBLE "LV: visible to users, not a sub-LV."
+    Status PVMOVE "LV: holds extents that are being moved from one PV to another."
+    Status LOCKED "LV: locked against other changes while a move is in progress."
+    Status NOTSYNCED "LV: a mirror that was created without an initial sync."
+    Status REBUILD "LV: a raid image that must be rebuilt."
+    Status WRITEMOSTLY "LV: a raid image that is read only if no other image is available."
+    Flags ACTIVATION_SKIP "LV: activated only if the skip flag is explicitly overridden."
     Flags NOAUTOACTIVATE "VG, LV: not activated at boot."
     Status CLUSTERED "VG: clvmd locks it."
-    Status SHARED "VG: shared by others."
-    Flags ERROR_WHEN_FULL "LV: a thin pool without room refuses writes at once."
-    Flags CACHE_VOL "LV: a cache of another one."
-    Flags MISSING "PV: was away when the group was changed."
+    Status SHARED "VG: shared with other hosts."
+    Flags ERROR_WHEN_FULL "LV: a full thin pool fails writes immediately."
+    Flags CACHE_VOL "LV: the cache of another LV."
+    Flags MISSING "PV: was missing when the VG was changed."
 }
 
 impl Flags {
@@ -90,9 +90,9 @@ impl Flags {
     /// Returns the flag names for one of the two fields. If `is_guarded`, `WRITE` becomes `WRITE_LOCKED`, so that tools that do
     /// not know about locks or system IDs find nothing writable.
     pub(super) fn words(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
-        let is_other = is_guarded && self.has(&Flags::WRITE);
+        let is_write_locked = is_guarded && self.has(&Flags::WRITE);
         let bits =
-            if is_other { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };
+            if is_write_locked { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };
         // The table is indexed by bit number.
         let rests = std::iter::successors(Some(bits), |bits| Some(bits & bits.wrapping_sub(1)));
         let known = rests

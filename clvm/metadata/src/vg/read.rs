@@ -56,22 +56,22 @@ impl<'r, 't> SectionFields<'r, 't> {
         self.unknown
     }
 
-    pub fn error(&self, what: impl std::fmt::Display) -> TextError {
+    pub fn error(&self, message: impl std::fmt::Display) -> TextError {
         let (lv, key) = self.names;
-        let sign = if lv.is_empty() { "" } else { "/" };
-        self.reader.error(format!("{lv}{sign}{key}: {what}"))
+        let separator = if lv.is_empty() { "" } else { "/" };
+        self.reader.error(format!("{lv}{separator}{key}: {message}"))
     }
 
     /// Returns the value of a required field.
     pub fn need<T>(&self, key: &str, value: Option<T>) -> ReadResult<T> {
-        value.ok_or_else(|| self.error(format_args!("the field {key} is missing")))
+        value.ok_or_else(|| self.error(format_args!("missing field {key}")))
     }
 
     pub fn number<T: TryFrom<i64>>(&self, key: &str, item: &Item<'_>) -> ReadResult<T> {
         let number =
             if let Item::Value(Value::Int(number)) = item { T::try_from(*number).ok() } else { None };
         number.ok_or_else(|| {
-            self.error(format_args!("{key} is {}, expected a number of that size", ItemDisplay(item)))
+            self.error(format_args!("{key} is {}, expected an integer within the field's range", ItemDisplay(item)))
         })
     }
 
@@ -90,7 +90,7 @@ impl<'r, 't> SectionFields<'r, 't> {
     pub fn uuid(&self, key: &str, item: &Item<'_>) -> ReadResult<Uuid> {
         match item {
             Item::Value(Value::Text(text)) => {
-                text.parse().map_err(|why| self.error(format_args!("{key} is {text:?}: {why}")))
+                text.parse().map_err(|error| self.error(format_args!("{key} is {text:?}: {error}")))
             }
             other => Err(self.error(format_args!("{key} is {}, expected a UUID", ItemDisplay(other)))),
         }
@@ -105,7 +105,7 @@ impl<'r, 't> SectionFields<'r, 't> {
         };
         let text = |value| match value {
             Value::Text(text) => Ok(text),
-            _ => Err(self.error(format_args!("{key} has something in it that is no string"))),
+            _ => Err(self.error(format_args!("{key} contains a value that is not a string"))),
         };
         values.into_iter().map(text).collect()
     }
@@ -121,7 +121,7 @@ impl<'r, 't> SectionFields<'r, 't> {
         };
         for value in values {
             let Value::Text(word) = value else {
-                return Err(self.error(format_args!("{key} has something in it that is no string")));
+                return Err(self.error(format_args!("{key} contains a value that is not a string")));
             };
             flags.add(field, word);
         }
@@ -158,25 +158,25 @@ impl VolumeGroup {
     /// The text does not describe a volume group, or is inconsistent: see [`super::VgInconsistency`].
     pub fn parse(text: &str) -> Result<(VolumeGroup, CreationInfo), TextError> {
         let reader = &mut TextReader::new(text);
-        let (mut made, mut group) = (CreationInfo::default(), None);
+        let (mut creation_info, mut group) = (CreationInfo::default(), None);
         let (mut contents, mut version, mut last) = (None, None, String::new());
         loop {
             match reader.next()? {
                 ParseEvent::End => break,
                 ParseEvent::Begin(name) if group.is_none() => group = Some(read_group(reader, &name)?),
                 ParseEvent::Begin(name) => {
-                    return Err(reader.error(format!("{name} is a second volume group")));
+                    return Err(reader.error(format!("unexpected second volume group {name}")));
                 }
                 ParseEvent::Field(key, item) => {
-                    let fields = SectionFields::new(reader, "", "the text");
+                    let fields = SectionFields::new(reader, "", "top level");
                     match &*key {
-                        COMMENT => remark(&mut made, &last, &fields.text(COMMENT, item)?),
+                        COMMENT => remark(&mut creation_info, &last, &fields.text(COMMENT, item)?),
                         "contents" => contents = Some(fields.text(&key, item)?),
                         "version" => version = Some(fields.number::<i64>(&key, &item)?),
-                        "description" => made.description = fields.text(&key, item)?,
-                        "creation_host" => made.host = fields.text(&key, item)?,
-                        "creation_host_system_id" => made.host_system_id = Some(fields.text(&key, item)?),
-                        "creation_time" => made.time = fields.number(&key, &item)?,
+                        "description" => creation_info.description = fields.text(&key, item)?,
+                        "creation_host" => creation_info.host = fields.text(&key, item)?,
+                        "creation_host_system_id" => creation_info.host_system_id = Some(fields.text(&key, item)?),
+                        "creation_time" => creation_info.time = fields.number(&key, &item)?,
                         _ => {}
                     }
                     last = key.into_owned();
@@ -184,27 +184,27 @@ impl VolumeGroup {
             }
         }
         if contents.as_deref() != Some(CONTENTS) || version != Some(VERSION) {
-            let what =
-                format!("this is no volume group; it would say contents = {CONTENTS:?}, version = {VERSION}");
-            return Err(reader.error(what));
+            let message =
+                format!("not volume group metadata: expected contents = {CONTENTS:?}, version = {VERSION}");
+            return Err(reader.error(message));
         }
-        let group = group.ok_or_else(|| reader.error("there is no section with a volume group"))?;
+        let group = group.ok_or_else(|| reader.error("no volume group section found"))?;
         group.check().map_err(|invalid| reader.error(format!("{}: {invalid}", group.name)))?;
-        Ok((group, made))
+        Ok((group, creation_info))
     }
 }
 
 /// Extracts the creator information that is stored only in the header's comments.
-fn remark(made: &mut CreationInfo, after: &str, words: &str) {
-    let plain = words.strip_prefix(' ').unwrap_or(words);
-    match after {
-        "creation_host" => plain.clone_into(&mut made.system),
-        "creation_time" => plain.clone_into(&mut made.formatted_time),
+fn remark(creation_info: &mut CreationInfo, previous_key: &str, comment: &str) {
+    let plain = comment.strip_prefix(' ').unwrap_or(comment);
+    match previous_key {
+        "creation_host" => plain.clone_into(&mut creation_info.system),
+        "creation_time" => plain.clone_into(&mut creation_info.formatted_time),
         _ => {
-            if let Some(by) = words.strip_prefix(GENERATED) {
+            if let Some(by) = comment.strip_prefix(GENERATED) {
                 // Cut off the time at the end, which contains colons too.
                 let end = by.find(": ").unwrap_or(by.len());
-                by[..end].clone_into(&mut made.by);
+                by[..end].clone_into(&mut creation_info.by);
             }
         }
     }
@@ -291,7 +291,7 @@ fn read_pvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, names: &mut Ve
             ParseEvent::End => return Ok(()),
             ParseEvent::Field(key, _) if key == COMMENT => {}
             ParseEvent::Field(key, _) => {
-                return Err(reader.error(format!("physical_volumes has a field {key}")));
+                return Err(reader.error(format!("unexpected field {key} in physical_volumes")));
             }
             ParseEvent::Begin(name) => {
                 group.pvs.push(read_pv(reader, &name)?);
@@ -353,7 +353,7 @@ fn read_lvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, pvs: &[String]
             ParseEvent::End => return Ok(()),
             ParseEvent::Field(key, _) if key == COMMENT => {}
             ParseEvent::Field(key, _) => {
-                return Err(reader.error(format!("logical_volumes has a field {key}")));
+                return Err(reader.error(format!("unexpected field {key} in logical_volumes")));
             }
             ParseEvent::Begin(name) => group.lvs.push(read_lv(reader, &name, pvs)?),
         }
@@ -400,7 +400,7 @@ fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResul
     lv.uuid = fields.need("id", uuid)?;
     let (found, count) = (lv.segments.len(), fields.need("segment_count", count)?);
     if found != count {
-        return Err(fields.error(format_args!("segment_count is {count}, and there are {found}")));
+        return Err(fields.error(format_args!("segment_count is {count}, but {found} segments are listed")));
     }
     lv.created = time.map(|time| (time, host.unwrap_or_default()));
     lv.unknown = fields.unknown();

@@ -46,11 +46,11 @@ pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[Stri
     segment.start_extent = fields.need("start_extent", start)?;
     segment.extent_count = fields.need("extent_count", count)?;
     fields.need("type", has_type.then_some(()))?;
-    if let Some(said) = context.declared_areas
-        && said != context.found_areas
+    if let Some(declared) = context.declared_areas
+        && declared != context.found_areas
     {
         return Err(fields.error(format_args!(
-            "{said} stripes, mirrors or devices are said, and there are {}",
+            "the segment declares {declared} stripes, mirrors or devices, but lists {}",
             context.found_areas
         )));
     }

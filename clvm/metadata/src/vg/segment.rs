@@ -66,32 +66,32 @@ impl Segment {
         SegmentType::named(self.type_name())
     }
 
-    /// Calls `see` with every known reference to another LV, and that LV's role. Underlying LVs come first.
-    pub fn for_each_reference<'s>(&'s self, mut see: impl FnMut(&'s str, LvRole)) {
-        self.kind.fields().references(&mut see);
+    /// Calls `visit` with every known reference to another LV, and that LV's role. Underlying LVs come first.
+    pub fn for_each_reference<'s>(&'s self, mut visit: impl FnMut(&'s str, LvRole)) {
+        self.kind.fields().references(&mut visit);
     }
 
-    /// Calls `see` with the name of each LV that the segment is stacked on.
-    pub fn for_each_underlying_lv<'s>(&'s self, mut see: impl FnMut(&'s str)) {
+    /// Calls `visit` with the name of each LV that the segment is stacked on.
+    pub fn for_each_underlying_lv<'s>(&'s self, mut visit: impl FnMut(&'s str)) {
         self.for_each_reference(|name, role| {
             if role.is_underlying() {
-                see(name);
+                visit(name);
             }
         });
     }
 
-    /// Calls `see` with every known reference to another LV.
-    pub fn for_each_lv<'s>(&'s self, mut see: impl FnMut(&'s str)) {
-        self.for_each_reference(|name, _| see(name));
+    /// Calls `visit` with every known reference to another LV.
+    pub fn for_each_lv<'s>(&'s self, mut visit: impl FnMut(&'s str)) {
+        self.for_each_reference(|name, _| visit(name));
     }
 
-    /// Calls `see` with every known reference to another LV, mutably.
-    pub fn for_each_lv_mut(&mut self, mut see: impl FnMut(&mut String)) {
+    /// Calls `visit` with every known reference to another LV, mutably.
+    pub fn for_each_lv_mut(&mut self, mut visit: impl FnMut(&mut String)) {
         for part in self.parts_mut() {
             if let SegmentArea::Lv { name, .. } = part {
-                see(name);
+                visit(name);
             }
         }
-        self.kind.fields_mut().names_mut(&mut see);
+        self.kind.fields_mut().names_mut(&mut visit);
     }
 }

@@ -10,14 +10,14 @@ const LV_BYTES: usize = 400;
 
 impl VolumeGroup {
     /// Formats the metadata as lvm2 would.
-    pub fn print(&self, made: &CreationInfo, form: TextFormat) -> String {
+    pub fn print(&self, creation_info: &CreationInfo, form: TextFormat) -> String {
         let bytes = (self.pvs.len() + self.lvs.len() + 4) * LV_BYTES;
         let mut out = TextPrinter::new(form, if form == TextFormat::Disk { bytes } else { 2 * bytes });
         if form == TextFormat::Disk {
             self.write(&mut out);
-            made.write(&mut out);
+            creation_info.write(&mut out);
         } else {
-            made.write(&mut out);
+            creation_info.write(&mut out);
             self.write(&mut out);
         }
         out.finish()
@@ -58,8 +58,8 @@ impl VolumeGroup {
             out.space();
             out.begin("logical_volumes", &[]);
             let visible = self.visible();
-            for turn in [true, false] {
-                let lvs = self.lvs.iter().zip(&visible).filter(|(_, is_visible)| **is_visible == turn);
+            for visibility in [true, false] {
+                let lvs = self.lvs.iter().zip(&visible).filter(|(_, is_visible)| **is_visible == visibility);
                 lvs.for_each(|(lv, _)| lv.write(out, self.extent_size, self.is_guarded()));
             }
             out.end();

@@ -40,7 +40,7 @@ pub enum ConfError {
         error: TextError,
     },
     /// A setting has an invalid value.
-    #[error("{name} cannot be {found}; {right}")]
+    #[error("invalid value {found} for {name}: {right}")]
     Value {
         /// The setting's name.
         name: String,
@@ -64,12 +64,12 @@ pub struct LvmConf {
 }
 
 impl LvmConf {
-    /// Reads the files in `dir` (by default `/etc/lvm`) under `root`, and then applies `over`, the arguments of `--config`.
+    /// Reads the files in `dir` (by default `/etc/lvm`) under `root`, and then applies `overrides`, the arguments of `--config`.
     /// Missing files leave the defaults in effect.
     ///
     /// # Errors
     /// A file or argument cannot be read or parsed.
-    pub fn read(root: &Root, dir: Option<&Path>, over: &[&str]) -> Result<LvmConf, ConfError> {
+    pub fn read(root: &Root, dir: Option<&Path>, overrides: &[&str]) -> Result<LvmConf, ConfError> {
         let dir = below(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
         let mut conf = LvmConf { dir, root: root.clone(), ..LvmConf::default() };
         conf.add_file("lvm.conf")?;
@@ -78,7 +78,7 @@ impl LvmConf {
         for tag in crate::volume_lists::host_tags(&conf).iter().filter(|tag| !tag.contains('/')) {
             conf.add_file(&format!("lvm_{tag}.conf"))?;
         }
-        over.iter().try_for_each(|text| conf.add("--config", text))?;
+        overrides.iter().try_for_each(|text| conf.add("--config", text))?;
         Ok(conf)
     }
 
@@ -100,9 +100,9 @@ impl LvmConf {
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn add(&mut self, place: &str, text: &str) -> Result<(), ConfError> {
+    pub fn add(&mut self, origin: &str, text: &str) -> Result<(), ConfError> {
         let section =
-            Section::parse(text).map_err(|error| ConfError::Text { place: place.to_owned(), error })?;
+            Section::parse(text).map_err(|error| ConfError::Text { place: origin.to_owned(), error })?;
         self.take("", section.into_owned());
         Ok(())
     }
@@ -179,7 +179,7 @@ impl LvmConf {
         text.parse().map_err(|_| ConfError::Value {
             name: name.to_owned(),
             found: format!("{text:?}"),
-            right: "it is a whole number".to_owned(),
+            right: "expected an integer".to_owned(),
         })
     }
 
@@ -266,12 +266,12 @@ mod tests {
 
     #[test]
     fn later_settings_override_earlier_ones_and_defaults() {
-        let folder = world::TestDir::new();
+        let test_dir = world::TestDir::new();
         let text = "devices {\n\t# one\n\tscan = [ \"/srv\", \"/dev\" ]\n}\nbackup/retain_min = 3\nlog { level = 7 }\n";
-        folder.put("/etc/lvm/lvm.conf", text);
-        folder.put("/etc/lvm/lvmlocal.conf", "local { system_id = \"node1\" }");
-        let over = "backup { retain_min = 5 } global/zork = 1";
-        let conf = LvmConf::read(folder.root(), None, &[over]).unwrap();
+        test_dir.put("/etc/lvm/lvm.conf", text);
+        test_dir.put("/etc/lvm/lvmlocal.conf", "local { system_id = \"node1\" }");
+        let overrides = "backup { retain_min = 5 } global/zork = 1";
+        let conf = LvmConf::read(test_dir.root(), None, &[overrides]).unwrap();
         assert_eq!(conf.list("devices/scan"), ["/srv", "/dev"]);
         assert_eq!(
             (conf.number("backup/retain_min").unwrap(), conf.text("local/system_id")),
@@ -279,32 +279,32 @@ mod tests {
         );
         assert_eq!(conf.number("backup/retain_days").unwrap(), 30);
         assert!(conf.is_on("backup/backup") && !conf.is_on("devices/issue_discards"));
-        assert_eq!(conf.path("backup/archive_dir"), folder.path("/etc/lvm/archive"));
-        assert_eq!(conf.path("global/locking_dir"), folder.path("/run/lock/lvm"));
+        assert_eq!(conf.path("backup/archive_dir"), test_dir.path("/etc/lvm/archive"));
+        assert_eq!(conf.path("global/locking_dir"), test_dir.path("/run/lock/lvm"));
         assert_eq!((conf.idle(), conf.unknown()), (vec!["log/level"], vec!["global/zork"]));
         assert!(conf.number("devices/scan").is_err());
     }
 
     #[test]
     fn custom_config_directory_also_holds_backups() {
-        let folder = world::TestDir::new();
-        let dir = folder.path("/elsewhere");
-        folder.put("/elsewhere/lvm.conf", "backup { archive = 0 }");
-        let conf = LvmConf::read(folder.root(), Some(&dir), &[]).unwrap();
+        let test_dir = world::TestDir::new();
+        let dir = test_dir.path("/elsewhere");
+        test_dir.put("/elsewhere/lvm.conf", "backup { archive = 0 }");
+        let conf = LvmConf::read(test_dir.root(), Some(&dir), &[]).unwrap();
         assert_eq!(conf.path("backup/backup_dir"), dir.join("backup"));
         assert!(!conf.is_on("backup/archive"));
-        folder.put("/elsewhere/lvm.conf", "backup { archive = ");
-        let wrong = LvmConf::read(folder.root(), Some(&dir), &[]).unwrap_err().to_string();
-        assert!(wrong.contains("elsewhere/lvm.conf: line 1:"), "{wrong}");
+        test_dir.put("/elsewhere/lvm.conf", "backup { archive = ");
+        let error = LvmConf::read(test_dir.root(), Some(&dir), &[]).unwrap_err().to_string();
+        assert!(error.contains("elsewhere/lvm.conf: line 1:"), "{error}");
     }
 
     #[test]
     fn host_tags_select_further_files() {
-        let folder = world::TestDir::new();
-        folder.put("/etc/lvm/lvm.conf", "tags { web { } }");
-        folder.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
-        folder.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
-        assert_eq!(LvmConf::read(folder.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
+        let test_dir = world::TestDir::new();
+        test_dir.put("/etc/lvm/lvm.conf", "tags { web { } }");
+        test_dir.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
+        test_dir.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
+        assert_eq!(LvmConf::read(test_dir.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
     }
 
     #[test]

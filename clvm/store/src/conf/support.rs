@@ -54,7 +54,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("freed extents keep their old contents, which a discard does not promise to erase either", "devices: issue_discards"),
     ("volumes are always linked below /dev, and devices/scan says where PVs are", "devices: dir"),
     (
-        "Plinth always takes the more cautious behavior",
+        "Plinth always uses the more cautious behavior",
         "devices: require_restorefile_with_uuid
          allocation: use_blkid_wiping
          activation: missing_stripe_filler retry_deactivation

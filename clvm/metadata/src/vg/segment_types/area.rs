@@ -39,16 +39,16 @@ pub(super) fn read_areas(
     pvs: &[String],
 ) -> ReadResult<Vec<SegmentArea>> {
     let Item::List { values, .. } = item else {
-        return Err(fields.error(format_args!("{key} is no list")));
+        return Err(fields.error(format_args!("{key} is not a list")));
     };
     let mut parts = Vec::with_capacity(values.len() / 2);
     let (pairs, rest) = values.as_chunks::<2>();
     for pair in pairs {
         let [Value::Text(name), Value::Int(extent)] = pair else {
-            return Err(fields.error(format_args!("{key} has something else than names and extents in turn")));
+            return Err(fields.error(format_args!("{key} must consist of alternating names and extents")));
         };
         let extent = u32::try_from(*extent)
-            .map_err(|_| fields.error(format_args!("{key} has extent {extent} of {name}")))?;
+            .map_err(|_| fields.error(format_args!("{key} has an invalid extent {extent} for {name}")))?;
         // PV names contain their index, so the first guess is usually right.
         let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
         let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
@@ -58,7 +58,7 @@ pub(super) fn read_areas(
         });
     }
     if !rest.is_empty() {
-        return Err(fields.error(format_args!("{key} has a name without an extent at its end")));
+        return Err(fields.error(format_args!("{key} ends with a name that has no extent")));
     }
     Ok(parts)
 }

@@ -51,11 +51,11 @@ pub(in crate::vg) trait SegmentFields {
         &mut []
     }
 
-    /// Calls `see` with each LV that the segment refers to, underlying LVs first.
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole));
+    /// Calls `visit` with each LV that the segment refers to, underlying LVs first.
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole));
 
-    /// Calls `see` with each reference to an LV that is not in [`SegmentFields::areas`].
-    fn names_mut(&mut self, _see: &mut dyn FnMut(&mut String)) {}
+    /// Calls `visit` with each reference to an LV that is not in [`SegmentFields::areas`].
+    fn names_mut(&mut self, _visit: &mut dyn FnMut(&mut String)) {}
 }
 
 /// A type that has no fields, or whose fields are kept unparsed. The string is its name.

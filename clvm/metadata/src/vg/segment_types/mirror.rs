@@ -69,12 +69,12 @@ impl SegmentFields for Mirror {
         &mut self.images
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
-        lv_names(&self.images).for_each(|name| see(name, LvRole::MirrorImage));
-        self.log.iter().for_each(|name| see(name, LvRole::MirrorLog));
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
+        lv_names(&self.images).for_each(|name| visit(name, LvRole::MirrorImage));
+        self.log.iter().for_each(|name| visit(name, LvRole::MirrorLog));
     }
 
-    fn names_mut(&mut self, see: &mut dyn FnMut(&mut String)) {
-        self.log.iter_mut().for_each(see);
+    fn names_mut(&mut self, visit: &mut dyn FnMut(&mut String)) {
+        self.log.iter_mut().for_each(visit);
     }
 }

@@ -67,7 +67,7 @@ impl SegmentFields for Raid {
                 while let Some(name) = names.next() {
                     let (metadata, image) = if name.contains("_rmeta_") {
                         let image = names.next().ok_or_else(|| {
-                            fields.error(format_args!("{name} has no image after it in the list of raids"))
+                            fields.error(format_args!("{name} is not followed by an image in the raids list"))
                         })?;
                         (Some(name.into_owned()), image)
                     } else {
@@ -110,17 +110,17 @@ impl SegmentFields for Raid {
         });
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
         for leg in &self.legs {
-            leg.metadata.iter().for_each(|name| see(name, LvRole::Metadata { is_raid: true }));
-            see(&leg.image, LvRole::RaidImage);
+            leg.metadata.iter().for_each(|name| visit(name, LvRole::Metadata { is_raid: true }));
+            visit(&leg.image, LvRole::RaidImage);
         }
     }
 
-    fn names_mut(&mut self, see: &mut dyn FnMut(&mut String)) {
+    fn names_mut(&mut self, visit: &mut dyn FnMut(&mut String)) {
         for leg in &mut self.legs {
-            leg.metadata.iter_mut().for_each(&mut *see);
-            see(&mut leg.image);
+            leg.metadata.iter_mut().for_each(&mut *visit);
+            visit(&mut leg.image);
         }
     }
 }

@@ -58,13 +58,13 @@ impl SegmentFields for Snapshot {
         out.text(if self.is_merging { "merging_store" } else { "cow_store" }, &self.store);
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
-        see(&self.origin, LvRole::Origin { is_merging: self.is_merging });
-        see(&self.store, LvRole::Store { is_merging: self.is_merging });
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
+        visit(&self.origin, LvRole::Origin { is_merging: self.is_merging });
+        visit(&self.store, LvRole::Store { is_merging: self.is_merging });
     }
 
-    fn names_mut(&mut self, see: &mut dyn FnMut(&mut String)) {
-        see(&mut self.origin);
-        see(&mut self.store);
+    fn names_mut(&mut self, visit: &mut dyn FnMut(&mut String)) {
+        visit(&mut self.origin);
+        visit(&mut self.store);
     }
 }

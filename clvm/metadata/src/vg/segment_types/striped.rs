@@ -67,7 +67,7 @@ impl SegmentFields for Striped {
         &mut self.stripes
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
-        lv_names(&self.stripes).for_each(|name| see(name, LvRole::Stripe));
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
+        lv_names(&self.stripes).for_each(|name| visit(name, LvRole::Stripe));
     }
 }

@@ -60,15 +60,15 @@ impl SegmentFields for Thin {
         optional(out, "merge", &self.merge);
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
-        self.external_origin.iter().for_each(|name| see(name, LvRole::ExternalOrigin));
-        see(&self.pool, LvRole::ThinPool);
-        self.origin.iter().for_each(|name| see(name, LvRole::SnapshotSource));
-        self.merge.iter().for_each(|name| see(name, LvRole::MergeTarget));
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
+        self.external_origin.iter().for_each(|name| visit(name, LvRole::ExternalOrigin));
+        visit(&self.pool, LvRole::ThinPool);
+        self.origin.iter().for_each(|name| visit(name, LvRole::SnapshotSource));
+        self.merge.iter().for_each(|name| visit(name, LvRole::MergeTarget));
     }
 
-    fn names_mut(&mut self, see: &mut dyn FnMut(&mut String)) {
-        see(&mut self.pool);
-        [&mut self.external_origin, &mut self.origin, &mut self.merge].into_iter().flatten().for_each(see);
+    fn names_mut(&mut self, visit: &mut dyn FnMut(&mut String)) {
+        visit(&mut self.pool);
+        [&mut self.external_origin, &mut self.origin, &mut self.merge].into_iter().flatten().for_each(visit);
     }
 }

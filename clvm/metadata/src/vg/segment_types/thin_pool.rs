@@ -82,11 +82,11 @@ impl SegmentFields for ThinPool {
             "discards" => {
                 let name = fields.text(key, item)?;
                 let found = Discards::ALL.into_iter().find(|discards| discards.name() == name);
-                let what = || {
+                let invalid = || {
                     fields
                         .error(format_args!("discards is {name:?}, expected ignore, nopassdown or passdown"))
                 };
-                self.discards = found.ok_or_else(what)?;
+                self.discards = found.ok_or_else(invalid)?;
             }
             "zero_new_blocks" => self.zero_new_blocks = fields.number::<i64>(key, &item)? != 0,
             "crop_metadata" => self.crop_metadata = Some(fields.number::<i64>(key, &item)? != 0),
@@ -137,22 +137,22 @@ impl SegmentFields for ThinPool {
         }
     }
 
-    fn references<'s>(&'s self, see: &mut dyn FnMut(&'s str, LvRole)) {
-        see(&self.metadata, LvRole::Metadata { is_raid: false });
-        see(&self.data, LvRole::PoolData);
+    fn references<'s>(&'s self, visit: &mut dyn FnMut(&'s str, LvRole)) {
+        visit(&self.metadata, LvRole::Metadata { is_raid: false });
+        visit(&self.data, LvRole::PoolData);
         for message in &self.messages {
             if let ThinMessage::Create(name) = message {
-                see(name, LvRole::PendingThin);
+                visit(name, LvRole::PendingThin);
             }
         }
     }
 
-    fn names_mut(&mut self, see: &mut dyn FnMut(&mut String)) {
-        see(&mut self.metadata);
-        see(&mut self.data);
+    fn names_mut(&mut self, visit: &mut dyn FnMut(&mut String)) {
+        visit(&mut self.metadata);
+        visit(&mut self.data);
         for message in &mut self.messages {
             if let ThinMessage::Create(name) = message {
-                see(name);
+                visit(name);
             }
         }
     }
@@ -171,7 +171,7 @@ fn read_message(reader: &mut TextReader<'_>, name: &str) -> ReadResult<ThinMessa
                 message = Some(ThinMessage::Delete(fields.number(&key, &item)?));
             }
             ParseEvent::Field(key, _) | ParseEvent::Begin(key) => {
-                return Err(fields.error(format_args!("{key} is no message to a thin pool that is known")));
+                return Err(fields.error(format_args!("unknown thin pool message {key}")));
             }
         }
     }
