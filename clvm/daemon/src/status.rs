@@ -38,8 +38,8 @@ impl VolumeStatus {
         let problem = |active: &ActiveVolume| {
             Some((path(active), format!("{}: {}", path(active), active.trouble.as_ref()?)))
         };
-        let awaited = |(name, why): (String, String)| {
-            let message = format!("{name} was in use before, and is waited for: {why}");
+        let awaited = |(name, reason): (String, String)| {
+            let message = format!("{name} was active before and is waiting to be reactivated: {reason}");
             (name, message)
         };
         VolumeStatus {
@@ -53,9 +53,9 @@ impl VolumeStatus {
 
 /// A one-line summary of a volume.
 fn summary(active: &ActiveVolume) -> String {
-    let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
+    let percent = |hundredths: u32| format!("{}.{:02}%", hundredths / 100, hundredths % 100);
     let mut line = format!("/dev/{}/{}", active.group, active.name);
-    let mut append = |what: String| line.push_str(&format!(", {what}"));
+    let mut append = |detail: String| line.push_str(&format!(", {detail}"));
     active
         .sync
         .filter(|sync| *sync < 10_000)
