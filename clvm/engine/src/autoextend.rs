@@ -36,10 +36,10 @@ impl AutoextendPolicies {
                 let set = conf.number(&format!("activation/{kind}_autoextend_{name}")).ok()?;
                 u32::try_from(set).ok()
             };
-            let usual = AutoextendPolicy::default();
+            let default = AutoextendPolicy::default();
             AutoextendPolicy {
-                threshold: number("threshold").unwrap_or(usual.threshold),
-                percent: number("percent").unwrap_or(usual.percent),
+                threshold: number("threshold").unwrap_or(default.threshold),
+                percent: number("percent").unwrap_or(default.percent),
             }
         };
         if conf.is_on("activation/monitoring") {
@@ -77,29 +77,29 @@ fn share((used, all): (u64, u64)) -> u32 {
 }
 
 fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
-    let text = &group.text;
+    let vg = &group.text;
     let mut all = Vec::new();
     for pool in &group.parts.pools {
-        let Some((lv, of)) = find_pool_in_vg(text, pool.lv) else { continue };
-        let figures = pool.pool.figures();
-        for (part, name, figures) in
-            [(&of.data, &lv.name, figures.data), (&of.metadata, &of.metadata, figures.metadata)]
+        let Some((lv, of)) = find_pool_in_vg(vg, pool.lv) else { continue };
+        let usage = pool.pool.figures();
+        for (part, name, usage) in
+            [(&of.data, &lv.name, usage.data), (&of.metadata, &of.metadata, usage.metadata)]
         {
-            let Some(lv) = text.lv(part) else { continue };
-            let (extents, full) = (lv.extents(), share(figures));
+            let Some(lv) = vg.lv(part) else { continue };
+            let (extents, full) = (lv.extents(), share(usage));
             all.push(ExtendableLv { lv, name, extents, full, policy: policies.pools });
         }
     }
     for (uuid, store) in &group.parts.stores {
-        let figures = store.figures();
-        let Some(lv) = text.lvs.iter().find(|lv| lv.uuid == *uuid) else { continue };
-        if figures.health == StoreValidity::Valid {
+        let usage = store.figures();
+        let Some(lv) = vg.lvs.iter().find(|lv| lv.uuid == *uuid) else { continue };
+        if usage.health == StoreValidity::Valid {
             let extents = lv.extents();
             all.push(ExtendableLv {
                 lv,
                 name: &lv.name,
                 extents,
-                full: figures.fill(),
+                full: usage.fill(),
                 policy: policies.stores,
             });
         }
@@ -110,44 +110,44 @@ fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<Exte
 impl AutoextendState {
     /// Forgets LVs that no longer belong to an active VG.
     pub fn tidy(&mut self, groups: &[ActiveGroup]) {
-        let is_there =
+        let exists =
             |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
-        self.told.retain(|uuid, _| is_there(uuid));
-        self.stuck.retain(|uuid, _| is_there(uuid));
+        self.told.retain(|uuid, _| exists(uuid));
+        self.stuck.retain(|uuid, _| exists(uuid));
     }
 }
 
 impl VolumeEngine {
     /// Extends LVs that are nearly full, at most one per call.
-    pub(crate) fn grow(&self, group: &ActiveGroup, growth: &mut AutoextendState) {
-        if growth.read.is_none_or(|read| read.elapsed() >= RETRY_INTERVAL) {
-            growth.read = Some(Instant::now());
+    pub(crate) fn grow(&self, group: &ActiveGroup, state: &mut AutoextendState) {
+        if state.read.is_none_or(|read| read.elapsed() >= RETRY_INTERVAL) {
+            state.read = Some(Instant::now());
             match LvmConf::read(&self.root, None, &[]) {
                 Ok(conf) => {
                     *lock(&self.policies) = AutoextendPolicies::of(&conf);
-                    growth.sites = conf.list("allocation/cling_tag_list");
+                    state.sites = conf.list("allocation/cling_tag_list");
                 }
-                Err(e) => tracing::error!("{e}: pools grow as they did before"),
+                Err(e) => tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings"),
             }
         }
         let policies = *lock(&self.policies);
         for ExtendableLv { lv, name, extents, full, policy } in extendable_lvs(group, policies) {
-            let what = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
-            let (step, told) =
-                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, growth.told.entry(lv.uuid).or_default());
-            if step >= USAGE_LOG_THRESHOLD && step > *told {
-                tracing::warn!("{what}");
+            let usage = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
+            let (step, logged_step) =
+                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, state.told.entry(lv.uuid).or_default());
+            if step >= USAGE_LOG_THRESHOLD && step > *logged_step {
+                tracing::warn!("{usage}");
             }
-            *told = step;
+            *logged_step = step;
             let Some(size) = policy.size(extents, full) else {
-                growth.stuck.remove(&lv.uuid);
+                state.stuck.remove(&lv.uuid);
                 continue;
             };
-            if growth.stuck.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
+            if state.stuck.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
                 continue;
             }
             let mut random = reactor::SystemEntropy;
-            let choice = PvSelection::all(&group.text).with_sites(&growth.sites);
+            let choice = PvSelection::all(&group.text).with_sites(&state.sites);
             let next = autoextend::grow(
                 &group.text,
                 name,
@@ -161,17 +161,17 @@ impl VolumeEngine {
             if self.catch_up(group) {
                 return;
             }
-            match next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, &what, &next))
+            match next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, &usage, &next))
             {
                 Ok(()) => {
-                    tracing::info!("{what}, and has grown from {extents} to {size} extents");
-                    growth.stuck.remove(&lv.uuid);
+                    tracing::info!(%usage, old_extents = extents, new_extents = %size, "extended the volume automatically");
+                    state.stuck.remove(&lv.uuid);
                     // Leave the other LVs to the next poll, which sees the new metadata.
                     return;
                 }
                 Err(e) => {
-                    if growth.stuck.insert(lv.uuid, Instant::now()).is_none() {
-                        tracing::error!("{what}, and cannot grow: {e}");
+                    if state.stuck.insert(lv.uuid, Instant::now()).is_none() {
+                        tracing::error!(%usage, error = %e, "cannot extend the volume automatically");
                     }
                 }
             }

@@ -39,7 +39,7 @@ impl BootActivatedGroups {
     pub fn load(root: &base::Root) -> BootActivatedGroups {
         let read = state::read(&root.join(STATE_FILE));
         let read = read.inspect_err(|e| {
-            tracing::error!("{e}: clustered groups are activated as after a start of the machine");
+            tracing::error!(error = %e, "cannot read the boot activation state; activating clustered volume groups as after a reboot");
         });
         read.ok().flatten().unwrap_or_default()
     }
@@ -56,37 +56,37 @@ pub struct BootActivation {
 
 impl VolumeEngine {
     /// Records that a VG's activation has been decided, so that boot activation skips it.
-    pub(crate) fn mark_activation_decided(&self, text: &VolumeGroup) {
+    pub(crate) fn mark_activation_decided(&self, vg: &VolumeGroup) {
         let mut started = lock(&self.started);
-        if text.flags.has(&Flags::CLUSTERED)
-            && started.groups.insert(text.uuid.to_string())
+        if vg.flags.has(&Flags::CLUSTERED)
+            && started.groups.insert(vg.uuid.to_string())
             && let Err(e) = state::write(&self.root.join(STATE_FILE), &*started, 0o600)
         {
-            tracing::error!("{e}: the next daemon activates all volumes of VG {}", text.name);
+            tracing::error!(vg = %vg.name, error = %e, "cannot save the boot activation state; a restarted daemon will activate all volumes of this volume group");
         }
     }
 
     fn is_started(&self, group: Uuid) -> bool {
         let uuid = group.to_string();
-        lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
+        lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|persisted| persisted.uuid == uuid)
     }
 
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
     pub fn run_boot_activation(&self, start: &mut BootActivation) -> bool {
         let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
-        let is_again = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
-        if devices == start.devices && !is_again {
+        let is_retry_due = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
+        if devices == start.devices && !is_retry_due {
             return false;
         }
         start.devices = devices;
         let failed = self.boot_activate_all().err().map(|e| e.words);
-        if let Some(why) =
-            failed.as_ref().filter(|why| start.failed.as_ref().is_none_or(|(_, old)| old != *why))
+        if let Some(error) =
+            failed.as_ref().filter(|error| start.failed.as_ref().is_none_or(|(_, old)| old != *error))
         {
-            tracing::warn!("volumes of the cluster are not active yet: {why}");
+            tracing::warn!(%error, "cannot activate clustered volumes yet");
         }
-        start.failed = failed.map(|why| (Instant::now(), why));
+        start.failed = failed.map(|error| (Instant::now(), error));
         true
     }
 
@@ -95,16 +95,16 @@ impl VolumeEngine {
         if conf.text("global/locking_type") != "3" {
             return Ok(());
         }
-        let looked = self.scan_all_devices()?;
-        let mut done = looked
+        let scan = self.scan_all_devices()?;
+        let mut done = scan
             .remarks
             .iter()
             .find(|remark| matches!(remark, ScanWarning::Silent(..)))
             .map_or(Ok(()), |silent| Err(VolumeError::new(silent.to_string())));
-        for text in looked.survey.groups.iter().map(|found| &found.group) {
-            if text.flags.has(&Flags::CLUSTERED) && !self.is_started(text.uuid) {
+        for vg in scan.survey.groups.iter().map(|found| &found.group) {
+            if vg.flags.has(&Flags::CLUSTERED) && !self.is_started(vg.uuid) {
                 done =
-                    here(&looked, text).and_then(|wish| self.boot_activate_vg(&conf, text, &wish)).and(done);
+                    here(&scan, vg).and_then(|request| self.boot_activate_vg(&conf, vg, &request)).and(done);
             }
         }
         done
@@ -114,57 +114,57 @@ impl VolumeEngine {
         &self,
         conf: &LvmConf,
         seen: &VolumeGroup,
-        wish: &ActivateRequest,
+        request: &ActivateRequest,
     ) -> Result<(), VolumeError> {
-        let _locked = self.peers_if_clustered(seen)?.map(|others| others.lock(seen)).transpose()?;
-        let looked = self.devices.look(wish.devices.values());
-        let Some(text) = looked.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
+        let _locked = self.peers_if_clustered(seen)?.map(|peers| peers.lock(seen)).transpose()?;
+        let scan = self.devices.look(request.devices.values());
+        let Some(vg) = scan.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
         // A command may have changed the VG while this thread waited for the lock.
-        if self.is_started(text.uuid) || text.flags.has(&Flags::EXPORTED) {
+        if self.is_started(vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
             return Ok(());
         }
         let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
             .map(|setting| VolumeList::of(conf, setting));
-        let is_meant = |(lv, is_visible): &(&LogicalVolume, bool)| {
-            let is_left = text.flags.has(&Flags::NOAUTOACTIVATE)
+        let is_selected = |(lv, is_visible): &(&LogicalVolume, bool)| {
+            let is_skipped = vg.flags.has(&Flags::NOAUTOACTIVATE)
                 || lv.flags.has(&Flags::NOAUTOACTIVATE)
                 || lv.flags.has(&Flags::ACTIVATION_SKIP);
-            *is_visible && !is_left && lists.iter().all(|list| list.admits(text, lv))
+            *is_visible && !is_skipped && lists.iter().all(|list| list.admits(vg, lv))
         };
         let volumes: Vec<String> =
-            text.lvs.iter().zip(text.visible()).filter(is_meant).map(|(lv, _)| lv.name.clone()).collect();
+            vg.lvs.iter().zip(vg.visible()).filter(is_selected).map(|(lv, _)| lv.name.clone()).collect();
         let degraded = conf.text("activation/activation_mode") != "complete";
         let activate = |volumes: &[String]| {
-            self.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..wish.clone() })
+            self.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..request.clone() })
         };
         if volumes.is_empty() || activate(&volumes).is_ok() {
-            self.mark_activation_decided(text);
+            self.mark_activation_decided(vg);
             return Ok(());
         }
         // Skip volumes that are exclusively active on another node. Retry those that lack a disk later, as after a daemon
         // restart.
-        let mut waits = PersistedGroup::new(text, wish.devices.clone());
-        for lv in volumes.iter().filter_map(|name| text.lv(name)) {
+        let mut pending = PersistedGroup::new(vg, request.devices.clone());
+        for lv in volumes.iter().filter_map(|name| vg.lv(name)) {
             match activate(std::slice::from_ref(&lv.name)) {
                 Ok(()) => {}
-                Err(e) if e.is_busy => tracing::info!("{e}: it is not activated here"),
+                Err(e) if e.is_busy => tracing::info!(error = %e, "not activating a busy volume on this node"),
                 Err(e) => {
                     let mode = ActivationMode { degraded, ..ActivationMode::default() };
-                    waits.volumes.push(PersistedVolume {
+                    pending.volumes.push(PersistedVolume {
                         name: lv.name.clone(),
                         uuid: lv.uuid.to_string(),
                         mode,
                     });
-                    waits.why = e.words;
+                    pending.why = e.words;
                 }
             }
         }
-        if !waits.volumes.is_empty() {
-            tracing::warn!("VG {}: volumes of it are waited for: {}", text.name, waits.why);
-            lock(&self.awaited).push(waits);
+        if !pending.volumes.is_empty() {
+            tracing::warn!(vg = %vg.name, error = %pending.why, "cannot activate some volumes yet; retrying");
+            lock(&self.awaited).push(pending);
             self.save();
         }
-        self.mark_activation_decided(text);
+        self.mark_activation_decided(vg);
         Ok(())
     }
 }

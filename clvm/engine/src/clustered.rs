@@ -110,17 +110,17 @@ pub fn is_clustered(group: &VolumeGroup) -> bool {
 /// Refuses a clustered VG with a PV that only one node may access. `names` holds the device names of its PVs.
 pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
     let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
-    names.try_for_each(|name| remote::check_shared(name)).map_err(|why| {
-        VolumeError::new(format!("VG {}: a clustered or shared group cannot have this PV: {why}", group.name))
+    names.try_for_each(|name| remote::check_shared(name)).map_err(|reason| {
+        VolumeError::new(format!("VG {}: cannot use this PV in a clustered or shared volume group: {reason}", group.name))
     })
 }
 
 /// Whether an LV can be active on several nodes concurrently. An LV with its own on-disk state can be active on only one.
 pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
     let is_plain = |lv: &LogicalVolume| {
-        let mut lies_on_lvs = false;
-        lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|_| lies_on_lvs = true));
-        !lies_on_lvs && lv.segments.iter().all(|segment| segment.descriptor().is_shareable)
+        let mut is_stacked = false;
+        lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|_| is_stacked = true));
+        !is_stacked && lv.segments.iter().all(|segment| segment.descriptor().is_shareable)
     };
     group.lv(name).is_some_and(is_plain)
         && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::Plain)
@@ -128,11 +128,11 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
 
 /// Returns the origins into which a snapshot starts to merge with this change.
 pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
-    let goes_back = |group: &VolumeGroup, lv: &LogicalVolume| {
+    let is_merge_origin = |group: &VolumeGroup, lv: &LogicalVolume| {
         clvm_volume::snapshot::all(group).any(|snapshot| snapshot.is_merging && snapshot.origin == lv.name)
     };
     let was = |lv: &LogicalVolume| {
-        before.lvs.iter().find(|old| old.uuid == lv.uuid).is_some_and(|old| goes_back(before, old))
+        before.lvs.iter().find(|old| old.uuid == lv.uuid).is_some_and(|old| is_merge_origin(before, old))
     };
     let merging: Vec<_> = clvm_volume::snapshot::all(next).filter(|snapshot| snapshot.is_merging).collect();
     let goes = |lv: &LogicalVolume| merging.iter().any(|snapshot| snapshot.origin == lv.name);
@@ -192,15 +192,15 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
 ///
 /// # Errors
 /// A PV is on two disks, and nothing shows which one is the original.
-pub(crate) fn here(looked: &ScanResult, text: &VolumeGroup) -> Result<ActivateRequest, VolumeError> {
-    if looked.duplicates_of(text).any(|duplicate| !duplicate.is_in_use) {
-        return Err(VolumeError::duplicates(text, looked));
+pub(crate) fn here(scan: &ScanResult, vg: &VolumeGroup) -> Result<ActivateRequest, VolumeError> {
+    if scan.duplicates_of(vg).any(|duplicate| !duplicate.is_in_use) {
+        return Err(VolumeError::duplicates(vg, scan));
     }
-    let place =
-        |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));
-    let devices = text.pvs.iter().filter_map(place).collect();
+    let device_of =
+        |pv: &Pv| Some((pv.uuid.to_string(), scan.devices[scan.place(pv.uuid)?].name().to_owned()));
+    let devices = vg.pvs.iter().filter_map(device_of).collect();
     Ok(ActivateRequest {
-        group: text.name.clone(),
+        group: vg.name.clone(),
         devices,
         share: ClusterActivation::Local,
         ..ActivateRequest::default()
@@ -209,17 +209,17 @@ pub(crate) fn here(looked: &ScanResult, text: &VolumeGroup) -> Result<ActivateRe
 
 impl VolumeEngine {
     /// Sets the interface to the other nodes when this node joins a cluster, and clears it when the node leaves.
-    pub fn set_peer_nodes(&self, others: Option<Arc<dyn PeerNodes>>) {
-        *lock(&self.others) = others;
+    pub fn set_peer_nodes(&self, peers: Option<Arc<dyn PeerNodes>>) {
+        *lock(&self.others) = peers;
     }
 
     /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
-    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
+    fn meet(&self, timeout: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
         let known = || lock(&self.others).clone();
-        if let Some(others) = known() {
-            return Ok(Some(others));
+        if let Some(peers) = known() {
+            return Ok(Some(peers));
         }
-        let is_in = self.around.meet(patience)?;
+        let is_in = self.around.meet(timeout)?;
         is_in.then(|| known().ok_or(JoinError::Evicted)).transpose()
     }
 
@@ -229,7 +229,7 @@ impl VolumeEngine {
     /// The node is in a cluster, but its volume engine has not joined. The message says why.
     pub fn is_together(&self) -> Result<bool, VolumeError> {
         self.meet(CLUSTER_JOIN_TIMEOUT)
-            .map(|others| others.is_some())
+            .map(|peers| peers.is_some())
             .map_err(|e| VolumeError::new(e.to_string()))
     }
 
@@ -260,30 +260,30 @@ impl VolumeEngine {
         if !is_clustered(group) {
             return Ok(None);
         }
-        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or(JoinError::NoCluster));
-        others.map(Some).map_err(|why| VolumeError {
+        let peers = self.meet(Duration::ZERO).and_then(|peers| peers.ok_or(JoinError::NoCluster));
+        peers.map(Some).map_err(|reason| VolumeError {
             is_early: true,
-            ..VolumeError::new(format!("VG {}: it is clustered, and {why}", group.name))
+            ..VolumeError::new(format!("VG {} is clustered, but {reason}", group.name))
         })
     }
 
     /// Makes the other nodes suspend the volumes that a change moves.
     pub(crate) fn suspend_on_peers(
-        others: &dyn PeerNodes,
+        peers: &dyn PeerNodes,
         old: &VolumeGroup,
         next: Option<&VolumeGroup>,
     ) -> Result<(), VolumeError> {
         let all = || old.lvs.iter().map(|lv| lv.uuid).collect();
         let moved = next.map_or_else(all, |next| moved(old, next));
-        if moved.is_empty() { Ok(()) } else { others.suspend(old.uuid, moved) }
+        if moved.is_empty() { Ok(()) } else { peers.suspend(old.uuid, moved) }
     }
 
-    /// Suspends volumes of a VG that another node is changing, or all of its volumes if none is named. `place` is the request's
+    /// Suspends volumes of a VG that another node is changing, or all of its volumes if none is named. `position` is the request's
     /// position in the cluster's message order.
     ///
     /// # Errors
     /// In-flight requests do not drain.
-    pub fn hold(&self, group: Uuid, volumes: &[Uuid], place: u64) -> Result<(), VolumeError> {
+    pub fn hold(&self, group: Uuid, volumes: &[Uuid], position: u64) -> Result<(), VolumeError> {
         let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
             return Ok(());
         };
@@ -297,17 +297,17 @@ impl VolumeEngine {
         }
         let mut held = lock(&self.held);
         // The change may have finished in the meantime.
-        if held.over.get(&group).is_none_or(|over| *over < place) {
-            held.volumes.insert(group, (place, suspended, self.remote_suspend_probe.begin()));
+        if held.over.get(&group).is_none_or(|over| *over < position) {
+            held.volumes.insert(group, (position, suspended, self.remote_suspend_probe.begin()));
         }
         Ok(())
     }
 
     /// Records that all calls of [`VolumeEngine::hold`] for earlier positions have returned.
-    pub fn mark_holds_returned(&self, place: u64) {
+    pub fn mark_holds_returned(&self, position: u64) {
         let mut held = lock(&self.held);
-        held.heard = held.heard.max(place);
-        held.over.retain(|_, over| *over > place);
+        held.heard = held.heard.max(position);
+        held.over.retain(|_, over| *over > position);
     }
 
     /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
@@ -315,51 +315,51 @@ impl VolumeEngine {
     /// # Errors
     /// The disks cannot be read, in which case the volumes stay suspended. Or I/O has resumed, but a volume now uses a PV that is
     /// missing on this node.
-    pub fn reload(&self, group: Uuid, place: u64) -> Result<(), VolumeError> {
+    pub fn reload(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
         {
             let mut held = lock(&self.held);
-            if place > held.heard {
-                held.over.insert(group, place);
+            if position > held.heard {
+                held.over.insert(group, position);
             }
         }
-        let _alone = self.changes.lock();
+        let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
-        let lacks = known.map(|known| self.take_over(known)).transpose()?.flatten();
+        let warning = known.map(|known| self.take_over(known)).transpose()?.flatten();
         let mut held = lock(&self.held);
         // Do not resume volumes that the next change has already suspended.
-        let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < place);
+        let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < position);
         let volumes = if is_its { held.volumes.remove(&group) } else { None };
         drop(held);
         drop(volumes);
-        lacks.map_or(Ok(()), |words| Err(VolumeError::new(words)))
+        warning.map_or(Ok(()), |message| Err(VolumeError::new(message)))
     }
 
     /// Returns the devices that may be PVs: those in the registry, and the paths that lvm.conf selects. The backing disks of
     /// replicated devices are excluded even before those are up, because a write to such a disk would not reach the peer.
     fn candidates(&self) -> Result<[Vec<String>; 2], VolumeError> {
-        let unknown = |why| {
-            VolumeError::new(format!("nobody knows which disks are those of replicated devices: {why}"))
+        let unknown = |reason| {
+            VolumeError::new(format!("cannot determine the backing disks of replicated devices: {reason}"))
         };
-        let promised = UnderlyingDevices::new(self.around.promised().map_err(unknown)?);
+        let backing_disks = UnderlyingDevices::new(self.around.promised().map_err(unknown)?);
         let registered = self.devices();
         // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
         // reachable in no other way.
         let attached = AttachedDevices::new(self.around.attached());
-        let is_scanned = |place: &PvCandidate| match attached.presents(place.identity) {
+        let is_scanned = |candidate: &PvCandidate| match attached.presents(candidate.identity) {
             Some(AttachedAs::Whole(_)) => false,
             Some(AttachedAs::Partition(of)) => {
                 registered.iter().any(|one| one.name == of && one.passed_over.is_none())
             }
             None => true,
         };
-        let places = LvmConf::read(&self.root, None, &[])
+        let discovered = LvmConf::read(&self.root, None, &[])
             .and_then(|conf| clvm_store::discovery::places(&conf, &[], &self.devices.below()))
-            .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
-        let paths = places.into_iter().flatten().filter(is_scanned);
-        let paths = paths.map(|place| place.path.to_string_lossy().into_owned()).collect();
+            .inspect_err(|e| tracing::warn!(error = %e, "cannot list the host's devices; scanning only the daemon's devices"));
+        let paths = discovered.into_iter().flatten().filter(is_scanned);
+        let paths = paths.map(|candidate| candidate.path.to_string_lossy().into_owned()).collect();
         let usable = registered.into_iter().filter(|device| device.passed_over.is_none());
         let mut all: [Vec<String>; 2] = [usable.map(|device| device.name).collect(), paths];
-        all.iter_mut().for_each(|names| names.retain(|name| !promised.has(name)));
+        all.iter_mut().for_each(|names| names.retain(|name| !backing_disks.has(name)));
         Ok(all)
     }
 
@@ -386,34 +386,34 @@ impl VolumeEngine {
     /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
     /// still missing: the VG may have gained PVs, and other hosts use different device names.
     pub(crate) fn look_at(&self, known: &ActiveGroup) -> ScanResult {
-        let is_whole = |looked: &ScanResult| {
-            let mut pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
-            pvs.all(|pv| looked.place(pv.uuid).is_some())
+        let is_complete = |scan: &ScanResult| {
+            let mut pvs = scan.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
+            pvs.all(|pv| scan.place(pv.uuid).is_some())
         };
         let mut names: Vec<String> = PersistedGroup::of(known).devices.into_values().collect();
-        let mut looked = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
-        if !is_whole(&looked)
+        let mut scan = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
+        if !is_complete(&scan)
             && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
-                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name))
+                .inspect_err(|e| tracing::warn!(vg = %known.text.name, error = %e, "cannot scan for missing PVs"))
         {
             for more in candidates {
                 names.extend(more);
-                looked = self.devices.scan_with_rules(names.iter(), &rules);
-                if is_whole(&looked) {
+                scan = self.devices.scan_with_rules(names.iter(), &rules);
+                if is_complete(&scan) {
                     break;
                 }
             }
         }
-        looked
+        scan
     }
 
     /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `seen` is out
     /// of date.
     pub(crate) fn catch_up(&self, seen: &ActiveGroup) -> bool {
-        let _alone = self.changes.lock();
+        let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
         let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
-        let looked = self.look_at(&known);
+        let scan = self.look_at(&known);
         // Do not load a changed system ID: a takeover by another host is detected by comparison with the old one.
         let is_other = |found: &VolumeGroup| {
             let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
@@ -422,48 +422,48 @@ impl VolumeEngine {
                     || found.seqno == known.text.seqno
                         && !found.pvs.iter().map(is_missing).eq(known.text.pvs.iter().map(is_missing)))
         };
-        if !looked.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
+        if !scan.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
             return false;
         }
         let taken = self.take_over(known);
         taken
             .inspect_err(|e| {
-                tracing::error!("VG {} has changed, and its volumes have not: {e}", seen.text.name);
+                tracing::error!(vg = %seen.text.name, error = %e, "cannot apply changed metadata to the active volumes");
             })
             .is_ok()
     }
 
     /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
     fn take_over(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
-        let looked = self.look_at(&known);
-        let Some(text) = looked.group(known.text.uuid).map(|found| found.group.clone()) else {
-            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| looked.place(*pv).is_some()) {
+        let scan = self.look_at(&known);
+        let Some(vg) = scan.group(known.text.uuid).map(|found| found.group.clone()) else {
+            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| scan.place(*pv).is_some()) {
                 // The VG was removed.
-                let wish = DesiredGroup {
+                let desired = DesiredGroup {
                     text: known.text.clone(),
                     pvs: known.pvs.clone(),
                     wanted: BTreeMap::new(),
                 };
-                return self.turn(Some(known), wish, || Ok(None));
+                return self.turn(Some(known), desired, || Ok(None));
             }
-            return Err(VolumeError::new(format!("VG {}: its devices cannot be read", known.text.name)));
+            return Err(VolumeError::new(format!("VG {}: cannot read its devices", known.text.name)));
         };
         let mut wanted = known.wanted.clone();
-        let visible = text.visible();
+        let visible = vg.visible();
         wanted.retain(|uuid, _| {
-            text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
+            vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
         });
-        let pvs = self.open((&text, Some(&known)), &looked, &wanted)?;
-        let lacks = text.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
+        let pvs = self.open((&vg, Some(&known)), &scan, &wanted)?;
+        let warning = vg.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
             let is_new =
                 |pv: &Uuid| !pvs.contains_key(pv) && !mapping::pvs(&known.text, &lv.name).contains(pv);
-            let pv = mapping::pvs(&text, &lv.name).into_iter().find(is_new)?;
+            let pv = mapping::pvs(&vg, &lv.name).into_iter().find(is_new)?;
             Some(format!(
-                "{}/{} lies on PV {pv} now, which is missing here: that part gives errors until it comes",
-                text.name, lv.name
+                "{}/{} now uses PV {pv}, which is missing on this node: I/O to that part fails until the PV appears",
+                vg.name, lv.name
             ))
         });
-        self.turn(Some(known), DesiredGroup { text, pvs, wanted }, || Ok(lacks))
+        self.turn(Some(known), DesiredGroup { text: vg, pvs, wanted }, || Ok(warning))
     }
 
     /// Handles [`crate::api::Activate`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
@@ -471,26 +471,26 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// An LV cannot be activated on this node or on another.
-    pub fn activate_cluster_wide(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
-        self.retry_after_join(|| self.activate(wish))?;
-        let Some(text) = self.text(&wish.group) else { return Ok(()) };
-        let Some(others) = self.peers_if_clustered(&text)? else { return Ok(()) };
-        let (shared, alone): (Vec<String>, Vec<String>) =
-            wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
-        match wish.share {
+    pub fn activate_cluster_wide(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
+        self.retry_after_join(|| self.activate(request))?;
+        let Some(vg) = self.text(&request.group) else { return Ok(()) };
+        let Some(peers) = self.peers_if_clustered(&vg)? else { return Ok(()) };
+        let (shared, unshareable): (Vec<String>, Vec<String>) =
+            request.volumes.iter().cloned().partition(|name| can_be_shared(&vg, name));
+        match request.share {
             ClusterActivation::Exclusive | ClusterActivation::Local | ClusterActivation::Same => {
                 return Ok(());
             }
-            ClusterActivation::Shared if !alone.is_empty() => {
-                let what = "is active on this node alone: only linear and striped volumes without snapshots can be shared";
-                return Err(VolumeError::new(format!("{}/{} {what}", text.name, alone[0])));
+            ClusterActivation::Shared if !unshareable.is_empty() => {
+                let problem = "is active only on this node: only linear and striped volumes without snapshots can be shared";
+                return Err(VolumeError::new(format!("{}/{} {problem}", vg.name, unshareable[0])));
             }
             ClusterActivation::Shared | ClusterActivation::Usual => {}
         }
         if shared.is_empty() {
             return Ok(());
         }
-        others.activate(&text.name, &shared).first().map_or(Ok(()), |why| Err(VolumeError::new(why.clone())))
+        peers.activate(&vg.name, &shared).first().map_or(Ok(()), |reason| Err(VolumeError::new(reason.clone())))
     }
 
     /// Handles [`crate::api::Deactivate`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
@@ -498,18 +498,18 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of the volumes is in use, or the other nodes cannot be reached.
-    pub fn deactivate_cluster_wide(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
-        let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
-        let left = self.deactivate(wish)?;
-        if !is_shared || wish.is_local {
-            return Ok(left);
+    pub fn deactivate_cluster_wide(&self, request: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
+        let is_shared = self.text(&request.group).is_none_or(|vg| is_clustered(&vg));
+        let deactivated = self.deactivate(request)?;
+        if !is_shared || request.is_local {
+            return Ok(deactivated);
         }
-        let unasked = |why| {
-            VolumeError::new(format!("VG {}: its volumes stay active on other nodes: {why}", wish.group))
+        let peers_unreachable = |reason| {
+            VolumeError::new(format!("VG {}: cannot deactivate its volumes on the other nodes: {reason}", request.group))
         };
-        let Some(others) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(unasked)? else { return Ok(left) };
-        let troubles = others.deactivate(&wish.group, &wish.volumes);
-        troubles.first().map_or(Ok(left), |why| Err(VolumeError::busy(why.clone())))
+        let Some(peers) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(peers_unreachable)? else { return Ok(deactivated) };
+        let errors = peers.deactivate(&request.group, &request.volumes);
+        errors.first().map_or(Ok(deactivated), |reason| Err(VolumeError::busy(reason.clone())))
     }
 
     /// Returns the metadata of a VG that is active on this node.
@@ -524,18 +524,18 @@ impl VolumeEngine {
     /// # Errors
     /// An LV cannot be activated on this node.
     pub fn activate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
-        let looked = self.scan_all_devices()?;
-        let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
+        let scan = self.scan_all_devices()?;
+        let Some(vg) = scan.named(group).map(|found| &found.group).find(|vg| is_clustered(vg)) else {
             return Ok(());
         };
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
         let list = VolumeList::of(&conf, volume_lists::VOLUME_LIST);
-        let is_listed = |name: &&String| text.lv(name).is_none_or(|lv| list.admits(text, lv));
+        let is_listed = |name: &&String| vg.lv(name).is_none_or(|lv| list.admits(vg, lv));
         let volumes: Vec<String> = volumes.iter().filter(is_listed).cloned().collect();
         if volumes.is_empty() {
             return Ok(());
         }
-        self.activate(&ActivateRequest { volumes, ..here(&looked, text)? })
+        self.activate(&ActivateRequest { volumes, ..here(&scan, vg)? })
     }
 
     /// Handles another node's request to deactivate volumes on all nodes.
@@ -543,7 +543,7 @@ impl VolumeEngine {
     /// # Errors
     /// One of the volumes is in use.
     pub fn deactivate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
-        if self.text(group).is_some_and(|text| !is_clustered(&text)) {
+        if self.text(group).is_some_and(|vg| !is_clustered(&vg)) {
             return Ok(());
         }
         let (group, volumes) = (group.to_owned(), volumes.to_vec());
@@ -553,18 +553,18 @@ impl VolumeEngine {
     /// Takes the activation locks of LVs, and returns their previous state. If one is refused, none is taken.
     pub(crate) fn claim(
         &self,
-        text: &VolumeGroup,
+        vg: &VolumeGroup,
         lvs: &[Uuid],
         is_exclusive: bool,
     ) -> Result<PreviousLockModes, VolumeError> {
         let mut before = PreviousLockModes::new();
-        let Some(others) = self.peers_if_clustered(text)? else { return Ok(before) };
-        for lv in text.lvs.iter().filter(|lv| lvs.contains(&lv.uuid)) {
-            let is_alone = is_exclusive || !can_be_shared(text, &lv.name);
-            match others.claim(text, lv, is_alone) {
+        let Some(peers) = self.peers_if_clustered(vg)? else { return Ok(before) };
+        for lv in vg.lvs.iter().filter(|lv| lvs.contains(&lv.uuid)) {
+            let needs_exclusive = is_exclusive || !can_be_shared(vg, &lv.name);
+            match peers.claim(vg, lv, needs_exclusive) {
                 Ok(was) => before.push((lv.uuid, was)),
                 Err(e) => {
-                    self.give_back(text, &before);
+                    self.give_back(vg, &before);
                     return Err(e);
                 }
             }
@@ -573,17 +573,17 @@ impl VolumeEngine {
     }
 
     /// Restores activation locks to their previous state.
-    pub(crate) fn give_back(&self, text: &VolumeGroup, before: &PreviousLockModes) {
-        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
+    pub(crate) fn give_back(&self, vg: &VolumeGroup, before: &PreviousLockModes) {
+        let Some(peers) = lock(&self.others).clone().filter(|_| is_clustered(vg)) else { return };
         for (uuid, was) in before {
-            let lv = text.lvs.iter().find(|lv| lv.uuid == *uuid);
+            let lv = vg.lvs.iter().find(|lv| lv.uuid == *uuid);
             match (was, lv) {
                 (Some(was), Some(lv)) => {
-                    if let Err(e) = others.claim(text, lv, *was) {
-                        tracing::warn!("VG {}: {e}", text.name);
+                    if let Err(e) = peers.claim(vg, lv, *was) {
+                        tracing::warn!(vg = %vg.name, error = %e, "cannot restore the previous mode of an activation lock");
                     }
                 }
-                _ => others.release(text.uuid, *uuid),
+                _ => peers.release(vg.uuid, *uuid),
             }
         }
     }
@@ -594,14 +594,14 @@ impl VolumeEngine {
         &self,
         before: &VolumeGroup,
         next: Option<&VolumeGroup>,
-        asked: &mut ClusterChange,
+        change: &mut ClusterChange,
     ) -> Result<(), VolumeError> {
-        asked.before = Some(before.clone());
-        asked.cut = self.claim(before, &cut(before, next), true)?;
+        change.before = Some(before.clone());
+        change.cut = self.claim(before, &cut(before, next), true)?;
         let Some(next) = next else { return Ok(()) };
-        let turns = |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
-        let alone: Vec<Uuid> = next.lvs.iter().filter(turns).map(|lv| lv.uuid).collect();
-        asked.alone = self.claim(next, &alone, true)?;
+        let becomes_unshareable = |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
+        let unshareable: Vec<Uuid> = next.lvs.iter().filter(becomes_unshareable).map(|lv| lv.uuid).collect();
+        change.alone = self.claim(next, &unshareable, true)?;
         Ok(())
     }
 
@@ -610,48 +610,48 @@ impl VolumeEngine {
     pub(crate) fn finish_cluster_change(
         &self,
         group: Uuid,
-        asked: &ClusterChange,
-        is_made: bool,
+        change: &ClusterChange,
+        is_committed: bool,
     ) -> Vec<String> {
-        let Some(others) = &asked.others else { return Vec::new() };
+        let Some(peers) = &change.others else { return Vec::new() };
         let used: Vec<Uuid> = lock(&self.groups)
             .iter()
             .filter(|known| known.text.uuid == group)
             .flat_map(|known| known.wanted.keys().copied())
             .collect();
-        let stays = |(lv, _): &(Uuid, Option<bool>)| !is_made || used.contains(lv);
+        let stays = |(lv, _): &(Uuid, Option<bool>)| !is_committed || used.contains(lv);
         let (stay, go): (PreviousLockModes, PreviousLockModes) =
-            asked.cut.iter().partition(|right| stays(right));
-        if let Some(before) = &asked.before {
-            if !is_made {
-                self.give_back(before, &asked.alone);
+            change.cut.iter().partition(|lv_lock| stays(lv_lock));
+        if let Some(before) = &change.before {
+            if !is_committed {
+                self.give_back(before, &change.alone);
             }
             self.give_back(before, &stay);
         }
-        let go = go.iter().chain(asked.alone.iter().filter(|right| !stays(right)));
-        go.for_each(|(lv, _)| others.release(group, *lv));
-        others.reload(group)
+        let go = go.iter().chain(change.alone.iter().filter(|lv_lock| !stays(lv_lock)));
+        go.for_each(|(lv, _)| peers.release(group, *lv));
+        peers.reload(group)
     }
 
     /// Releases the activation locks of deactivated LVs.
-    pub(crate) fn release(&self, text: &VolumeGroup, lvs: &[Uuid]) {
-        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
-        lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
+    pub(crate) fn release(&self, vg: &VolumeGroup, lvs: &[Uuid]) {
+        let Some(peers) = lock(&self.others).clone().filter(|_| is_clustered(vg)) else { return };
+        lvs.iter().for_each(|lv| peers.release(vg.uuid, *lv));
     }
 
     /// Fences the volumes of all clustered VGs, because other nodes may now use them without this node. Open handles fail
     /// permanently, and no I/O is in flight when this returns. The volumes are reactivated automatically after the node rejoins
     /// its cluster.
-    pub fn give_up(&self, why: &str) {
-        self.members_changed(why);
-        let (settles, settled) = channel::<()>();
+    pub fn give_up(&self, reason: &str) {
+        self.members_changed(reason);
+        let (drained_tx, drained_rx) = channel::<()>();
         let fence = || {
             let groups: Vec<ActiveGroup> =
                 lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
             for node in groups.iter().flat_map(|group| &group.parts.nodes) {
                 for volume in [&node.outer, &node.base] {
-                    let one = settles.clone();
-                    volume.fence(move || drop(one));
+                    let sender = drained_tx.clone();
+                    volume.fence(move || drop(sender));
                 }
             }
             groups
@@ -659,22 +659,20 @@ impl VolumeEngine {
         // Fence before waiting for a change in progress, because it may be waiting for other nodes. Fence again afterwards,
         // because it may have activated more volumes.
         fence();
-        let alone = self.changes.lock();
+        let guard = self.changes.lock();
         let groups = fence();
-        drop(settles);
+        drop(drained_tx);
         for group in groups {
-            tracing::error!("VG {}: its volumes are given up: {why}", group.text.name);
-            let kept = PersistedGroup { why: why.to_owned(), ..PersistedGroup::of(&group) };
+            tracing::error!(vg = %group.text.name, %reason, "fenced the volumes of a clustered volume group");
+            let persisted = PersistedGroup { why: reason.to_owned(), ..PersistedGroup::of(&group) };
             self.forget(&group);
-            lock(&self.awaited).push(kept);
+            lock(&self.awaited).push(persisted);
         }
         *lock(&self.held) = RemoteSuspension::default();
         self.save();
-        drop(alone);
-        while settled.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Timeout) {
-            tracing::error!(
-                "volumes were given up, and a disk below them does not answer: this node is no member before that"
-            );
+        drop(guard);
+        while drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Timeout) {
+            tracing::error!("a disk under the fenced volumes is not responding; this node cannot rejoin the cluster until it does");
         }
     }
 

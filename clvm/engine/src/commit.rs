@@ -32,14 +32,14 @@ impl VolumeEngine {
         Ok(names)
     }
 
-    /// Refuses if `looked` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
+    /// Refuses if `scan` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
     pub(crate) fn check_same_disks(
         &self,
         group: &ActiveGroup,
-        looked: &ScanResult,
+        scan: &ScanResult,
     ) -> Result<(), VolumeError> {
         for (uuid, pv) in &group.pvs {
-            let Some(found) = looked.place(*uuid).map(|at| &*looked.devices[at]) else { continue };
+            let Some(found) = scan.place(*uuid).map(|at| &*scan.devices[at]) else { continue };
             if !self.devices.is_same_disk(pv, found) {
                 let name = &group.text.name;
                 return Err(VolumeError::new(format!(
@@ -56,33 +56,33 @@ impl VolumeEngine {
     /// Opens the PVs that these LVs need, if they are present. PVs that are already open stay on their disks.
     pub(crate) fn open(
         &self,
-        (text, old): (&VolumeGroup, Option<&ActiveGroup>),
-        looked: &ScanResult,
+        (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
+        scan: &ScanResult,
         wanted: &BTreeMap<Uuid, ActivationMode>,
     ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
-        old.map_or(Ok(()), |old| self.check_same_disks(old, looked))?;
-        self.reopen((text, old), looked, wanted)
+        old.map_or(Ok(()), |old| self.check_same_disks(old, scan))?;
+        self.reopen((vg, old), scan, wanted)
     }
 
-    /// Like `open`, but switches a PV to the disk on which `looked` found it.
+    /// Like `open`, but switches a PV to the disk on which `scan` found it.
     pub(crate) fn reopen(
         &self,
-        (text, old): (&VolumeGroup, Option<&ActiveGroup>),
-        looked: &ScanResult,
+        (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
+        scan: &ScanResult,
         wanted: &BTreeMap<Uuid, ActivationMode>,
     ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
         let mut needed: Vec<Uuid> = Vec::new();
-        for lv in text.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)) {
-            needed.extend(needs(text, &lv.name));
+        for lv in vg.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)) {
+            needed.extend(needs(vg, &lv.name));
         }
         needed.sort_unstable();
         needed.dedup();
         let mut pvs = BTreeMap::new();
         for uuid in needed {
             let known = old.and_then(|old| old.pvs.get(&uuid));
-            let found = looked.place(uuid).map(|at| &*looked.devices[at]);
+            let found = scan.place(uuid).map(|at| &*scan.devices[at]);
             let is_duplicate =
-                looked.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
+                scan.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
             let pv = match (known, found) {
                 (Some(known), Some(found)) if !self.devices.is_same_disk(known, found) => {
                     self.devices.open(found.name())?
@@ -92,7 +92,7 @@ impl VolumeEngine {
                     Some(now) if !clvm_map::is_same(&now, &known.device) => self.devices.open(&known.name)?,
                     _ => known.clone(),
                 },
-                (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(text, looked)),
+                (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(vg, scan)),
                 (None, Some(found)) => self.devices.open(found.name())?,
                 (None, None) => continue,
             };
@@ -105,147 +105,147 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Nothing was changed.
-    pub fn commit(&self, wish: &CommitRequest) -> Result<Vec<String>, VolumeError> {
-        self.commit_zeroing(wish, &[])
+    pub fn commit(&self, request: &CommitRequest) -> Result<Vec<String>, VolumeError> {
+        self.commit_zeroing(request, &[])
     }
 
     /// Handles [`crate::api::CommitZeroing`].
     ///
     /// # Errors
     /// The VG was not changed.
-    pub fn commit_zeroing(&self, wish: &CommitRequest, zero: &[String]) -> Result<Vec<String>, VolumeError> {
-        let uuid: Uuid = wish.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", wish.group)))?;
-        let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
+    pub fn commit_zeroing(&self, request: &CommitRequest, zero: &[String]) -> Result<Vec<String>, VolumeError> {
+        let uuid: Uuid = request.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", request.group)))?;
+        let next = (!request.text.is_empty()).then(|| VolumeGroup::parse(&request.text)).transpose();
         let next = next
-            .map_err(|e| VolumeError::new(format!("the text cannot be used: {e}")))?
+            .map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?
             .map(|(next, _)| next);
         if let Some(next) = &next {
-            check_devices(next, &self.names(Some(uuid), &wish.devices)?)?;
+            check_devices(next, &self.names(Some(uuid), &request.devices)?)?;
         }
-        self.retry_after_join(|| self.commit_cluster_wide(uuid, (wish, zero), next.as_ref()))
+        self.retry_after_join(|| self.commit_cluster_wide(uuid, (request, zero), next.as_ref()))
     }
 
     fn commit_cluster_wide(
         &self,
         uuid: Uuid,
-        (wish, zero): (&CommitRequest, &[String]),
+        (request, zero): (&CommitRequest, &[String]),
         next: Option<&VolumeGroup>,
     ) -> Result<Vec<String>, VolumeError> {
-        let _agreed = self.lock_vg_for_change(uuid, wish, next)?;
-        let mut asked = ClusterChange::default();
+        let _cluster_guard = self.lock_vg_for_change(uuid, request, next)?;
+        let mut cluster_change = ClusterChange::default();
         let committed = {
-            let _alone = self.changes.lock();
-            self.commit_under_lock(uuid, (wish, zero), next, &mut asked)
+            let _guard = self.changes.lock();
+            self.commit_under_lock(uuid, (request, zero), next, &mut cluster_change)
         };
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
         // they may be changing another VG, for which this node needs that lock.
-        let troubles = self.finish_cluster_change(uuid, &asked, committed.is_ok());
-        committed.map(|remarks| remarks.into_iter().chain(troubles).collect())
+        let errors = self.finish_cluster_change(uuid, &cluster_change, committed.is_ok());
+        committed.map(|warnings| warnings.into_iter().chain(errors).collect())
     }
 
     /// Prevents other nodes from changing the VG concurrently, if it is clustered.
     fn lock_vg_for_change(
         &self,
         uuid: Uuid,
-        wish: &CommitRequest,
+        request: &CommitRequest,
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        let alone = |group: &VolumeGroup| {
-            self.peers_if_clustered(group)?.map(|others| others.alone(group)).transpose()
+        let lock_on_peers = |group: &VolumeGroup| {
+            self.peers_if_clustered(group)?.map(|peers| peers.alone(group)).transpose()
         };
         if let Some(next) = next {
-            return alone(next);
+            return lock_on_peers(next);
         }
-        let names = self.names(Some(uuid), &wish.devices)?;
+        let names = self.names(Some(uuid), &request.devices)?;
         let group = self.devices.look(names.values()).group(uuid).map(|found| found.group.clone());
         // An unknown VG is refused later.
-        group.as_ref().map_or(Ok(None), alone)
+        group.as_ref().map_or(Ok(None), lock_on_peers)
     }
 
     fn commit_under_lock(
         &self,
         uuid: Uuid,
-        (wish, zero): (&CommitRequest, &[String]),
+        (request, zero): (&CommitRequest, &[String]),
         next: Option<&VolumeGroup>,
-        asked: &mut ClusterChange,
+        cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
-        let names = self.names(Some(uuid), &wish.devices)?;
-        let mut looked = self.devices.look(names.values());
-        let written = self.reserve_metadata_write(&looked, uuid)?;
+        let names = self.names(Some(uuid), &request.devices)?;
+        let mut scan = self.devices.look(names.values());
+        let written = self.reserve_metadata_write(&scan, uuid)?;
         if written.is_some() {
             // Rescan, because another node may have written before the reservation was granted.
-            looked = self.devices.look(names.values());
+            scan = self.devices.look(names.values());
         }
-        let change = MetadataChange { uuid, from: wish.from, text: &wish.text };
-        let before = looked.group(uuid).map(|found| &found.group);
+        let change = MetadataChange { uuid, from: request.from, text: &request.text };
+        let before = scan.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {
-            asked.others = self.peers_if_clustered(group)?;
+            cluster_change.others = self.peers_if_clustered(group)?;
         }
         // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
         next.iter().filter(|_| before.is_none()).for_each(|next| self.mark_activation_decided(next));
-        let _changed = self.reserve_changed(&looked, before, next)?;
-        let others = asked.others.clone();
-        if let (Some(before), true) = (before, others.is_some()) {
-            self.lock_lvs_exclusively(before, next, asked)?;
+        let _changed = self.reserve_changed(&scan, before, next)?;
+        let peers = cluster_change.others.clone();
+        if let (Some(before), true) = (before, peers.is_some()) {
+            self.lock_lvs_exclusively(before, next, cluster_change)?;
         }
         let known = lock(&self.groups).iter().find(|group| group.text.uuid == uuid).cloned();
-        known.iter().try_for_each(|known| self.check_same_disks(known, &looked))?;
+        known.iter().try_for_each(|known| self.check_same_disks(known, &scan))?;
         let refused = |e: CommitError| {
-            let name = before.or(next).map_or(&*wish.group, |group| &group.name);
+            let name = before.or(next).map_or(&*request.group, |group| &group.name);
             VolumeError::new(format!("VG {name}: {e}"))
         };
         if let Some(next) = next.filter(|_| !zero.is_empty()) {
-            check(&looked, &change, Some(next)).map_err(refused)?;
-            zero_stripe_starts(&looked, next, zero).map_err(|e| VolumeError::new(e.to_string()))?;
+            check(&scan, &change, Some(next)).map_err(refused)?;
+            zero_stripe_starts(&scan, next, zero).map_err(|e| VolumeError::new(e.to_string()))?;
         }
-        let suspend = || match (&others, before) {
-            (Some(others), Some(before)) => VolumeEngine::suspend_on_peers(&**others, before, next),
+        let suspend = || match (&peers, before) {
+            (Some(peers), Some(before)) => VolumeEngine::suspend_on_peers(&**peers, before, next),
             _ => Ok(()),
         };
-        let write = || match suspend().map(|()| commit_group(&looked, &change, next))? {
+        let write = || match suspend().map(|()| commit_group(&scan, &change, next))? {
             // The last write may have succeeded despite the error.
             Err(CommitError::Unsure { device, source }) => {
                 let now = self.devices.look(names.values());
-                let is_there = now.group(uuid).is_some_and(|now| now.group.seqno > wish.from);
-                if is_there { Ok(Vec::new()) } else { Err(VolumeError::new(format!("{device}: {source}"))) }
+                let is_written = now.group(uuid).is_some_and(|now| now.group.seqno > request.from);
+                if is_written { Ok(Vec::new()) } else { Err(VolumeError::new(format!("{device}: {source}"))) }
             }
             written => written.map_err(refused),
         };
         let Some(group) = known else { return write() };
-        if group.text.seqno != wish.from && looked.group(uuid).is_none_or(|now| now.group.seqno != wish.from)
+        if group.text.seqno != request.from && scan.group(uuid).is_none_or(|now| now.group.seqno != request.from)
         {
-            let words = format!(
-                "the group has seqno {}, and the change was made from {}",
-                group.text.seqno, wish.from
+            let message = format!(
+                "the volume group is at seqno {}, but the change is based on seqno {}",
+                group.text.seqno, request.from
             );
-            return Err(VolumeError::new(format!("{words}: read it again")));
+            return Err(VolumeError::new(format!("{message}; reread the metadata")));
         }
-        let Some(text) = next.cloned() else {
+        let Some(vg) = next.cloned() else {
             let nothing =
                 DesiredGroup { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
             return self.turn(Some(group), nothing, write);
         };
         // A merge changes the contents of these volumes, so they must not be mounted.
-        self.check_unused(&group, &new_merge_origins(&group.text, &text))?;
+        self.check_unused(&group, &new_merge_origins(&group.text, &vg))?;
         let mut wanted = group.wanted.clone();
         // A merging snapshot is hidden, and no longer has its own device.
-        let visible = text.visible();
+        let visible = vg.visible();
         wanted.retain(|uuid, _| {
-            text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
+            vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
         });
-        let pvs = self.open((&text, Some(&group)), &looked, &wanted)?;
-        self.turn(Some(group), DesiredGroup { text, pvs, wanted }, write)
+        let pvs = self.open((&vg, Some(&group)), &scan, &wanted)?;
+        self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, write)
     }
 }
 
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.
-fn needs(text: &VolumeGroup, name: &str) -> Vec<Uuid> {
-    let mut pvs = mapping::pvs(text, name);
+fn needs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
+    let mut pvs = mapping::pvs(vg, name);
     let origin =
-        clvm_volume::snapshot::snapshot_of_cow_store(text, name).map(|snapshot| snapshot.origin.as_str());
+        clvm_volume::snapshot::snapshot_of_cow_store(vg, name).map(|snapshot| snapshot.origin.as_str());
     let origin = origin.unwrap_or(name);
-    pvs.extend(mapping::pvs(text, origin));
-    let snapshots = clvm_volume::snapshot::all(text).filter(|snapshot| snapshot.origin == origin);
-    pvs.extend(snapshots.flat_map(|snapshot| mapping::pvs(text, &snapshot.store)));
+    pvs.extend(mapping::pvs(vg, origin));
+    let snapshots = clvm_volume::snapshot::all(vg).filter(|snapshot| snapshot.origin == origin);
+    pvs.extend(snapshots.flat_map(|snapshot| mapping::pvs(vg, &snapshot.store)));
     pvs
 }

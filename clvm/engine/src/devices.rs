@@ -109,8 +109,8 @@ impl clvm_store::Device for RecordingDevice {
     }
 }
 
-fn with_data(piece: &DeviceRange, bytes: &[u8]) -> DeviceRange {
-    DeviceRange { data: hex_encoding::encode(bytes), ..piece.clone() }
+fn with_data(range: &DeviceRange, bytes: &[u8]) -> DeviceRange {
+    DeviceRange { data: hex_encoding::encode(bytes), ..range.clone() }
 }
 
 /// The device of a PV with active volumes. A file or kernel device is locked against other processes while it is open.
@@ -154,10 +154,10 @@ pub(crate) struct PvDevices {
 }
 
 impl PvDevices {
-    pub fn new(registry: Arc<Registry>, around: Arc<dyn VolumeHost>) -> PvDevices {
+    pub fn new(registry: Arc<Registry>, host: Arc<dyn VolumeHost>) -> PvDevices {
         PvDevices {
             registry,
-            around,
+            around: host,
             started: Instant::now(),
             is_starting: AtomicBool::new(false),
             opened: Mutex::default(),
@@ -193,7 +193,7 @@ impl PvDevices {
                 Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
                 None => match clvm_store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
-                    Err(e) => tracing::debug!("{name}: {e}"),
+                    Err(e) => tracing::debug!(device = %name, error = %e, "cannot open the device for scanning"),
                 },
             }
         }
@@ -265,12 +265,12 @@ impl PvDevices {
         let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
         let stacked = self.around.stacked();
         let on = |name: &str| stacked.iter().find(|one| one.below.iter().any(|below| below == name));
-        let taken = |on: &ReplicatedDevice| Some(format!("{} lies on it", on.name));
+        let taken = |on: &ReplicatedDevice| Some(format!("it is a backing device of {}", on.name));
         let paths = stacked.iter().flat_map(|on| on.below.iter().map(move |below| (below, on)));
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
         let path = |(name, on): (&String, _)| {
-            let (name, passed_over) = (name.clone(), taken(on));
-            CandidateDevice { name, size_bytes: 0, block_bytes: 512, passed_over, is_below: true }
+            let (name, skip_reason) = (name.clone(), taken(on));
+            CandidateDevice { name, size_bytes: 0, block_bytes: 512, passed_over: skip_reason, is_below: true }
         };
         let mut all: Vec<CandidateDevice> = paths.map(path).collect();
         for name in self.registry.names() {
@@ -280,83 +280,83 @@ impl PvDevices {
             }
             let (geometry, features) = (device.geometry(), device.features());
             let itself = stacked.iter().find(|one| one.name == name);
-            let passed_over = match (features.read_only, device.lost()) {
+            let skip_reason = match (features.read_only, device.lost()) {
                 _ if on(&name).is_some() => on(&name).and_then(taken),
                 _ if itself.is_some_and(|one| one.passed_over.is_some()) => {
                     itself.and_then(|one| one.passed_over.clone())
                 }
-                _ if geometry.size_bytes == 0 => Some("it has no medium at present".to_owned()),
-                (true, _) => Some("it is read-only here: a replica in the secondary role is".to_owned()),
-                (_, Some(why)) => Some(format!("data of it were lost: {why}")),
+                _ if geometry.size_bytes == 0 => Some("it currently has no medium".to_owned()),
+                (true, _) => Some("it is read-only on this node, for example because it is a secondary replica".to_owned()),
+                (_, Some(error)) => Some(format!("it has lost data: {error}")),
                 (false, None) => None,
             };
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
             let is_below = on(&name).is_some();
-            all.push(CandidateDevice { name, size_bytes, block_bytes, passed_over, is_below });
+            all.push(CandidateDevice { name, size_bytes, block_bytes, passed_over: skip_reason, is_below });
         }
         all
     }
 
     /// Reads a piece of a registry device.
-    pub fn read(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
-        let device = self.device_for_range(piece, piece.bytes)?;
-        let mut bytes = vec![0; piece.bytes as usize];
-        let read = clvm_store::Device::read(&device, piece.offset, &mut bytes);
-        read.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
-        Ok(with_data(piece, &bytes))
+    pub fn read(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
+        let device = self.device_for_range(range, range.bytes)?;
+        let mut bytes = vec![0; range.bytes as usize];
+        let read = clvm_store::Device::read(&device, range.offset, &mut bytes);
+        read.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))?;
+        Ok(with_data(range, &bytes))
     }
 
     /// Reads a piece for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
-    pub fn read_metadata(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
+    pub fn read_metadata(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device =
-            RecordingDevice { device: self.device_for_range(piece, piece.bytes)?, all: Mutex::default() };
+            RecordingDevice { device: self.device_for_range(range, range.bytes)?, all: Mutex::default() };
         let found = clvm_store::scanner::scan(&device);
-        let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
+        let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))?;
         let all = device.all.into_inner().unwrap_or_else(PoisonError::into_inner);
         // A client's scan requests the same ranges as the scan above, or parts of them.
         let seen = all.iter().find_map(|(start, bytes)| {
-            let from = usize::try_from(piece.offset.checked_sub(*start)?).ok()?;
-            bytes.get(from..from.checked_add(piece.bytes as usize)?)
+            let from = usize::try_from(range.offset.checked_sub(*start)?).ok()?;
+            bytes.get(from..from.checked_add(range.bytes as usize)?)
         });
         match (seen, found) {
-            (Some(bytes), Ok(_)) => Ok(with_data(piece, bytes)),
-            (Some(bytes), Err(_)) => Ok(with_data(piece, &vec![0; bytes.len()])),
+            (Some(bytes), Ok(_)) => Ok(with_data(range, bytes)),
+            (Some(bytes), Err(_)) => Ok(with_data(range, &vec![0; bytes.len()])),
             (None, _) => {
-                let words =
-                    format!("{}: only metadata of PVs can be read by those who look on", piece.device);
-                Err(VolumeError::new(words))
+                let message =
+                    format!("{}: read-only clients can read only PV metadata", range.device);
+                Err(VolumeError::new(message))
             }
         }
     }
 
     /// Writes a piece, durably.
-    pub fn write(&self, piece: &DeviceRange) -> Result<(), VolumeError> {
-        let mut bytes = vec![0; piece.data.len() / 2];
-        let bytes = hex_encoding::decode(&piece.data, &mut bytes).map(|()| bytes);
-        let bytes = bytes.filter(|bytes| piece.bytes == 0 || bytes.len() as u64 == piece.bytes);
+    pub fn write(&self, range: &DeviceRange) -> Result<(), VolumeError> {
+        let mut bytes = vec![0; range.data.len() / 2];
+        let bytes = hex_encoding::decode(&range.data, &mut bytes).map(|()| bytes);
+        let bytes = bytes.filter(|bytes| range.bytes == 0 || bytes.len() as u64 == range.bytes);
         let bytes = bytes.ok_or_else(|| {
             VolumeError::new(format!(
-                "{}: the data are not {} bytes in hexadecimal digits",
-                piece.device, piece.bytes
+                "{}: invalid data: expected {} hex-encoded bytes",
+                range.device, range.bytes
             ))
         })?;
-        let device = self.device_for_range(piece, bytes.len() as u64)?;
-        let written = clvm_store::Device::write(&device, piece.offset, &bytes);
-        written.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))
+        let device = self.device_for_range(range, bytes.len() as u64)?;
+        let written = clvm_store::Device::write(&device, range.offset, &bytes);
+        written.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))
     }
 
-    fn device_for_range(&self, piece: &DeviceRange, bytes: u64) -> Result<RegistryDevice, VolumeError> {
-        let name = &piece.device;
+    fn device_for_range(&self, range: &DeviceRange, bytes: u64) -> Result<RegistryDevice, VolumeError> {
+        let name = &range.device;
         let device = self.registry.get(name);
         let device =
-            device.ok_or_else(|| VolumeError::new(format!("{name}: this node has no such device")))?;
+            device.ok_or_else(|| VolumeError::new(format!("{name}: no such device on this node")))?;
         let size = device.geometry().size_bytes;
-        if bytes > PIECE_BYTES_MAX || piece.offset.checked_add(bytes).is_none_or(|end| end > size) {
-            let words = format!(
-                "{name}: {bytes} bytes at {} are too many at a time, or beyond its {size} bytes",
-                piece.offset
+        if bytes > PIECE_BYTES_MAX || range.offset.checked_add(bytes).is_none_or(|end| end > size) {
+            let message = format!(
+                "{name}: a request for {bytes} bytes at offset {} is too large, or exceeds the device size of {size} bytes",
+                range.offset
             );
-            return Err(VolumeError::new(words));
+            return Err(VolumeError::new(message));
         }
         Ok(RegistryDevice { name: name.clone(), device })
     }
@@ -365,7 +365,7 @@ impl PvDevices {
 /// Parses a request's map from PV UUIDs to device names.
 pub(crate) fn named(devices: &BTreeMap<String, String>) -> Result<BTreeMap<Uuid, String>, VolumeError> {
     let parsed = devices.iter().map(|(uuid, name)| {
-        let uuid = uuid.parse().map_err(|e| VolumeError::new(format!("{uuid} is no UUID of a PV: {e}")))?;
+        let uuid = uuid.parse().map_err(|e| VolumeError::new(format!("invalid PV UUID {uuid}: {e}")))?;
         Ok((uuid, name.clone()))
     });
     parsed.collect()

@@ -19,24 +19,24 @@ pub struct VolumeError {
 
 impl VolumeError {
     /// Creates a refusal with this message.
-    pub fn new(words: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: false, is_early: false, words: words.into() }
+    pub fn new(message: impl Into<String>) -> VolumeError {
+        VolumeError { is_busy: false, is_early: false, words: message.into() }
     }
 
     /// Creates a refusal because the object is in use.
-    pub fn busy(words: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: true, is_early: false, words: words.into() }
+    pub fn busy(message: impl Into<String>) -> VolumeError {
+        VolumeError { is_busy: true, is_early: false, words: message.into() }
     }
 
     pub(crate) fn kind(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> VolumeError {
         VolumeError::new(format!(
-            "Logical volume {}/{} has type {kind}, which this node cannot use. Linear, striped, raid1, thin and snapshot volumes work.",
+            "Logical volume {}/{} has unsupported type {kind}. This node supports linear, striped, raid1, thin and snapshot volumes.",
             group.name, lv.name
         ))
     }
 
-    pub(crate) fn duplicates(group: &VolumeGroup, looked: &ScanResult) -> VolumeError {
-        let advice: Vec<String> = looked.duplicates_of(group).map(DuplicatePv::advice).collect();
+    pub(crate) fn duplicates(group: &VolumeGroup, scan: &ScanResult) -> VolumeError {
+        let advice: Vec<String> = scan.duplicates_of(group).map(DuplicatePv::advice).collect();
         let name = &group.name;
         VolumeError::new(format!(
             "Cannot activate LVs in VG {name} while PVs appear on duplicate devices. {}",
@@ -65,20 +65,20 @@ pub type HostError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     /// The node is not in a cluster.
-    #[error("this node is in no cluster; `cman_tool join` brings it in")]
+    #[error("this node is not in a cluster; run `cman_tool join` to join one")]
     NoCluster,
     /// The node has no quorum. The text is the cluster engine's explanation.
     #[error("this node has {0}")]
     NoQuorum(String),
     /// The node has quorum, but has not been admitted.
     #[error(
-        "this node is not let in among the others yet; `fence_tool ls` says which fencing that waits for"
+        "this node has not been admitted to the cluster yet; run `fence_tool ls` to see the pending fencing"
     )]
     NotAdmitted,
     /// The node was evicted immediately after it joined.
-    #[error("this node was put out of its cluster just now")]
+    #[error("this node has just been evicted from the cluster")]
     Evicted,
     /// The daemon is shutting down.
-    #[error("the node daemon ends")]
+    #[error("the node daemon is shutting down")]
     ShuttingDown,
 }

@@ -88,8 +88,8 @@ pub(crate) struct ActiveGroup {
 }
 
 impl ActiveGroup {
-    pub fn new(text: VolumeGroup) -> ActiveGroup {
-        ActiveGroup { text, pvs: BTreeMap::new(), wanted: BTreeMap::new(), parts: GroupObjects::default() }
+    pub fn new(vg: VolumeGroup) -> ActiveGroup {
+        ActiveGroup { text: vg, pvs: BTreeMap::new(), wanted: BTreeMap::new(), parts: GroupObjects::default() }
     }
 
     /// The name of an LV's device.
@@ -125,7 +125,7 @@ impl<'g> ObjectIndex<'g> {
     fn of(parts: &'g GroupObjects) -> ObjectIndex<'g> {
         let mut index = ObjectIndex::default();
         for ActiveLv { spec, .. } in &parts.nodes {
-            let mut lower: Vec<Uuid> = spec.parts.iter().flat_map(|(_, what)| below(what)).collect();
+            let mut lower: Vec<Uuid> = spec.parts.iter().flat_map(|(_, segment)| below(segment)).collect();
             lower.sort_unstable();
             lower.dedup();
             lower.into_iter().for_each(|lv| index.above.entry(lv).or_default().push(&spec.name));
@@ -143,8 +143,8 @@ impl<'g> ObjectIndex<'g> {
 
     /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
     fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
-        let standings = self.images.get(&lv)?.first()?.copies.progress().images;
-        Some((0..standings.len()).filter(|at| standings[*at] == ImageState::Counts).collect())
+        let states = self.images.get(&lv)?.first()?.copies.progress().images;
+        Some((0..states.len()).filter(|at| states[*at] == ImageState::Counts).collect())
     }
 }
 
@@ -163,8 +163,8 @@ impl ActiveGroup {
                     above.map(|name| format!("logical volume {name}")).collect()
                 }
             };
-            let LvStatus { sync, data, held_bytes, metadata, trouble } = self.told(&index, node);
-            let (trouble_kind, trouble) = trouble.unzip();
+            let LvStatus { sync, data, held_bytes, metadata, trouble: problem } = self.told(&index, node);
+            let (problem_kind, problem) = problem.unzip();
             ActiveVolume {
                 group: self.text.name.clone(),
                 group_uuid: group_uuid.clone(),
@@ -178,8 +178,8 @@ impl ActiveGroup {
                 data,
                 held_bytes,
                 metadata,
-                trouble,
-                trouble_kind,
+                trouble: problem,
+                trouble_kind: problem_kind,
                 outlook: None,
             }
         };
@@ -187,70 +187,70 @@ impl ActiveGroup {
     }
 
     fn told(&self, index: &ObjectIndex<'_>, node: &ActiveLv) -> LvStatus {
-        let mut told = LvStatus::default();
+        let mut status = LvStatus::default();
         let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
             // Segments that are not mirrored count as in sync.
-            let kept: u64 = images.iter().map(|images| images.place.1).sum();
-            let whole = u128::from(node.spec.bytes().saturating_sub(kept)) * 10_000;
+            let mirrored_bytes: u64 = images.iter().map(|images| images.place.1).sum();
+            let whole = u128::from(node.spec.bytes().saturating_sub(mirrored_bytes)) * 10_000;
             let shares = images
                 .iter()
                 .map(|images| u128::from(images.place.1) * u128::from(images.copies.progress().share()));
             let share = (whole + shares.sum::<u128>()) / u128::from(node.spec.bytes().max(1));
-            told.sync = Some(share as u32);
-            told.trouble = images.iter().find_map(|images| trouble(images));
+            status.sync = Some(share as u32);
+            status.trouble = images.iter().find_map(|images| trouble(images));
         }
-        let is_missing = |(_, what): &(u64, SegmentSpec)| match what {
-            SegmentSpec::Linear(spot) => *spot == AreaLocation::Missing,
-            SegmentSpec::Striped(_, spots) => spots.contains(&AreaLocation::Missing),
+        let is_missing = |(_, segment): &(u64, SegmentSpec)| match segment {
+            SegmentSpec::Linear(area) => *area == AreaLocation::Missing,
+            SegmentSpec::Striped(_, areas) => areas.contains(&AreaLocation::Missing),
             _ => false,
         };
-        if told.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
-            told.trouble = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
+        if status.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
+            status.trouble = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
         }
-        self.fill_thin_usage(index, node, &mut told);
+        self.fill_thin_usage(index, node, &mut status);
         if let SnapshotRole::Snapshot(_, of) = &node.spec.view
             && let Some(store) = index.stores.get(&of.lv)
         {
-            let figures = store.figures();
-            told.data = Some(figures.fill());
-            if figures.health == StoreValidity::Valid {
-                told.held_bytes = Some(figures.used_bytes);
+            let usage = store.figures();
+            status.data = Some(usage.fill());
+            if usage.health == StoreValidity::Valid {
+                status.held_bytes = Some(usage.used_bytes);
             } else {
-                told.trouble = Some((ProblemKind::InvalidSnapshot, "snapshot is invalid".to_owned()));
+                status.trouble = Some((ProblemKind::InvalidSnapshot, "snapshot is invalid".to_owned()));
             }
         }
-        told
+        status
     }
 }
 
 impl ActiveGroup {
     /// Fills in how full a pool is, or how much of a thin volume is allocated.
-    fn fill_thin_usage(&self, index: &ObjectIndex<'_>, node: &ActiveLv, told: &mut LvStatus) {
+    fn fill_thin_usage(&self, index: &ObjectIndex<'_>, node: &ActiveLv, status: &mut LvStatus) {
         let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
         match node.spec.parts.first() {
             Some((_, SegmentSpec::Pool(_))) => {
                 let Some(pool) = index.pools.get(&node.spec.uuid) else {
                     return;
                 };
-                let figures = pool.pool.figures();
-                (told.data, told.metadata) = (share(figures.data), share(figures.metadata));
-                let full = figures
+                let usage = pool.pool.figures();
+                (status.data, status.metadata) = (share(usage.data), share(usage.metadata));
+                let full = usage
                     .is_full
-                    .then(|| (ProblemKind::PoolFull, format!("it is full: {}", pool.describe_when_full())));
-                told.trouble =
-                    figures.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
+                    .then(|| (ProblemKind::PoolFull, format!("the pool is full: {}", pool.describe_when_full())));
+                status.trouble =
+                    usage.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }
             Some((bytes, SegmentSpec::Thin(of, number))) => {
                 let Some(pool) = index.pools.get(of) else { return };
                 if pool.pool.figures().is_full {
                     let name = find_pool_in_vg(&self.text, *of).map_or("", |(lv, _)| &lv.name);
                     let message = format!("its pool {name} is full: {}", pool.describe_when_full());
-                    told.trouble = Some((ProblemKind::PoolFull, message));
+                    status.trouble = Some((ProblemKind::PoolFull, message));
                 }
                 let chunk = u64::from(pool.of.options.chunk_sectors) * 512;
                 let mapped = index.mapped.get(&(*of, *number));
-                told.data = mapped.and_then(|mapped| share((mapped.saturating_mul(chunk), *bytes)));
+                status.data = mapped.and_then(|mapped| share((mapped.saturating_mul(chunk), *bytes)));
             }
             _ => {}
         }
@@ -263,12 +263,12 @@ fn read_only_kind(cause: &ReadOnlyCause) -> ProblemKind {
 }
 
 /// Returns the LVs that a segment is stacked on.
-fn below(what: &SegmentSpec) -> Vec<Uuid> {
-    let of = |spot: &AreaLocation| if let AreaLocation::Lv(uuid, _) = spot { Some(*uuid) } else { None };
-    match what {
-        SegmentSpec::Linear(spot) => of(spot).into_iter().collect(),
-        SegmentSpec::Striped(_, spots) => spots.iter().filter_map(of).collect(),
-        SegmentSpec::Moving(_, spots) => spots.iter().filter_map(of).collect(),
+fn below(segment: &SegmentSpec) -> Vec<Uuid> {
+    let of = |area: &AreaLocation| if let AreaLocation::Lv(uuid, _) = area { Some(*uuid) } else { None };
+    match segment {
+        SegmentSpec::Linear(area) => of(area).into_iter().collect(),
+        SegmentSpec::Striped(_, areas) => areas.iter().filter_map(of).collect(),
+        SegmentSpec::Moving(_, areas) => areas.iter().filter_map(of).collect(),
         SegmentSpec::Raid(raid) => {
             raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]).collect()
         }
@@ -282,17 +282,17 @@ fn below(what: &SegmentSpec) -> Vec<Uuid> {
 fn trouble(images: &ImageSet) -> Option<(ProblemKind, String)> {
     let progress = images.copies.progress();
     if progress.is_broken {
-        return Some((ProblemKind::Other, "the log of its images cannot be written: writes fail".to_owned()));
+        return Some((ProblemKind::Other, "cannot write the raid log, so writes fail".to_owned()));
     }
-    let bad = progress.images.iter().enumerate().find_map(|(number, standing)| match standing {
+    let bad = progress.images.iter().enumerate().find_map(|(number, state)| match state {
         ImageState::Missing => Some((ProblemKind::Missing, format!("image {number} is missing"))),
         ImageState::Failed if images.is_moving() => {
-            Some((ProblemKind::Other, "the new place of its extents failed".to_owned()))
+            Some((ProblemKind::Other, "the pvmove destination failed".to_owned()))
         }
         ImageState::Failed => Some((ProblemKind::Other, format!("image {number} failed"))),
         ImageState::Counts | ImageState::Recovering => None,
     });
     let unreadable = (progress.unreadable > 0)
-        .then(|| format!("{} regions cannot be read from any image that has them", progress.unreadable));
+        .then(|| format!("{} regions cannot be read from any up-to-date image", progress.unreadable));
     bad.or(unreadable.map(|message| (ProblemKind::Other, message)))
 }

@@ -8,12 +8,12 @@ const ZERO_DIGITS: [u8; 2 * ZERO_RUN_BYTES] = [b'0'; 2 * ZERO_RUN_BYTES];
 /// Encodes each byte as two digits.
 pub fn encode(bytes: &[u8]) -> String {
     let mut digits = vec![b'0'; 2 * bytes.len()];
-    for (run, place) in bytes
+    for (run, out) in bytes
         .chunks(ZERO_RUN_BYTES)
         .zip(digits.chunks_mut(2 * ZERO_RUN_BYTES))
         .filter(|(run, _)| *run != ZEROES)
     {
-        for (byte, two) in run.iter().zip(place.chunks_mut(2)) {
+        for (byte, two) in run.iter().zip(out.chunks_mut(2)) {
             two[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
             two[1] = b"0123456789abcdef"[usize::from(byte & 15)];
         }
@@ -27,12 +27,12 @@ pub fn decode(digits: &str, bytes: &mut [u8]) -> Option<()> {
     if digits.len() != 2 * bytes.len() {
         return None;
     }
-    for (run, place) in digits.as_bytes().chunks(2 * ZERO_RUN_BYTES).zip(bytes.chunks_mut(ZERO_RUN_BYTES)) {
+    for (run, out) in digits.as_bytes().chunks(2 * ZERO_RUN_BYTES).zip(bytes.chunks_mut(ZERO_RUN_BYTES)) {
         if run == ZERO_DIGITS {
-            place.copy_from_slice(&ZEROES);
+            out.copy_from_slice(&ZEROES);
             continue;
         }
-        for (two, byte) in run.chunks(2).zip(place) {
+        for (two, byte) in run.chunks(2).zip(out) {
             *byte = (char::from(two[0]).to_digit(16)? * 16 + char::from(two[1]).to_digit(16)?) as u8;
         }
     }

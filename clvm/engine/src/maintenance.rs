@@ -78,58 +78,58 @@ impl VolumeEngine {
     pub fn start_background_worker(self: &Arc<Self>) -> std::io::Result<MaintenanceWorker> {
         let volumes = Arc::clone(self);
         let body = move |stop: &task::StopSignal| {
-            let mut desk = MaintenanceState::default();
+            let mut state = MaintenanceState::default();
             let probe = probes::background();
             while !stop.wait(POLL_INTERVAL) {
                 probe.set_oldest(Some(Instant::now()));
-                desk.pvs.update(&lock(&volumes.groups), Instant::now());
-                volumes.work(&mut desk);
-                if desk.renewed.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
-                    desk.renewed = Some(Instant::now());
-                    volumes.renew(&desk.is_renewing_reservations);
+                state.pvs.update(&lock(&volumes.groups), Instant::now());
+                volumes.work(&mut state);
+                if state.renewed.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
+                    state.renewed = Some(Instant::now());
+                    volumes.renew(&state.is_renewing_reservations);
                 }
             }
         };
         Ok(MaintenanceWorker(Some(task::Worker::start("volumes-clerk", body)?)))
     }
 
-    fn work(&self, desk: &mut MaintenanceState) {
+    fn work(&self, state: &mut MaintenanceState) {
         let is_due = |last: Option<Instant>, pause: Duration| last.is_none_or(|last| last.elapsed() >= pause);
-        if is_due(desk.tidied, DIRTY_CLEAR_DELAY) {
-            desk.tidied = Some(Instant::now());
+        if is_due(state.tidied, DIRTY_CLEAR_DELAY) {
+            state.tidied = Some(Instant::now());
             self.keepers.tidy();
         }
-        if is_due(desk.committed, POOL_COMMIT_INTERVAL) {
-            desk.committed = Some(Instant::now());
+        if is_due(state.committed, POOL_COMMIT_INTERVAL) {
+            state.committed = Some(Instant::now());
             let groups = lock(&self.groups).clone();
             for pool in groups.iter().flat_map(|group| &group.parts.pools) {
                 if let Err(e) = pool.commit_through_gates() {
-                    tracing::error!("{e}");
+                    tracing::error!(error = %e, "periodic thin pool commit failed");
                 }
             }
         }
-        if is_due(desk.owners, OWNER_CHECK_INTERVAL) {
-            desk.owners = Some(Instant::now());
+        if is_due(state.owners, OWNER_CHECK_INTERVAL) {
+            state.owners = Some(Instant::now());
             self.watch_vg_ownership();
         }
-        let has_news = self.has_news(&mut desk.known);
-        let is_again = is_due(desk.tried, RETRY_INTERVAL);
-        if has_news || is_again {
-            desk.tried = Some(Instant::now());
+        let has_new_devices = self.has_news(&mut state.known);
+        let is_retry_due = is_due(state.tried, RETRY_INTERVAL);
+        if has_new_devices || is_retry_due {
+            state.tried = Some(Instant::now());
             self.bring_back();
             self.complete();
             let groups = lock(&self.groups).clone();
             groups.iter().for_each(persist_invalid_snapshots);
-            desk.growth.tidy(&groups);
+            state.growth.tidy(&groups);
         }
         let groups = lock(&self.groups).clone();
         for group in &groups {
             keep(group, &self.keepers);
             self.merge(group);
             group.parts.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
-            match due(group).filter(|_| has_news || is_again || group.commits_immediately()) {
-                Some((what, next)) => self.change(group, &what, next),
-                None => self.grow(group, &mut desk.growth),
+            match due(group).filter(|_| has_new_devices || is_retry_due || group.commits_immediately()) {
+                Some((description, next)) => self.change(group, &description, next),
+                None => self.grow(group, &mut state.growth),
             }
         }
     }
@@ -145,9 +145,9 @@ impl VolumeEngine {
         let is_new = |(name, device): (&String, &Weak<dyn BlockDevice>)| {
             known.get(name).is_none_or(|old| !std::ptr::addr_eq(old.as_ptr(), device.as_ptr()))
         };
-        let has_news = now.iter().any(is_new);
+        let has_new_devices = now.iter().any(is_new);
         *known = now;
-        has_news
+        has_new_devices
     }
 
     /// Activates the volumes that were active when the previous daemon exited.
@@ -155,11 +155,11 @@ impl VolumeEngine {
         if let Ok(conf) = LvmConf::read(&self.root, None, &[])
             && !conf.idle().is_empty()
         {
-            tracing::info!("lvm.conf: without an effect here: {}", conf.idle().join(", "));
+            tracing::info!(settings = %conf.idle().join(", "), "ignoring lvm.conf settings that have no effect in Plinth");
         }
         match crate::persisted::load(&self.root) {
             Ok(groups) => *lock(&self.awaited) = groups,
-            Err(e) => tracing::error!("{e}: `vgchange -ay` activates volumes again"),
+            Err(e) => tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them"),
         }
         self.devices.is_starting.store(true, Ordering::Relaxed);
         self.bring_back();
@@ -168,35 +168,35 @@ impl VolumeEngine {
 
     fn bring_back(&self) {
         let awaited = lock(&self.awaited).clone();
-        for mut kept in awaited {
-            let mut back = Vec::new();
+        for mut persisted in awaited {
+            let mut reactivated = Vec::new();
             // A PV that was missing has no saved device name, so scan for it.
-            let unsought = |e: &VolumeError| tracing::debug!("VG {}: no PV is looked for: {e}", kept.name);
-            if kept.lacks_pvs
-                && let Ok(looked) = self.scan_all_devices().inspect_err(unsought)
+            let log_scan_error = |e: &VolumeError| tracing::debug!(vg = %persisted.name, error = %e, "cannot scan for missing PVs");
+            if persisted.lacks_pvs
+                && let Ok(scan) = self.scan_all_devices().inspect_err(log_scan_error)
             {
-                let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
-                let wish = found.and_then(|found| here(&looked, &found.group).inspect_err(unsought).ok());
-                kept.devices.extend(wish.into_iter().flat_map(|wish| wish.devices));
+                let found = persisted.uuid.parse().ok().and_then(|uuid| scan.group(uuid));
+                let request = found.and_then(|found| here(&scan, &found.group).inspect_err(log_scan_error).ok());
+                persisted.devices.extend(request.into_iter().flat_map(|request| request.devices));
             }
-            let found = self.reactivation_requests(&kept);
+            let found = self.reactivation_requests(&persisted);
             let found =
-                found.unwrap_or_else(|e| kept.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
-            for (volume, wish) in &found {
-                match wish.clone().and_then(|wish| self.activate(&wish)) {
-                    Ok(()) => back.push(volume.uuid.clone()),
+                found.unwrap_or_else(|e| persisted.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
+            for (volume, request) in &found {
+                match request.clone().and_then(|request| self.activate(&request)) {
+                    Ok(()) => reactivated.push(volume.uuid.clone()),
                     Err(e) => {
-                        if kept.why != e.words {
-                            tracing::warn!("/dev/{}/{} is waited for: {e}", kept.name, volume.name);
+                        if persisted.why != e.words {
+                            tracing::warn!(vg = %persisted.name, lv = %volume.name, error = %e, "cannot reactivate the volume yet; retrying");
                         }
-                        kept.why = e.words;
+                        persisted.why = e.words;
                     }
                 }
             }
             let mut awaited = lock(&self.awaited);
-            for known in awaited.iter_mut().filter(|known| known.uuid == kept.uuid) {
-                known.why.clone_from(&kept.why);
-                known.volumes.retain(|volume| !back.contains(&volume.uuid));
+            for known in awaited.iter_mut().filter(|known| known.uuid == persisted.uuid) {
+                known.why.clone_from(&persisted.why);
+                known.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
             }
             awaited.retain(|known| !known.volumes.is_empty());
         }
@@ -218,24 +218,24 @@ impl VolumeEngine {
 
     /// Adds PVs that have reappeared to the volumes that were missing them.
     fn complete(&self) {
-        let _alone = self.changes.lock();
+        let _guard = self.changes.lock();
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(ActiveGroup::is_degraded_by_missing_pv) {
-            let looked = self.scan_for_missing_pvs(&group);
-            let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && looked.place(*uuid).is_some();
+            let scan = self.scan_for_missing_pvs(&group);
+            let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && scan.place(*uuid).is_some();
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
             }
             // A returning PV may have older metadata.
-            let text =
-                looked.group(group.text.uuid).map_or_else(|| group.text.clone(), |found| found.group.clone());
-            let (name, wanted) = (text.name.clone(), group.wanted.clone());
-            let turned = self
-                .open((&text, Some(&group)), &looked, &wanted)
-                .and_then(|pvs| self.turn(Some(group), DesiredGroup { text, pvs, wanted }, || Ok(())));
-            match turned {
-                Ok(()) => tracing::info!("VG {name}: a PV is back, and its volumes have it"),
-                Err(e) => tracing::error!("VG {name}: a PV is back, and its volumes go on without it: {e}"),
+            let vg =
+                scan.group(group.text.uuid).map_or_else(|| group.text.clone(), |found| found.group.clone());
+            let (name, wanted) = (vg.name.clone(), group.wanted.clone());
+            let result = self
+                .open((&vg, Some(&group)), &scan, &wanted)
+                .and_then(|pvs| self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, || Ok(())));
+            match result {
+                Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
+                Err(e) => tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it"),
             }
         }
     }
@@ -243,63 +243,60 @@ impl VolumeEngine {
     /// Continues merging snapshots into their origins.
     fn merge(&self, group: &ActiveGroup) {
         for merge in group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()) {
-            let went = merge.go_on(&self.keepers);
-            let why = match &went {
+            let result = merge.go_on(&self.keepers);
+            let error = match &result {
                 Ok(Some(Err(e))) => e.to_string(),
                 Err(e) => e.words.clone(),
                 Ok(_) => continue,
             };
-            tracing::error!(
-                "VG {}: a snapshot does not go back to its origin, and that is tried again: {why}",
-                group.text.name
-            );
+            tracing::error!(vg = %group.text.name, %error, "cannot merge a snapshot into its origin; retrying");
         }
     }
 
     /// Commits the metadata change that follows from completed work.
-    fn change(&self, group: &ActiveGroup, what: &str, next: ChangeResult) {
+    fn change(&self, group: &ActiveGroup, description: &str, next: ChangeResult) {
         if self.catch_up(group) {
             return;
         }
         let name = &group.text.name;
         let changed =
-            next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, what, &next));
+            next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, description, &next));
         match changed {
-            Ok(()) => tracing::info!("VG {name}: {what}"),
-            Err(e) => tracing::warn!("VG {name}: {what}, but the group cannot be changed now: {e}"),
+            Ok(()) => tracing::info!(vg = %name, change = %description, "updated the volume group metadata"),
+            Err(e) => tracing::warn!(vg = %name, change = %description, error = %e, "cannot update the volume group metadata now"),
         }
     }
 
     pub(crate) fn write_updated_vg(
         &self,
         group: &ActiveGroup,
-        what: &str,
+        description: &str,
         next: &VolumeGroup,
     ) -> Result<(), VolumeError> {
-        let wrong = |e: &dyn std::fmt::Display| VolumeError::new(e.to_string());
+        let to_error = |e: &dyn std::fmt::Display| VolumeError::new(e.to_string());
         // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
-        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| wrong(&e))?;
+        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| to_error(&e))?;
         let path = group_lock::path(&conf, &group.text.name);
         let _locked =
-            group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT).map_err(|e| wrong(&e))?;
-        let others = self.peers_if_clustered(&group.text)?;
-        let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
+            group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT).map_err(|e| to_error(&e))?;
+        let peers = self.peers_if_clustered(&group.text)?;
+        let _cluster_guard = peers.map(|peers| peers.lock(&group.text)).transpose()?;
         // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
-        let looked = self.look_at(group);
-        if looked.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
-            return Err(VolumeError::duplicates(next, &looked));
+        let scan = self.look_at(group);
+        if scan.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
+            return Err(VolumeError::duplicates(next, &scan));
         }
-        let place =
-            |uuid: Uuid| Some((uuid.to_string(), looked.devices[looked.place(uuid)?].name().to_owned()));
+        let device_of =
+            |uuid: Uuid| Some((uuid.to_string(), scan.devices[scan.place(uuid)?].name().to_owned()));
         let mut devices = BTreeMap::new();
         for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
             devices
-                .extend([place(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?]);
+                .extend([device_of(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?]);
         }
-        let text = text_for(next, &made(what), &targets(next, &looked.found));
-        let wish =
+        let text = text_for(next, &made(description), &targets(next, &scan.found));
+        let request =
             CommitRequest { group: group.text.uuid.to_string(), from: group.text.seqno, text, devices };
-        self.commit(&wish)?.iter().for_each(|remark| tracing::warn!("{remark}"));
+        self.commit(&request)?.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
     }
 }
@@ -314,23 +311,23 @@ fn persist_invalid_snapshots(group: &ActiveGroup) {
         let device = Arc::clone(&node.base) as Arc<dyn BlockDevice>;
         let noted = BlockingDevice::open(device).map(|device| device.write(0, &header, true));
         if !matches!(noted, Ok(Ok(()))) {
-            tracing::error!("snapshot {} is invalid, and its store cannot say so: remove it", node.spec.name);
+            tracing::error!(snapshot = %node.spec.name, "cannot mark the invalid snapshot as invalid on disk; remove it");
         }
     }
 }
 
-fn made(what: &str) -> CreationInfo {
+fn made(description: &str) -> CreationInfo {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy().into_owned();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let made = CreationInfo {
+    let info = CreationInfo {
         by: format!("Plinth {}", env!("CARGO_PKG_VERSION")),
-        description: format!("Written by plinthd: {what}"),
+        description: format!("Written by plinthd: {description}"),
         host,
         system: system.sysname().to_string_lossy().into_owned(),
         ..CreationInfo::default()
     };
-    made.at(now, LocalTime::default())
+    info.at(now, LocalTime::default())
 }
 
 impl ActiveGroup {
@@ -357,30 +354,30 @@ fn due(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
 
 /// Returns the change for extents that a move has finished copying.
 fn moved(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let text = &group.text;
-    for moving in pvmove::moves(text) {
-        let lv = text.lv(&moving.name)?;
-        let is_done = |piece: usize| -> Option<bool> {
-            let start = u64::from(lv.segments[piece].start_extent) * u64::from(text.extent_size);
+    let vg = &group.text;
+    for moving in pvmove::moves(vg) {
+        let lv = vg.lv(&moving.name)?;
+        let is_done = |segment: usize| -> Option<bool> {
+            let start = u64::from(lv.segments[segment].start_extent) * u64::from(vg.extent_size);
             let images = &group.parts.images;
             let images =
                 images.iter().find(|images| images.lv == lv.uuid && images.place.0 == bytes_of(start));
             Some(images?.copies.progress().is_done())
         };
         // Segments without images have already been moved.
-        let pieces: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
+        let segments: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
         if group.parts.node(lv.uuid).is_none() {
             continue;
         }
-        if pieces.iter().all(|piece| *piece != Some(false)) {
-            return Some((format!("{} is over", moving.name), pvmove::finish(text, &moving.name)));
+        if segments.iter().all(|segment| *segment != Some(false)) {
+            return Some((format!("{} has finished", moving.name), pvmove::finish(vg, &moving.name)));
         }
-        if let Some(piece) = pieces.iter().position(|piece| *piece == Some(true)) {
-            let what = format!("{}: piece {} is at its new place", moving.name, piece + 1);
-            return Some((what, pvmove::moved(text, &moving.name, piece)));
+        if let Some(segment) = segments.iter().position(|segment| *segment == Some(true)) {
+            let description = format!("{}: segment {} has been moved", moving.name, segment + 1);
+            return Some((description, pvmove::moved(vg, &moving.name, segment)));
         }
     }
-    pvmove::leftover_pvmove_lv(text).map(|name| (format!("{name} was over already"), pvmove::tidy(text)))
+    pvmove::leftover_pvmove_lv(vg).map(|name| (format!("{name} had already finished"), pvmove::tidy(vg)))
 }
 
 /// Returns the change for a snapshot whose merge has finished.
@@ -393,26 +390,26 @@ fn merged(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
 
 /// Returns the change for a pool that has processed the messages in its metadata.
 fn told(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let told = group.parts.pools.iter().filter(|pool| pool.is_told(&group.text));
-    let (lv, _) = told
+    let processed = group.parts.pools.iter().filter(|pool| pool.is_told(&group.text));
+    let (lv, _) = processed
         .filter_map(|pool| find_pool_in_vg(&group.text, pool.lv))
         .find(|(_, pool)| !pool.messages.is_empty())?;
-    Some((format!("pool {} has done what it was told", lv.name), thin::told(&group.text, &lv.name)))
+    Some((format!("pool {} has processed its messages", lv.name), thin::told(&group.text, &lv.name)))
 }
 
 /// Returns the change for a raid image whose rebuild has finished.
 fn filled(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     for images in group.parts.images.iter().filter(|images| images.copies.progress().is_done()) {
         let node = group.parts.node(images.lv)?;
-        let legs = node.spec.parts.iter().filter_map(|(_, what)| match what {
+        let legs = node.spec.parts.iter().filter_map(|(_, segment)| match segment {
             SegmentSpec::Raid(raid) => Some(raid.legs.iter().flatten()),
             _ => None,
         });
         let new = legs.flatten().find(|leg: &&LegSpec| leg.is_new);
         let lv = new.and_then(|leg| group.text.lvs.iter().find(|lv| lv.uuid == leg.data));
         if let Some(lv) = lv.filter(|lv| lv.flags.has(&Flags::REBUILD)) {
-            let what = format!("{} has all data", lv.name);
-            return Some((what, convert::mark_image_rebuilt(&group.text, &lv.name)));
+            let description = format!("{} is in sync", lv.name);
+            return Some((description, convert::mark_image_rebuilt(&group.text, &lv.name)));
         }
     }
     None

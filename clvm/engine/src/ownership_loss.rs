@@ -31,45 +31,43 @@ fn owner_of(group: &VolumeGroup) -> &str {
 
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
-    fn judge(&self, looked: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
-        let Some(found) = looked.group(known.uuid) else {
-            let is_read = looked.devices.len() == known.devices.len() && looked.remarks.is_empty();
-            let words =
-                "it is not on its disks any more: another machine removed it, or made something else of them";
-            return (is_read && !known.devices.is_empty()).then(|| words.to_owned());
+    fn judge(&self, scan: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
+        let Some(found) = scan.group(known.uuid) else {
+            let is_read = scan.devices.len() == known.devices.len() && scan.remarks.is_empty();
+            let message =
+                "it is no longer on its disks: another host has removed it or reused the disks";
+            return (is_read && !known.devices.is_empty()).then(|| message.to_owned());
         };
         let now = owner_of(&found.group);
         let is_own = || {
             LvmConf::read(&self.root, None, &[]).is_ok_and(|conf| system_id::is_own(&conf, &self.root, now))
         };
         let is_ours = found.group.is_shared() || now.is_empty() || now == known.owner || is_own();
-        (!is_ours).then(|| format!("its system ID is {now}: that machine has taken it over"))
+        (!is_ours).then(|| format!("another host has taken it over: its system ID is {now}"))
     }
 
     /// Returns why this host must stop using an active VG, if it must.
     fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
-        let looked = self.devices.look(devices.iter().copied());
-        self.judge(&looked, &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
+        let scan = self.devices.look(devices.iter().copied());
+        self.judge(&scan, &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
     }
 
     /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
     fn lose(&self, group: &ActiveGroup) {
-        let rights = self.required_reservations(group);
-        let (settles, settled) = channel::<()>();
+        let reservations = self.required_reservations(group);
+        let (drained_tx, drained_rx) = channel::<()>();
         for volume in group.parts.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
-            let one = settles.clone();
-            volume.fence(move || drop(one));
+            let sender = drained_tx.clone();
+            volume.fence(move || drop(sender));
         }
-        drop(settles);
+        drop(drained_tx);
         self.forget(group);
-        if settled.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
-            self.settle(&rights);
+        if drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
+            self.settle(&reservations);
         } else {
             let name = &group.text.name;
-            tracing::error!(
-                "VG {name}: a disk below its volumes does not answer: nobody else may use them yet"
-            );
+            tracing::error!(vg = %name, "a disk under the fenced volumes is not responding; other hosts must not use them yet");
         }
     }
 
@@ -80,21 +78,21 @@ impl VolumeEngine {
         for group in
             groups.iter().filter(is_owned).filter(|group| self.ownership_loss_reason(group).is_some())
         {
-            let _alone = self.changes.lock();
+            let _guard = self.changes.lock();
             // Check again under the lock, because this node itself may have been changing the VG.
             let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
-            let Some((group, why)) =
-                now.and_then(|now| self.ownership_loss_reason(&now).map(|why| (now, why)))
+            let Some((group, reason)) =
+                now.and_then(|now| self.ownership_loss_reason(&now).map(|reason| (now, reason)))
             else {
                 continue;
             };
-            tracing::error!("VG {}: {why}. Whoever uses its volumes here is refused.", group.text.name);
-            let kept = PersistedGroup {
-                why: format!("VG {}: {why}", group.text.name),
+            tracing::error!(vg = %group.text.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
+            let persisted = PersistedGroup {
+                why: format!("VG {}: {reason}", group.text.name),
                 ..PersistedGroup::of(&group)
             };
             self.lose(&group);
-            lock(&self.awaited).push(kept);
+            lock(&self.awaited).push(persisted);
             self.save();
         }
     }
@@ -105,10 +103,10 @@ impl VolumeEngine {
     /// # Errors
     /// One of the volumes is in use.
     pub(crate) fn deactivate_if_not_owned(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
-        let Some(why) = self.ownership_loss_reason(group) else { return Ok(false) };
+        let Some(reason) = self.ownership_loss_reason(group) else { return Ok(false) };
         let all: Vec<Uuid> = group.wanted.keys().copied().collect();
         self.check_unused(group, &all)?;
-        tracing::info!("VG {}: its volumes are not used any more: {why}", group.text.name);
+        tracing::info!(vg = %group.text.name, %reason, "deactivating the volumes of a volume group that this host no longer owns");
         self.lose(group);
         self.save();
         Ok(true)
@@ -120,19 +118,19 @@ impl VolumeEngine {
     /// This host no longer owns the VG.
     pub(crate) fn reactivation_requests(
         &self,
-        kept: &PersistedGroup,
+        persisted: &PersistedGroup,
     ) -> Result<Vec<Reactivation>, VolumeError> {
-        let devices: BTreeSet<&String> = kept.devices.values().collect();
-        let looked = self.devices.look(devices.iter().copied());
-        let uuid = kept.uuid.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{}: {e}", kept.uuid)))?;
-        if let Some(why) = self.judge(&looked, &GroupOwnership { uuid, owner: &kept.owner, devices }) {
-            return Err(VolumeError::new(format!("VG {}: {why}", kept.name)));
+        let devices: BTreeSet<&String> = persisted.devices.values().collect();
+        let scan = self.devices.look(devices.iter().copied());
+        let uuid = persisted.uuid.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{}: {e}", persisted.uuid)))?;
+        if let Some(reason) = self.judge(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices }) {
+            return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }
-        let found = looked.group(uuid).map(|found| &found.group);
-        let again = |volume: &PersistedVolume| {
-            let wish = kept.activate(volume);
+        let found = scan.group(uuid).map(|found| &found.group);
+        let reactivate = |volume: &PersistedVolume| {
+            let request = persisted.activate(volume);
             // If the VG's disks are not there yet, the activation reports that.
-            let Some(group) = found else { return Ok(wish) };
+            let Some(group) = found else { return Ok(request) };
             let lv = group.lvs.iter().find(|lv| lv.uuid.to_string() == volume.uuid);
             let gone = || {
                 VolumeError::new(format!("Failed to find logical volume \"{}/{}\"", group.name, volume.name))
@@ -140,8 +138,8 @@ impl VolumeEngine {
             let lv = lv.ok_or_else(gone)?;
             let volumes = vec![lv.name.clone()];
             let read_only = volume.mode.read_only.then(|| volumes.clone());
-            Ok(ActivateRequest { group: group.name.clone(), volumes, read_only, ..wish })
+            Ok(ActivateRequest { group: group.name.clone(), volumes, read_only, ..request })
         };
-        Ok(kept.volumes.iter().map(|volume| (volume.clone(), again(volume))).collect())
+        Ok(persisted.volumes.iter().map(|volume| (volume.clone(), reactivate(volume))).collect())
     }
 }

@@ -52,14 +52,14 @@ impl Stored for PersistedState {
 
 impl PersistedGroup {
     /// Creates an entry without volumes.
-    pub fn new(text: &VolumeGroup, devices: BTreeMap<String, String>) -> PersistedGroup {
+    pub fn new(vg: &VolumeGroup, devices: BTreeMap<String, String>) -> PersistedGroup {
         PersistedGroup {
-            name: text.name.clone(),
-            uuid: text.uuid.to_string(),
+            name: vg.name.clone(),
+            uuid: vg.uuid.to_string(),
             volumes: Vec::new(),
-            lacks_pvs: devices.len() < text.pvs.len(),
+            lacks_pvs: devices.len() < vg.pvs.len(),
             devices,
-            owner: text.system_id.clone().unwrap_or_default(),
+            owner: vg.system_id.clone().unwrap_or_default(),
             why: String::new(),
         }
     }
@@ -76,10 +76,10 @@ impl PersistedGroup {
             })
         };
         // Include PVs that no active volume uses, because the VG cannot be changed without them.
-        let others =
+        let all_pvs =
             group.text.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING) && !pv.device.is_empty());
         let mut devices: BTreeMap<String, String> =
-            others.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
+            all_pvs.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
         devices.extend(group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())));
         PersistedGroup {
             volumes: group.wanted.iter().filter_map(volume).collect(),
@@ -110,17 +110,17 @@ pub(crate) fn save(
     mut groups: Vec<PersistedGroup>,
     awaited: &[PersistedGroup],
 ) -> Result<(), StateError> {
-    for waits in awaited {
-        match groups.iter_mut().find(|group| group.uuid == waits.uuid) {
+    for pending in awaited {
+        match groups.iter_mut().find(|group| group.uuid == pending.uuid) {
             Some(group) => {
                 let is_new =
                     |volume: &&PersistedVolume| !group.volumes.iter().any(|known| known.uuid == volume.uuid);
-                let more: Vec<PersistedVolume> = waits.volumes.iter().filter(is_new).cloned().collect();
+                let more: Vec<PersistedVolume> = pending.volumes.iter().filter(is_new).cloned().collect();
                 group.volumes.extend(more);
-                let devices = waits.devices.iter().map(|(uuid, name)| (uuid.clone(), name.clone()));
+                let devices = pending.devices.iter().map(|(uuid, name)| (uuid.clone(), name.clone()));
                 devices.for_each(|(uuid, name)| _ = group.devices.entry(uuid).or_insert(name));
             }
-            None => groups.push(waits.clone()),
+            None => groups.push(pending.clone()),
         }
     }
     let path = root.join(STATE_FILE);
@@ -143,9 +143,9 @@ pub fn deactivate_persisted(root: &Root, group: &VolumeGroup, volumes: &[String]
         volumes.iter().filter_map(|name| Some(group.lv(name)?.uuid.to_string())).collect();
     let saved = load(root)?;
     let mut groups = saved.clone();
-    for kept in groups.iter_mut().filter(|kept| kept.uuid == group.uuid.to_string()) {
-        kept.volumes.retain(|volume| !uuids.contains(&volume.uuid));
+    for persisted in groups.iter_mut().filter(|persisted| persisted.uuid == group.uuid.to_string()) {
+        persisted.volumes.retain(|volume| !uuids.contains(&volume.uuid));
     }
-    groups.retain(|kept| !kept.volumes.is_empty());
+    groups.retain(|persisted| !persisted.volumes.is_empty());
     if groups == saved { Ok(()) } else { save(root, groups, &[]) }
 }

@@ -25,14 +25,14 @@ fn change_probe(name: &str, remedy: &str) -> Probe {
 
 /// Creates the probe of the thread that commits pools, extends volumes and finishes moves.
 pub(crate) fn background() -> Probe {
-    change_probe("the background thread of the logical volumes", "run `pvs` to find a disk that hangs")
+    change_probe("the background thread of the logical volumes", "run `pvs` to find a hung disk")
 }
 
 /// Creates the probe of volumes whose I/O is suspended during a change on another node.
 pub(crate) fn held() -> Probe {
     change_probe(
         "a node that suspended logical volumes here for a change",
-        "run `fence_tool ls` to see whether it has to be fenced, and `plinth status` on that node",
+        "run `fence_tool ls` to see whether that node must be fenced, and run `plinth status` on it",
     )
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct ChangeGuard<'l> {
 impl ChangeLock {
     pub fn new() -> ChangeLock {
         let remedy =
-            "run `pvs` to find a disk that hangs, and `fence_tool ls` to find a node that has to be fenced";
+            "run `pvs` to find a hung disk, and `fence_tool ls` to find a node that must be fenced";
         ChangeLock { mutex: Mutex::default(), probe: change_probe("a change of a volume group", remedy) }
     }
 
@@ -121,7 +121,7 @@ impl WatchedPv {
             is_checking.store(false, Ordering::Release);
         };
         if let Err(e) = task::detach("volumes-probe", body) {
-            tracing::error!("cannot start a thread to check PV {uuid}: {e}");
+            tracing::error!(pv = %uuid, error = %e, "cannot start a thread to check the PV");
             self.is_checking.store(false, Ordering::Release);
         }
     }
@@ -160,15 +160,15 @@ mod tests {
 
     #[test]
     fn pv_that_is_replaced_or_overwritten_fails_its_check() {
-        let folder = world::TestDir::new();
-        let path = folder.put("disk", vec![0; 4 << 20]);
+        let dir = world::TestDir::new();
+        let path = dir.put("disk", vec![0; 4 << 20]);
         let uuid = Uuid::random(&mut SeededRandom::new(1));
         let disk = clvm_store::open(&path).unwrap();
         clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::PvLayout::default()).unwrap();
         let device = Arc::new(reactor::FileDevice::open(&path, reactor::FileOptions::default()).unwrap());
         let pv = OpenPv { name: disk.name().to_owned(), device, identity: DiskIdentity::of(&path) };
         check(uuid, &pv).unwrap();
-        let copy = folder.put("copy", std::fs::read(&path).unwrap());
+        let copy = dir.put("copy", std::fs::read(&path).unwrap());
         clvm_store::pv::remove(&*disk).unwrap();
         assert!(matches!(check(uuid, &pv), Err(PvFault::Relabeled(_))));
         std::fs::rename(copy, &path).unwrap();

@@ -3,7 +3,7 @@
 //!
 //! Only one node at a time may write such a VG's metadata.
 //!
-//! The protection uses cluster-wide reservations ("rights"). Every node derives a reservation's name from the volume and from its
+//! The protection uses cluster-wide reservations. Every node derives a reservation's name from the volume and from its
 //! disk, because copies of a disk have the same UUIDs.
 
 use std::collections::BTreeMap;
@@ -39,38 +39,38 @@ impl Drop for ReservationGuard<'_> {
 }
 
 /// Returns the LV that represents the unit of exclusive use: a thin volume's pool, a snapshot's origin, or else the LV itself.
-fn unit<'g>(text: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+fn unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
         _ => None,
     });
-    let origin = || snapshot::snapshot_of_cow_store(text, &lv.name).map(|snapshot| snapshot.origin.as_str());
-    pool.or_else(origin).and_then(|name| text.lv(name)).unwrap_or(lv)
+    let origin = || snapshot::snapshot_of_cow_store(vg, &lv.name).map(|snapshot| snapshot.origin.as_str());
+    pool.or_else(origin).and_then(|name| vg.lv(name)).unwrap_or(lv)
 }
 
 impl VolumeEngine {
     /// Returns the reservations for LVs of a VG. `device` maps each PV to its device name.
     fn rights(
         &self,
-        text: &VolumeGroup,
+        vg: &VolumeGroup,
         lvs: &[Uuid],
         device: &dyn Fn(Uuid) -> Option<String>,
     ) -> ReservationMap {
-        let is_common = |pv: Uuid| device(pv).and_then(|name| self.devices.common_name(&name)).is_some();
-        if text.is_shared() || !text.pvs.iter().any(|pv| is_common(pv.uuid)) {
+        let is_shared_disk = |pv: Uuid| device(pv).and_then(|name| self.devices.common_name(&name)).is_some();
+        if vg.is_shared() || !vg.pvs.iter().any(|pv| is_shared_disk(pv.uuid)) {
             return ReservationMap::new();
         }
-        let is_meant = |lv: &&LogicalVolume| lvs.contains(&lv.uuid);
-        let right = |lv: &LogicalVolume| {
-            let unit = unit(text, lv);
-            let mut pvs = mapping::pvs(text, &unit.name).into_iter();
+        let is_selected = |lv: &&LogicalVolume| lvs.contains(&lv.uuid);
+        let reservation = |lv: &LogicalVolume| {
+            let unit = unit(vg, lv);
+            let mut pvs = mapping::pvs(vg, &unit.name).into_iter();
             let disk = pvs.find_map(|pv| self.devices.common_name(&device(pv)?))?;
             let disk = state::checksum(disk.as_bytes());
             let disk = disk.rsplit(' ').next().unwrap_or_default();
             let name = format!("{}-{disk}", unit.uuid.to_string().replace('-', ""));
-            Some((name, format!("{}/{}", text.name, unit.name)))
+            Some((name, format!("{}/{}", vg.name, unit.name)))
         };
-        text.lvs.iter().filter(is_meant).filter_map(right).collect()
+        vg.lvs.iter().filter(is_selected).filter_map(reservation).collect()
     }
 
     /// Returns the reservations that an active VG needs.
@@ -87,11 +87,11 @@ impl VolumeEngine {
     pub(crate) fn reserve_new(
         &self,
         group: &ActiveGroup,
-        wish: &DesiredGroup,
+        desired: &DesiredGroup,
     ) -> Result<[ReservationGuard<'_>; 2], VolumeError> {
         let old = self.required_reservations(group);
-        let lvs: Vec<Uuid> = wish.wanted.keys().copied().collect();
-        let mut new = self.rights(&wish.text, &lvs, &|pv| Some(wish.pvs.get(&pv)?.name.clone()));
+        let lvs: Vec<Uuid> = desired.wanted.keys().copied().collect();
+        let mut new = self.rights(&desired.text, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
         new.retain(|name, _| !old.contains_key(name));
         Ok([self.reserve(new)?, ReservationGuard(self, old)])
     }
@@ -102,7 +102,7 @@ impl VolumeEngine {
     /// Another node is using one of the volumes.
     pub(crate) fn reserve_changed(
         &self,
-        looked: &ScanResult,
+        scan: &ScanResult,
         before: Option<&VolumeGroup>,
         next: Option<&VolumeGroup>,
     ) -> Result<ReservationGuard<'_>, VolumeError> {
@@ -112,7 +112,7 @@ impl VolumeEngine {
             None => before.lvs.iter().map(|lv| lv.uuid).collect(),
         };
         self.reserve(
-            self.rights(before, &lvs, &|pv| Some(looked.devices.get(looked.place(pv)?)?.name().to_owned())),
+            self.rights(before, &lvs, &|pv| Some(scan.devices.get(scan.place(pv)?)?.name().to_owned())),
         )
     }
 
@@ -123,16 +123,16 @@ impl VolumeEngine {
     /// Another node holds the reservation for too long, or the cluster cannot be reached.
     pub(crate) fn reserve_metadata_write(
         &self,
-        looked: &ScanResult,
+        scan: &ScanResult,
         uuid: Uuid,
     ) -> Result<Option<ReservationGuard<'_>>, VolumeError> {
-        let is_common =
-            || looked.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
-        let group = looked.group(uuid).map(|found| &found.group);
-        let Some(group) = group.filter(|group| !group.is_shared() && is_common()) else { return Ok(None) };
+        let is_shared_disk =
+            || scan.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
+        let group = scan.group(uuid).map(|found| &found.group);
+        let Some(group) = group.filter(|group| !group.is_shared() && is_shared_disk()) else { return Ok(None) };
         let name = format!("V_{uuid}");
         let taken = self.around.reserve(&name, METADATA_WRITE_TIMEOUT);
-        taken.map_err(|who| VolumeError::busy(format!("VG {} is {who}", group.name)))?;
+        taken.map_err(|error| VolumeError::busy(format!("VG {} is {error}", group.name)))?;
         Ok(Some(ReservationGuard(self, ReservationMap::from([(name, group.name.clone())]))))
     }
 
@@ -140,25 +140,25 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node holds one of them. Any that this call acquired are released.
-    pub(crate) fn reserve(&self, rights: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
-        let reserved = ReservationGuard(self, rights);
+    pub(crate) fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
+        let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {
             let taken = self.around.reserve(name, Duration::ZERO);
-            taken.map_err(|who| VolumeError::busy(format!("Logical volume {volume} is {who}")))?;
+            taken.map_err(|error| VolumeError::busy(format!("Logical volume {volume} is {error}")))?;
         }
         Ok(reserved)
     }
 
     /// Releases those of the reservations that no active volume needs.
-    pub(crate) fn settle(&self, rights: &ReservationMap) {
-        if rights.is_empty() {
+    pub(crate) fn settle(&self, reservations: &ReservationMap) {
+        if reservations.is_empty() {
             return;
         }
         let groups = lock(&self.groups).clone();
         let needed: Vec<ReservationMap> =
             groups.iter().map(|group| self.required_reservations(group)).collect();
-        let is_needed = |name: &&String| needed.iter().any(|rights| rights.contains_key(*name));
-        for name in rights.keys().filter(|name| !is_needed(name)) {
+        let is_needed = |name: &&String| needed.iter().any(|reservations| reservations.contains_key(*name));
+        for name in reservations.keys().filter(|name| !is_needed(name)) {
             self.around.give_back(name);
             lock(&self.contested).remove(name);
         }
@@ -168,31 +168,31 @@ impl VolumeEngine {
     /// nodes.
     pub(crate) fn renew(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
         let groups = lock(&self.groups).clone();
-        let rights: ReservationMap =
+        let reservations: ReservationMap =
             groups.iter().flat_map(|group| self.required_reservations(group)).collect();
-        if rights.is_empty() || is_renewing_reservations.swap(true, Ordering::AcqRel) {
+        if reservations.is_empty() || is_renewing_reservations.swap(true, Ordering::AcqRel) {
             return;
         }
         let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
         let started = task::detach("volumes-renew", move || {
-            for (name, volume) in &rights {
+            for (name, volume) in &reservations {
                 let taken = volumes.around.reserve(name, Duration::ZERO);
                 let mut contested = lock(&volumes.contested);
                 match taken {
                     Ok(()) => drop(contested.remove(name)),
-                    Err(who) => {
-                        let words = format!("it is in use here, and {who}");
-                        if contested.insert(name.clone(), (volume.clone(), words)).is_none() {
-                            tracing::error!("{volume} is in use here, and {who}: two nodes may write to it");
+                    Err(error) => {
+                        let message = format!("it is in use here, but its cluster lock is {error}");
+                        if contested.insert(name.clone(), (volume.clone(), message)).is_none() {
+                            tracing::error!(%volume, %error, "cannot take the cluster lock of an active volume; two nodes may write to it");
                         }
                     }
                 }
             }
-            volumes.settle(&rights);
+            volumes.settle(&reservations);
             is_renewing.store(false, Ordering::Release);
         });
         if let Err(e) = started {
-            tracing::error!("cannot start a thread to renew volume reservations: {e}");
+            tracing::error!(error = %e, "cannot start a thread to renew volume reservations");
             is_renewing_reservations.store(false, Ordering::Release);
         }
     }

@@ -49,68 +49,68 @@ pub(crate) struct ResyncHandle {
 
 impl fmt::Debug for ResyncHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Kept({})", self.number)
+        write!(f, "ResyncHandle({})", self.number)
     }
 }
 
 impl ResyncThread {
     fn home(&self) -> io::Result<ReactorThread> {
-        let mut home = self.home.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(home) = &*home {
-            return Ok(home.clone());
+        let mut thread = self.home.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(thread) = &*thread {
+            return Ok(thread.clone());
         }
         let started = ReactorThread::start("volumes")?;
         started.install(WORKER_TIMEOUT, |_, _| Ok(ResyncTimerHandler))?;
-        Ok(home.insert(started).clone())
+        Ok(thread.insert(started).clone())
     }
 
     /// Starts a worker that keeps these images in sync.
-    pub fn keep(&self, copies: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
+    pub fn keep(&self, mirror: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
         let failed =
-            |e: &dyn fmt::Display| VolumeError::new(format!("nobody keeps the images the same: {e}"));
-        let home = self.home().map_err(|e| failed(&e))?;
-        let (number, copies) = (number(), copies.clone());
-        let begun = home.ask(WORKER_TIMEOUT, move |context| {
-            let keeper = copies.keep(&context.ring().channel_context(), clock::now)?;
-            KEEPERS.with_borrow_mut(|keepers| keepers.insert(number, keeper));
+            |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
+        let thread = self.home().map_err(|e| failed(&e))?;
+        let (number, mirror) = (number(), mirror.clone());
+        let begun = thread.ask(WORKER_TIMEOUT, move |context| {
+            let worker = mirror.keep(&context.ring().channel_context(), clock::now)?;
+            KEEPERS.with_borrow_mut(|workers| workers.insert(number, worker));
             Ok::<(), IoError>(())
         });
         begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(Arc::new(ResyncHandle { number, home }))
+        Ok(Arc::new(ResyncHandle { number, home: thread }))
     }
 
     /// Starts merging a snapshot into its origin.
     pub fn merge(&self, merging: &Arc<MergingOrigin>) -> Result<MergeHandle, VolumeError> {
-        let failed = |e: &dyn fmt::Display| VolumeError::new(format!("a snapshot is not merged: {e}"));
-        let home = self.home().map_err(|e| failed(&e))?;
-        let (number, merging, told) = (number(), Arc::clone(merging), Arc::<MergeResult>::default());
-        let tell = Arc::clone(&told);
-        let begun = home.ask(WORKER_TIMEOUT, move |context| {
-            let tell = move |result| *tell.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
-            let merger = merging.start(&context.ring().channel_context(), tell)?;
+        let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the snapshot merge: {e}"));
+        let thread = self.home().map_err(|e| failed(&e))?;
+        let (number, merging, outcome) = (number(), Arc::clone(merging), Arc::<MergeResult>::default());
+        let report = Arc::clone(&outcome);
+        let begun = thread.ask(WORKER_TIMEOUT, move |context| {
+            let report = move |result| *report.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+            let merger = merging.start(&context.ring().channel_context(), report)?;
             MERGERS.with_borrow_mut(|mergers| mergers.insert(number, merger));
             Ok::<(), IoError>(())
         });
         begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(MergeHandle { number, home, told })
+        Ok(MergeHandle { number, home: thread, told: outcome })
     }
 
     /// Asks all workers to clear the dirty marks that are no longer needed.
     pub fn tidy(&self) {
-        if let Some(home) = &*self.home.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(thread) = &*self.home.lock().unwrap_or_else(PoisonError::into_inner) {
             // If the queue is full, the thread is busy enough, and this pass can be skipped.
-            let _ = home.run(|_| {
-                let all: Vec<_> = KEEPERS.with_borrow(|keepers| keepers.values().cloned().collect());
-                all.iter().for_each(|keeper| keeper.tidy());
+            let _ = thread.run(|_| {
+                let all: Vec<_> = KEEPERS.with_borrow(|workers| workers.values().cloned().collect());
+                all.iter().for_each(|worker| worker.tidy());
             });
         }
     }
 
     /// Stops the thread.
     pub fn stop(&self) {
-        if let Some(home) = self.home.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            home.stop();
-            home.join();
+        if let Some(thread) = self.home.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            thread.stop();
+            thread.join();
         }
     }
 }
@@ -122,22 +122,22 @@ impl Handler for ResyncTimerHandler {
     fn event(&mut self, _: Mono, _: Event) {}
 
     fn turn(&mut self, now: Mono) -> bool {
-        let is_due = |keeper: &&Rc<ResyncWorker>| keeper.due().is_some_and(|due| due <= now);
+        let is_due = |worker: &&Rc<ResyncWorker>| worker.due().is_some_and(|due| due <= now);
         let due: Vec<Rc<ResyncWorker>> =
-            KEEPERS.with_borrow(|keepers| keepers.values().filter(is_due).cloned().collect());
-        due.iter().for_each(|keeper| keeper.turn());
+            KEEPERS.with_borrow(|workers| workers.values().filter(is_due).cloned().collect());
+        due.iter().for_each(|worker| worker.turn());
         false
     }
 
     fn deadline(&self) -> Mono {
-        KEEPERS.with_borrow(|keepers| {
-            keepers.values().filter_map(|keeper| keeper.due()).min().unwrap_or(Mono::NEVER)
+        KEEPERS.with_borrow(|workers| {
+            workers.values().filter_map(|worker| worker.due()).min().unwrap_or(Mono::NEVER)
         })
     }
 }
 
 fn of(number: u64) -> Option<Rc<ResyncWorker>> {
-    KEEPERS.with_borrow(|keepers| keepers.get(&number).cloned())
+    KEEPERS.with_borrow(|workers| workers.get(&number).cloned())
 }
 
 impl ResyncHandle {
@@ -145,9 +145,9 @@ impl ResyncHandle {
     pub fn halt(&self) -> Result<(), VolumeError> {
         let number = self.number;
         self.until(WORKER_TIMEOUT, move || {
-            of(number).is_none_or(|keeper| {
-                keeper.halt();
-                keeper.is_idle()
+            of(number).is_none_or(|worker| {
+                worker.halt();
+                worker.is_idle()
             })
         })
     }
@@ -156,8 +156,8 @@ impl ResyncHandle {
     pub fn go_on(&self) {
         let number = self.number;
         let is_queued = self.home.run(move |_| {
-            if let Some(keeper) = of(number) {
-                keeper.go_on();
+            if let Some(worker) = of(number) {
+                worker.go_on();
             }
         });
         if !is_queued {
@@ -166,41 +166,38 @@ impl ResyncHandle {
     }
 
     /// Clears the dirty marks of images that are no longer in use, so that the next activation needs no resync.
-    pub fn put_away(&self, copies: &MirrorDevice) {
+    pub fn put_away(&self, mirror: &MirrorDevice) {
         // A recently written region needs two passes.
         for _ in 0..DIRTY_CLEAR_PASSES {
             let number = self.number;
             let tidied = self.halt().and_then(|()| {
-                let tidy = move |_: &_| of(number).iter().for_each(|keeper| keeper.tidy());
+                let tidy = move |_: &_| of(number).iter().for_each(|worker| worker.tidy());
                 self.home.ask(WORKER_TIMEOUT, tidy).map_err(|e| VolumeError::new(e.to_string()))
             });
             if let Err(e) = tidied.and_then(|()| self.halt()) {
-                return tracing::warn!("{e}");
+                return tracing::warn!(error = %e, "cannot clear the dirty regions of a raid");
             }
-            if copies.progress().marked == 0 {
+            if mirror.progress().marked == 0 {
                 return;
             }
         }
-        tracing::info!(
-            "{} regions of a raid are looked at again at its next start",
-            copies.progress().marked
-        );
+        tracing::info!(regions = mirror.progress().marked, "dirty raid regions remain and will be resynced at the next activation");
     }
 
     fn until(
         &self,
-        limit: Duration,
+        timeout: Duration,
         is_done: impl Fn() -> bool + Clone + Send + 'static,
     ) -> Result<(), VolumeError> {
-        let end = Instant::now() + limit;
+        let end = Instant::now() + timeout;
         loop {
             let is_done = is_done.clone();
-            let asked = self.home.ask(limit, move |_| is_done());
-            if asked.map_err(|e| VolumeError::new(format!("the thread of volumes: {e}")))? {
+            let reply = self.home.ask(timeout, move |_| is_done());
+            if reply.map_err(|e| VolumeError::new(format!("cannot reach the resync thread: {e}")))? {
                 return Ok(());
             }
             if Instant::now() >= end {
-                return Err(VolumeError::new("a disk does not answer: what is copied to it does not end"));
+                return Err(VolumeError::new("timed out waiting for resync I/O: a disk is not responding"));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -234,6 +231,6 @@ impl Drop for MergeHandle {
 impl Drop for ResyncHandle {
     fn drop(&mut self) {
         let number = self.number;
-        let _ = self.home.run(move |_| drop(KEEPERS.with_borrow_mut(|keepers| keepers.remove(&number))));
+        let _ = self.home.run(move |_| drop(KEEPERS.with_borrow_mut(|workers| workers.remove(&number))));
     }
 }

@@ -39,88 +39,88 @@ impl ImageSet {
     }
 
     /// Starts the resync worker, unless it is running.
-    pub fn keep(&self, keepers: &ResyncThread) -> Result<(), VolumeError> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.is_none() {
-            *kept = Some(keepers.keep(&self.copies)?);
+    pub fn keep(&self, resync_thread: &ResyncThread) -> Result<(), VolumeError> {
+        let mut resync = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        if resync.is_none() {
+            *resync = Some(resync_thread.keep(&self.copies)?);
         }
         Ok(())
     }
 
     /// Whether this image set implements the given segment on these devices, and so can be reused.
-    pub fn is(&self, lv: Uuid, place: (u64, u64), what: &SegmentSpec, pvs: &[Arc<dyn BlockDevice>]) -> bool {
+    pub fn is(&self, lv: Uuid, range: (u64, u64), segment: &SegmentSpec, pvs: &[Arc<dyn BlockDevice>]) -> bool {
         let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
-        (self.lv, self.place) == (lv, place)
-            && self.what == *what
+        (self.lv, self.place) == (lv, range)
+            && self.what == *segment
             && self.pvs.len() == pvs.len()
             && self.pvs.iter().zip(pvs).all(is_same)
     }
 
     fn new(
         lv: Uuid,
-        place: (u64, u64),
-        what: SegmentSpec,
+        range: (u64, u64),
+        segment: SegmentSpec,
         pvs: Vec<Arc<dyn BlockDevice>>,
-        copies: MirrorDevice,
+        mirror: MirrorDevice,
     ) -> Arc<ImageSet> {
-        let device = Arc::new(copies.clone());
-        Arc::new(ImageSet { lv, place, what, pvs, copies, device, kept: Mutex::default() })
+        let device = Arc::new(mirror.clone());
+        Arc::new(ImageSet { lv, place: range, what: segment, pvs, copies: mirror, device, kept: Mutex::default() })
     }
 
     /// Creates the image set for extents that move from the first of `ends` to the second.
     pub fn moving(
         lv: Uuid,
-        place: (u64, u64),
-        what: &SegmentSpec,
+        range: (u64, u64),
+        segment: &SegmentSpec,
         ends: [DeviceOffset; 2],
     ) -> Result<Arc<ImageSet>, VolumeError> {
-        let SegmentSpec::Moving(region_bytes, _) = what else {
-            return Err(VolumeError::new("no extents move there"));
+        let SegmentSpec::Moving(region_bytes, _) = segment else {
+            return Err(VolumeError::new("the segment is not a pvmove segment"));
         };
         let pvs = ends.iter().map(|at| Arc::clone(&at.device)).collect();
         let end = |at: DeviceOffset| {
             let table =
-                MappingTable::new(&[TableSegment { bytes: place.1, kind: SegmentTarget::Linear(at) }], false);
+                MappingTable::new(&[TableSegment { bytes: range.1, kind: SegmentTarget::Linear(at) }], false);
             table.map(|table| MappedVolume::new(table) as Arc<dyn BlockDevice>)
         };
         let [from, to] = ends.map(end);
-        let wrong = |e: &dyn std::fmt::Display| VolumeError::new(format!("extents that move: {e}"));
-        let (from, to) = (from.map_err(|e| wrong(&e))?, to.map_err(|e| wrong(&e))?);
-        let copies = MirrorDevice::moving(from, to, *region_bytes).map_err(|e| wrong(&e))?;
-        Ok(ImageSet::new(lv, place, what.clone(), pvs, copies))
+        let to_error = |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot set up the pvmove mirror: {e}"));
+        let (from, to) = (from.map_err(|e| to_error(&e))?, to.map_err(|e| to_error(&e))?);
+        let mirror = MirrorDevice::moving(from, to, *region_bytes).map_err(|e| to_error(&e))?;
+        Ok(ImageSet::new(lv, range, segment.clone(), pvs, mirror))
     }
 
-    /// Creates the image set of a raid1. `said` holds the contents of the images' metadata volumes.
+    /// Creates the image set of a raid1. `logs` holds the contents of the images' metadata volumes.
     pub fn raid(
         lv: Uuid,
-        place: (u64, u64),
-        (what, raid): (&SegmentSpec, &RaidSpec),
+        range: (u64, u64),
+        (segment, raid): (&SegmentSpec, &RaidSpec),
         images: Vec<Option<MirrorImage>>,
-        said: &[Option<Vec<u8>>],
+        logs: &[Option<Vec<u8>>],
     ) -> Result<Arc<ImageSet>, VolumeError> {
-        let about = RaidParameters {
-            size_bytes: place.1,
+        let parameters = RaidParameters {
+            size_bytes: range.1,
             region_bytes: raid.region_bytes,
             is_synced: raid.is_synced,
         };
-        let copies =
-            MirrorDevice::raid1(images, said, about).map_err(|e| VolumeError::new(format!("raid1: {e}")))?;
-        Ok(ImageSet::new(lv, place, what.clone(), Vec::new(), copies))
+        let mirror =
+            MirrorDevice::raid1(images, logs, parameters).map_err(|e| VolumeError::new(format!("raid1: {e}")))?;
+        Ok(ImageSet::new(lv, range, segment.clone(), Vec::new(), mirror))
     }
 }
 
 /// Reads a raid's metadata volume through its current or pending table.
 pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
     let failed =
-        |e: &dyn std::fmt::Display| VolumeError::new(format!("the metadata of an image cannot be read: {e}"));
+        |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot read the metadata of a raid image: {e}"));
     let len = table.size_bytes().min(LOG_BYTES_MAX as u64) as usize;
     let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
-    let mut said = Vec::with_capacity(len);
-    while said.len() < len {
-        let piece = (len - said.len()).min(1 << 20);
-        said.extend_from_slice(&volume.read(said.len() as u64, piece).map_err(|e| failed(&e))?);
+    let mut log = Vec::with_capacity(len);
+    while log.len() < len {
+        let piece = (len - log.len()).min(1 << 20);
+        log.extend_from_slice(&volume.read(log.len() as u64, piece).map_err(|e| failed(&e))?);
     }
-    Ok(said)
+    Ok(log)
 }
 
 /// Opens the snapshot store on `device`. `table` is the device's current or pending table.
@@ -129,10 +129,10 @@ pub(crate) fn open_store(
     table: &MappingTable,
     (origin_bytes, of): (u64, CowStoreSpec),
 ) -> Result<Arc<CowStore>, VolumeError> {
-    let failed = |e: &dyn std::fmt::Display| VolumeError::new(format!("the store of a snapshot: {e}"));
+    let failed = |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot open the snapshot store: {e}"));
     let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
-    let mut io = |ask: StoreRequest<'_>| -> Result<Buf, IoError> {
-        match ask {
+    let mut io = |request: StoreRequest<'_>| -> Result<Buf, IoError> {
+        match request {
             StoreRequest::Read(at, len) => volume.read(at, len),
             StoreRequest::Write(at, bytes) => volume.write(at, bytes, true).map(|()| Buf::zeroed(0)),
         }
@@ -168,18 +168,18 @@ impl ActiveMerge {
     }
 
     /// Starts the merge unless it is running. Returns its result once it has finished.
-    pub fn go_on(&self, keepers: &ResyncThread) -> Result<Option<Result<(), IoError>>, VolumeError> {
+    pub fn go_on(&self, resync_thread: &ResyncThread) -> Result<Option<Result<(), IoError>>, VolumeError> {
         let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
         let merged = match &*work {
             Some(merged) => merged,
-            None => work.insert(keepers.merge(&self.merging)?),
+            None => work.insert(resync_thread.merge(&self.merging)?),
         };
-        let told = merged.told();
-        if matches!(told, Some(Err(_))) {
+        let result = merged.told();
+        if matches!(result, Some(Err(_))) {
             // The next call restarts the merge.
             *work = None;
         }
-        Ok(told)
+        Ok(result)
     }
 
     /// Whether the merge has finished successfully.

@@ -100,13 +100,13 @@ pub(crate) type IsPvPresentFn<'a> = dyn Fn(Uuid) -> bool + 'a;
 pub(crate) fn specs(
     group: &VolumeGroup,
     wanted: &[Uuid],
-    there: &IsPvPresentFn<'_>,
+    is_present: &IsPvPresentFn<'_>,
 ) -> Result<Vec<LvSpec>, VolumeError> {
     let mut all = Vec::new();
     for uuid in wanted {
         let lv = group.lvs.iter().find(|lv| lv.uuid == *uuid);
         let lv = lv.ok_or_else(|| VgChangeError::NoLv(uuid.to_string(), group.name.clone()))?;
-        add(group, lv, there, &mut all)?;
+        add(group, lv, is_present, &mut all)?;
     }
     Ok(all)
 }
@@ -114,7 +114,7 @@ pub(crate) fn specs(
 fn add(
     group: &VolumeGroup,
     lv: &LogicalVolume,
-    there: &IsPvPresentFn<'_>,
+    is_present: &IsPvPresentFn<'_>,
     all: &mut Vec<LvSpec>,
 ) -> Result<(), VolumeError> {
     if all.iter().any(|spec| spec.uuid == lv.uuid) {
@@ -129,8 +129,8 @@ fn add(
     let mut parts = Vec::with_capacity(volume.table.len());
     let mut below: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
-        let mut spot = |on: &AreaStart| match on {
-            AreaStart::Pv { uuid, sector } if there(*uuid) => Ok(AreaLocation::Pv(*uuid, bytes_of(*sector))),
+        let mut area = |on: &AreaStart| match on {
+            AreaStart::Pv { uuid, sector } if is_present(*uuid) => Ok(AreaLocation::Pv(*uuid, bytes_of(*sector))),
             AreaStart::Pv { .. } => Ok(AreaLocation::Missing),
             AreaStart::Lv { name, sector } => {
                 let lv = named(name)?;
@@ -138,18 +138,18 @@ fn add(
                 Ok::<AreaLocation, VolumeError>(AreaLocation::Lv(lv.uuid, bytes_of(*sector)))
             }
         };
-        let what = match &part.target {
-            MappingTarget::Linear(on) => SegmentSpec::Linear(spot(on)?),
+        let segment = match &part.target {
+            MappingTarget::Linear(on) => SegmentSpec::Linear(area(on)?),
             MappingTarget::Striped(sectors, stripes) => {
-                let stripes = stripes.iter().map(&mut spot).collect::<Result<_, _>>()?;
+                let stripes = stripes.iter().map(&mut area).collect::<Result<_, _>>()?;
                 SegmentSpec::Striped(bytes_of(u64::from(*sectors)), stripes)
             }
             MappingTarget::Mirror { region_size, log: None, images } if images.len() == 2 => {
-                SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [spot(&images[0])?, spot(&images[1])?])
+                SegmentSpec::Moving(bytes_of(u64::from(*region_size)), [area(&images[0])?, area(&images[1])?])
             }
             MappingTarget::Mirror { .. } => return Err(VolumeError::kind(group, lv, "mirror")),
             MappingTarget::Raid(raid) => {
-                let raid = build_raid_spec(group, lv, raid, there)?;
+                let raid = build_raid_spec(group, lv, raid, is_present)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
                 below.extend(legs.filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid)));
                 SegmentSpec::Raid(raid)
@@ -171,14 +171,14 @@ fn add(
             MappingTarget::Error => SegmentSpec::Error,
             MappingTarget::Zero => SegmentSpec::Zero,
         };
-        parts.push((bytes_of(part.sectors), what));
+        parts.push((bytes_of(part.sectors), segment));
     }
-    below.iter().try_for_each(|lv| add(group, lv, there, all))?;
+    below.iter().try_for_each(|lv| add(group, lv, is_present, all))?;
     let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
-    let (view, others) = view(group, &volume.role)?;
+    let (view, related) = view(group, &volume.role)?;
     all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), parts, view, read_only });
     // An origin and its snapshots need each other.
-    others.iter().try_for_each(|lv| add(group, lv, there, all))
+    related.iter().try_for_each(|lv| add(group, lv, is_present, all))
 }
 
 /// Returns how an LV is presented to users, and the other LVs that this requires.
@@ -202,14 +202,14 @@ fn view<'g>(
             (SnapshotRole::Snapshot(origin.uuid, store(snapshot)?.0), vec![origin])
         }
         mapping::LvSnapshotRole::Origin(snapshots) => {
-            let stays = snapshots.iter().filter(|snapshot| !snapshot.is_merging).map(store);
-            let stays: Vec<_> = stays.collect::<Result<_, _>>()?;
-            let goes = snapshots.iter().find(|snapshot| snapshot.is_merging).map(store).transpose()?;
-            let lvs = stays.iter().chain(&goes).map(|(_, lv)| *lv).collect();
+            let remaining = snapshots.iter().filter(|snapshot| !snapshot.is_merging).map(store);
+            let remaining: Vec<_> = remaining.collect::<Result<_, _>>()?;
+            let merging = snapshots.iter().find(|snapshot| snapshot.is_merging).map(store).transpose()?;
+            let lvs = remaining.iter().chain(&merging).map(|(_, lv)| *lv).collect();
             (
                 SnapshotRole::Origin(
-                    stays.iter().map(|(store, _)| *store).collect(),
-                    goes.map(|(store, _)| store),
+                    remaining.iter().map(|(store, _)| *store).collect(),
+                    merging.map(|(store, _)| store),
                 ),
                 lvs,
             )
@@ -221,7 +221,7 @@ fn build_raid_spec(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     raid: &Raid,
-    there: &IsPvPresentFn<'_>,
+    is_present: &IsPvPresentFn<'_>,
 ) -> Result<RaidSpec, VolumeError> {
     if raid.level != "raid1" {
         return Err(VolumeError::kind(group, lv, &raid.level));
@@ -232,9 +232,9 @@ fn build_raid_spec(
             metadata.ok_or_else(|| VolumeError::kind(group, lv, "raid1 without metadata volumes"))?;
         let data = group.lv(&leg.image);
         let data = data.ok_or_else(|| VgChangeError::NoLv(leg.image.clone(), group.name.clone()))?;
-        let is_there = [data, metadata].iter().all(|lv| missing(group, &lv.name, there).is_none());
+        let is_available = [data, metadata].iter().all(|lv| missing(group, &lv.name, is_present).is_none());
         let is_new = data.flags.has(&Flags::REBUILD);
-        Ok(is_there.then_some(LegSpec { data: data.uuid, metadata: metadata.uuid, is_new }))
+        Ok(is_available.then_some(LegSpec { data: data.uuid, metadata: metadata.uuid, is_new }))
     };
     Ok(RaidSpec {
         // The default region size is lvm2's.
@@ -245,8 +245,8 @@ fn build_raid_spec(
 }
 
 /// Returns a missing PV that an LV needs, if there is one.
-fn missing(group: &VolumeGroup, name: &str, there: &IsPvPresentFn<'_>) -> Option<Uuid> {
-    mapping::pvs(group, name).into_iter().find(|uuid| !there(*uuid))
+fn missing(group: &VolumeGroup, name: &str, is_present: &IsPvPresentFn<'_>) -> Option<Uuid> {
+    mapping::pvs(group, name).into_iter().find(|uuid| !is_present(*uuid))
 }
 
 /// Checks that an LV may be activated with the PVs that are present. With `partial`, reads of missing parts fail instead. With
@@ -257,21 +257,21 @@ fn missing(group: &VolumeGroup, name: &str, there: &IsPvPresentFn<'_>) -> Option
 pub(crate) fn check(
     group: &VolumeGroup,
     name: &str,
-    there: &IsPvPresentFn<'_>,
+    is_present: &IsPvPresentFn<'_>,
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
-    if partial || missing(group, name, there).is_none() {
+    if partial || missing(group, name, is_present).is_none() {
         return Ok(());
     }
     let refused = || VolumeError::partial(group, name);
     let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
-        check(group, store, there, (false, degraded))?;
+        check(group, store, is_present, (false, degraded))?;
     }
     for segment in group.lv(name).iter().flat_map(|lv| &lv.segments) {
         if let clvm_metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
             let has_leg = |leg: &clvm_metadata::vg::RaidLeg| {
-                leg.metadata.iter().chain([&leg.image]).all(|name| missing(group, name, there).is_none())
+                leg.metadata.iter().chain([&leg.image]).all(|name| missing(group, name, is_present).is_none())
             };
             let legs = raid.legs.iter().filter(|leg| has_leg(leg)).count();
             if legs == 0 || (legs < raid.legs.len() && !degraded) {
@@ -280,14 +280,14 @@ pub(crate) fn check(
             continue;
         }
         let mut is_missing = false;
-        let is_away = |part: &clvm_metadata::vg::SegmentArea| matches!(part, clvm_metadata::vg::SegmentArea::Pv { pv, .. } if !there(group.pvs[*pv].uuid));
-        is_missing |= segment.parts().iter().any(is_away);
+        let is_on_missing_pv = |part: &clvm_metadata::vg::SegmentArea| matches!(part, clvm_metadata::vg::SegmentArea::Pv { pv, .. } if !is_present(group.pvs[*pv].uuid));
+        is_missing |= segment.parts().iter().any(is_on_missing_pv);
         if is_missing {
             return Err(refused());
         }
         let mut below = Vec::new();
         segment.for_each_underlying_lv(|name| below.push(name));
-        below.iter().try_for_each(|name| check(group, name, there, (false, degraded)))?;
+        below.iter().try_for_each(|name| check(group, name, is_present, (false, degraded)))?;
     }
     Ok(())
 }

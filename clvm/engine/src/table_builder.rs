@@ -33,10 +33,10 @@ fn device(volume: &Arc<MappedVolume>) -> Arc<dyn BlockDevice> {
 }
 
 /// Returns the identity of a mirrored segment, without the sync state that changes at runtime. Returns `None` for other segments.
-pub(crate) fn mirror_identity(what: &SegmentSpec) -> Option<SegmentSpec> {
-    match what {
+pub(crate) fn mirror_identity(segment: &SegmentSpec) -> Option<SegmentSpec> {
+    match segment {
         SegmentSpec::Moving(_, [AreaLocation::Missing, _] | [_, AreaLocation::Missing]) => None,
-        SegmentSpec::Moving(..) => Some(what.clone()),
+        SegmentSpec::Moving(..) => Some(segment.clone()),
         SegmentSpec::Raid(raid) => {
             let mut raid = RaidSpec { is_synced: false, ..raid.clone() };
             raid.legs.iter_mut().flatten().for_each(|leg| leg.is_new = false);
@@ -100,8 +100,8 @@ impl<'a> GroupBuilder<'a> {
     fn base(&mut self, spec: &LvSpec) -> Result<(), VolumeError> {
         let mut parts = Vec::with_capacity(spec.parts.len());
         let mut start = 0;
-        for (bytes, what) in &spec.parts {
-            parts.push(TableSegment { bytes: *bytes, kind: self.kind(spec.uuid, (start, *bytes), what)? });
+        for (bytes, segment) in &spec.parts {
+            parts.push(TableSegment { bytes: *bytes, kind: self.kind(spec.uuid, (start, *bytes), segment)? });
             start = bytes.saturating_add(start);
         }
         let old = self.old.node(spec.uuid);
@@ -124,16 +124,16 @@ impl<'a> GroupBuilder<'a> {
         Ok(())
     }
 
-    fn at(&self, spot: AreaLocation) -> Result<Option<DeviceOffset>, VolumeError> {
-        let away = |uuid: Uuid| VolumeError::new(format!("nothing is known of {uuid}"));
-        Ok(match spot {
+    fn at(&self, area: AreaLocation) -> Result<Option<DeviceOffset>, VolumeError> {
+        let unknown = |uuid: Uuid| VolumeError::new(format!("unknown PV or LV {uuid}"));
+        Ok(match area {
             AreaLocation::Missing => None,
             AreaLocation::Pv(uuid, offset) => {
-                let pv = self.pvs.get(&uuid).ok_or_else(|| away(uuid))?;
+                let pv = self.pvs.get(&uuid).ok_or_else(|| unknown(uuid))?;
                 Some(DeviceOffset { device: Arc::clone(&pv.device), offset })
             }
             AreaLocation::Lv(uuid, offset) => {
-                let node = self.parts.node(uuid).ok_or_else(|| away(uuid))?;
+                let node = self.parts.node(uuid).ok_or_else(|| unknown(uuid))?;
                 Some(DeviceOffset { device: device(&node.base), offset })
             }
         })
@@ -142,18 +142,18 @@ impl<'a> GroupBuilder<'a> {
     fn kind(
         &mut self,
         lv: Uuid,
-        place: (u64, u64),
-        what: &SegmentSpec,
+        range: (u64, u64),
+        segment: &SegmentSpec,
     ) -> Result<SegmentTarget, VolumeError> {
         let linear = |at: Option<DeviceOffset>| at.map_or(SegmentTarget::Error, SegmentTarget::Linear);
-        Ok(match what {
+        Ok(match segment {
             SegmentSpec::Error => SegmentTarget::Error,
             SegmentSpec::Zero => SegmentTarget::Zero,
-            SegmentSpec::Linear(spot) => linear(self.at(*spot)?),
-            SegmentSpec::Striped(chunk_bytes, spots) => {
-                let stripes = spots
+            SegmentSpec::Linear(area) => linear(self.at(*area)?),
+            SegmentSpec::Striped(chunk_bytes, areas) => {
+                let stripes = areas
                     .iter()
-                    .map(|spot| self.at(*spot))
+                    .map(|area| self.at(*area))
                     .collect::<Result<Option<Vec<DeviceOffset>>, _>>()?;
                 match stripes {
                     Some(stripes) => SegmentTarget::Striped { chunk_bytes: *chunk_bytes, stripes },
@@ -161,16 +161,16 @@ impl<'a> GroupBuilder<'a> {
                 }
             }
             SegmentSpec::Moving(_, [from, to]) => match (self.at(*from)?, self.at(*to)?) {
-                (Some(from), Some(to)) => self.images(lv, place, what, Some([from, to]))?,
+                (Some(from), Some(to)) => self.images(lv, range, segment, Some([from, to]))?,
                 // If the destination is missing, the data is still at the source.
                 (from, _) => linear(from),
             },
-            SegmentSpec::Raid(_) => self.images(lv, place, what, None)?,
+            SegmentSpec::Raid(_) => self.images(lv, range, segment, None)?,
             SegmentSpec::Pool(of) => {
                 self.pool(lv, of)?;
                 SegmentTarget::Error
             }
-            SegmentSpec::Thin(pool, number) => SegmentTarget::Linear(self.thin(*pool, *number, place.1)?),
+            SegmentSpec::Thin(pool, number) => SegmentTarget::Linear(self.thin(*pool, *number, range.1)?),
         })
     }
 
@@ -178,18 +178,18 @@ impl<'a> GroupBuilder<'a> {
     fn images(
         &mut self,
         lv: Uuid,
-        place: (u64, u64),
-        what: &SegmentSpec,
+        range: (u64, u64),
+        segment: &SegmentSpec,
         ends: Option<[DeviceOffset; 2]>,
     ) -> Result<SegmentTarget, VolumeError> {
-        let kept = mirror_identity(what).unwrap_or_else(|| what.clone());
+        let identity = mirror_identity(segment).unwrap_or_else(|| segment.clone());
         let pvs: Vec<Arc<dyn BlockDevice>> = ends.iter().flatten().map(|at| Arc::clone(&at.device)).collect();
-        let known = self.old.images.iter().find(|images| images.is(lv, place, &kept, &pvs));
-        let images = match (known, ends, what) {
+        let known = self.old.images.iter().find(|images| images.is(lv, range, &identity, &pvs));
+        let images = match (known, ends, segment) {
             (Some(images), ..) => Arc::clone(images),
-            (None, Some(ends), _) => ImageSet::moving(lv, place, &kept, ends)?,
-            (None, None, SegmentSpec::Raid(raid)) => self.raid(lv, place, (&kept, raid))?,
-            _ => return Err(VolumeError::new("nothing is kept the same there")),
+            (None, Some(ends), _) => ImageSet::moving(lv, range, &identity, ends)?,
+            (None, None, SegmentSpec::Raid(raid)) => self.raid(lv, range, (&identity, raid))?,
+            _ => return Err(VolumeError::new("the segment is not mirrored")),
         };
         let at = DeviceOffset { device: Arc::clone(&images.device), offset: 0 };
         self.parts.images.push(images);
@@ -199,26 +199,26 @@ impl<'a> GroupBuilder<'a> {
     fn raid(
         &self,
         lv: Uuid,
-        place: (u64, u64),
-        (kept, raid): (&SegmentSpec, &RaidSpec),
+        range: (u64, u64),
+        (identity, raid): (&SegmentSpec, &RaidSpec),
     ) -> Result<Arc<ImageSet>, VolumeError> {
         let image = |(number, leg): (usize, &Option<LegSpec>)| -> Option<(MirrorImage, Vec<u8>)> {
             let leg = leg.as_ref()?;
             let (data, metadata) = (self.parts.node(leg.data)?, self.parts.node(leg.metadata)?);
             match read_log(self.tables.get(&leg.metadata)?) {
-                Ok(said) => {
+                Ok(log) => {
                     let (data, metadata) = (device(&data.base), device(&metadata.base));
-                    Some((MirrorImage { data, metadata, is_new: leg.is_new }, said))
+                    Some((MirrorImage { data, metadata, is_new: leg.is_new }, log))
                 }
                 Err(e) => {
-                    tracing::error!("image {number} of a raid1 is left out: {e}");
+                    tracing::error!(image = number, error = %e, "skipping a raid1 image");
                     None
                 }
             }
         };
         let all = raid.legs.iter().enumerate().map(image).map(Option::unzip);
-        let (images, said): (Vec<_>, Vec<_>) = all.unzip();
-        ImageSet::raid(lv, place, (kept, raid), images, &said)
+        let (images, logs): (Vec<_>, Vec<_>) = all.unzip();
+        ImageSet::raid(lv, range, (identity, raid), images, &logs)
     }
 
     /// Opens the pool of an LV, or reuses the open one if it is unchanged.
@@ -227,7 +227,7 @@ impl<'a> GroupBuilder<'a> {
         let pool = match known {
             Some(pool) => Arc::clone(pool),
             None => {
-                let missing = || VolumeError::new("a volume of the pool is missing");
+                let missing = || VolumeError::new("the pool's data or metadata volume is missing");
                 let volume = |uuid: Uuid| {
                     let base = Arc::clone(&self.parts.node(uuid).ok_or_else(missing)?.base);
                     let now = MappedVolume::new(self.tables.get(&uuid).ok_or_else(missing)?.clone());
@@ -267,7 +267,7 @@ impl<'a> GroupBuilder<'a> {
         if let Some((_, store)) = self.parts.stores.iter().find(|(lv, _)| *lv == of.lv) {
             return Ok(Arc::clone(store));
         }
-        let missing = || VolumeError::new("the store of a snapshot is missing");
+        let missing = || VolumeError::new("the snapshot store is missing");
         let node = self.parts.node(of.lv).ok_or_else(missing)?;
         let table = self.tables.get(&of.lv).ok_or_else(missing)?;
         let store = match self.old.stores.iter().find(|(lv, _)| *lv == of.lv) {
@@ -275,12 +275,12 @@ impl<'a> GroupBuilder<'a> {
                 // The store may have filled further since the command checked it.
                 let held = store.figures().used_bytes;
                 if held > table.size_bytes() && table.size_bytes() < node.base.table().size_bytes() {
-                    let words = format!(
-                        "snapshot {} holds {held} bytes, and would have {}",
+                    let message = format!(
+                        "cannot reduce snapshot {}: it holds {held} bytes, but the new size is {} bytes",
                         node.spec.name,
                         table.size_bytes()
                     );
-                    return Err(VolumeError::new(words));
+                    return Err(VolumeError::new(message));
                 }
                 Arc::clone(store)
             }
@@ -297,9 +297,9 @@ impl<'a> GroupBuilder<'a> {
         let named = |e: VolumeError| VolumeError { words: format!("{}: {}", node.spec.name, e.words), ..e };
         let (on, stores) = match &view {
             SnapshotRole::Plain => return Ok(()),
-            SnapshotRole::Origin(stays, goes) => {
+            SnapshotRole::Origin(remaining, merging_store) => {
                 let bytes = node.spec.bytes();
-                let stores = stays.iter().chain(goes).map(|of| self.store(*of, bytes));
+                let stores = remaining.iter().chain(merging_store).map(|of| self.store(*of, bytes));
                 (device(&node.base), stores.collect::<Result<Vec<_>, _>>().map_err(named)?)
             }
             SnapshotRole::Snapshot(origin, of) => {
@@ -349,11 +349,11 @@ fn see(
         (SnapshotRole::Snapshot(..), [store]) => {
             (Arc::new(SnapshotDevice::new(Arc::clone(on), Arc::clone(store))), None)
         }
-        (SnapshotRole::Origin(_, Some(of)), [stays @ .., goes]) => {
-            let origin = Arc::new(OriginDevice::new(Arc::clone(on), stays.to_vec()));
-            let merging = MergingOrigin::new(origin, Arc::clone(goes));
+        (SnapshotRole::Origin(_, Some(of)), [remaining @ .., merging_store]) => {
+            let origin = Arc::new(OriginDevice::new(Arc::clone(on), remaining.to_vec()));
+            let merging = MergingOrigin::new(origin, Arc::clone(merging_store));
             let merging =
-                merging.map_err(|e| VolumeError::new(format!("the snapshot cannot be merged: {e}")))?;
+                merging.map_err(|e| VolumeError::new(format!("cannot merge the snapshot: {e}")))?;
             let merge = ActiveMerge::new(of.lv, Arc::new(merging));
             (Arc::clone(&merge.merging) as Arc<dyn BlockDevice>, Some(merge))
         }

@@ -61,12 +61,12 @@ impl PoolHandles {
     fn open(volumes: [Arc<MappedVolume>; 2]) -> Result<PoolHandles, VolumeError> {
         let [metadata, data] = volumes.map(|volume| BlockingDevice::open(volume as Arc<dyn BlockDevice>));
         let failed =
-            |e: std::io::Error| VolumeError::new(format!("a volume of a pool cannot be opened: {e}"));
+            |e: std::io::Error| VolumeError::new(format!("cannot open the pool's data or metadata volume: {e}"));
         Ok(PoolHandles { metadata: metadata.map_err(failed)?, data: data.map_err(failed)? })
     }
 
-    fn carry_out(&self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
-        match ask {
+    fn carry_out(&self, request: PoolIoRequest<'_>) -> Result<Buf, IoError> {
+        match request {
             PoolIoRequest::Read(at, len) => return self.metadata.read(at, len),
             PoolIoRequest::Write(at, bytes) => self.metadata.write(at, bytes, false)?,
             PoolIoRequest::Flush(PoolDevice::Metadata) => self.metadata.flush()?,
@@ -79,7 +79,7 @@ impl PoolHandles {
 }
 
 fn failed(failure: impl std::fmt::Display) -> VolumeError {
-    VolumeError::new(format!("a thin pool: {failure}"))
+    VolumeError::new(format!("thin pool error: {failure}"))
 }
 
 fn beside(volume: &MappedVolume) -> Arc<MappedVolume> {
@@ -94,10 +94,10 @@ impl ActivePool {
         volumes: [Arc<MappedVolume>; 2],
         now: [Arc<MappedVolume>; 2],
     ) -> Result<Arc<ActivePool>, VolumeError> {
-        let ways = PoolHandles::open(now)?;
+        let handles = PoolHandles::open(now)?;
         let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
-        let pool = Pool::open(metadata, data, of.options, &mut |ask| ways.carry_out(ask));
-        let pool = pool.map_err(|e| VolumeError::new(format!("the thin pool cannot be used: {e}")))?;
+        let pool = Pool::open(metadata, data, of.options, &mut |request| handles.carry_out(request));
+        let pool = pool.map_err(|e| VolumeError::new(format!("cannot open the thin pool: {e}")))?;
         Ok(Arc::new(ActivePool { lv, of, pool, volumes, losses: Arc::default() }))
     }
 
@@ -106,8 +106,8 @@ impl ActivePool {
         work: impl FnOnce(&Pool, &mut clvm_thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> Result<T, VolumeError> {
         let [metadata, data] = &self.volumes;
-        let ways = PoolHandles::open([beside(metadata), beside(data)])?;
-        let done = work(&self.pool, &mut |ask| ways.carry_out(ask));
+        let handles = PoolHandles::open([beside(metadata), beside(data)])?;
+        let done = work(&self.pool, &mut |request| handles.carry_out(request));
         done.map_err(failed)
     }
 
@@ -120,8 +120,8 @@ impl ActivePool {
     /// Describes what happens to writes to unallocated chunks when the pool is full.
     pub fn describe_when_full(&self) -> String {
         match self.of.options.out_of_space_timeout.as_secs() {
-            0 => "writes to new places fail".to_owned(),
-            seconds => format!("writes to new places wait for {seconds} s, and then fail"),
+            0 => "writes to unallocated space fail".to_owned(),
+            seconds => format!("writes to unallocated space wait for {seconds} s and then fail"),
         }
     }
 
@@ -133,8 +133,8 @@ impl ActivePool {
 
     /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
     pub fn commit_through_gates(&self) -> Result<(), VolumeError> {
-        let ways = PoolHandles::open(self.volumes.clone())?;
-        self.pool.commit(&mut |ask| ways.carry_out(ask)).map_err(failed)
+        let handles = PoolHandles::open(self.volumes.clone())?;
+        self.pool.commit(&mut |request| handles.carry_out(request)).map_err(failed)
     }
 
     /// Lists the pool's thin volumes.
@@ -143,8 +143,8 @@ impl ActivePool {
     }
 
     /// Processes the pool's messages in the VG metadata, unless that has already been done.
-    pub fn tell(&self, text: &VolumeGroup) -> Result<(), VolumeError> {
-        let Some((lv, pool)) = find_pool_in_vg(text, self.lv) else { return Ok(()) };
+    pub fn tell(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
+        let Some((lv, pool)) = find_pool_in_vg(vg, self.lv) else { return Ok(()) };
         // Pick up the current size, so that usage is reported against it.
         self.with_pool_io(Pool::grow)?;
         let found = self.pool.figures().transaction_id;
@@ -152,16 +152,16 @@ impl ActivePool {
         let is_next = !pool.messages.is_empty() && found + 1 == wanted;
         if found != wanted && !is_next {
             return Err(VolumeError::new(format!(
-                "Thin pool {}/{} transaction_id is {found}, while expected {wanted}: it was changed by somebody else, or its metadata are \
-                 of another time.",
-                text.name, lv.name
+                "Thin pool {}/{} transaction_id is {found}, while expected {wanted}: something else has changed the pool, or its \
+                 metadata is from a different point in time.",
+                vg.name, lv.name
             )));
         }
         if pool.messages.is_empty() {
             return Ok(());
         }
         self.losses.fetch_add(1, Ordering::SeqCst);
-        let told = self.with_pool_io(|in_use, io| {
+        let result = self.with_pool_io(|in_use, io| {
             for message in &pool.messages {
                 let known = in_use.volumes(io)?;
                 let has = |device: u32| known.iter().any(|(volume, _)| *volume == device);
@@ -171,11 +171,11 @@ impl ActivePool {
                     }
                     ThinMessage::Delete(_) => {}
                     ThinMessage::Create(name) => {
-                        let Some(thin) = thin(text, name).filter(|thin| !has(thin.device_id)) else {
+                        let Some(thin) = thin(vg, name).filter(|thin| !has(thin.device_id)) else {
                             continue;
                         };
                         let volume = thin.device_id;
-                        let origin = thin.origin.as_ref().and_then(|origin| self::thin(text, origin));
+                        let origin = thin.origin.as_ref().and_then(|origin| self::thin(vg, origin));
                         let message = match origin {
                             Some(origin) => PoolMessage::CreateSnap { volume, origin: origin.device_id },
                             None => PoolMessage::CreateThin(volume),
@@ -191,27 +191,27 @@ impl ActivePool {
             }
         });
         self.losses.fetch_add(1, Ordering::SeqCst);
-        told
+        result
     }
 
     /// Whether the pool has processed all of its messages in the VG metadata.
-    pub fn is_told(&self, text: &VolumeGroup) -> bool {
+    pub fn is_told(&self, vg: &VolumeGroup) -> bool {
         let transaction_id = self.pool.figures().transaction_id;
-        find_pool_in_vg(text, self.lv)
+        find_pool_in_vg(vg, self.lv)
             .is_none_or(|(_, pool)| pool.messages.is_empty() || pool.transaction_id == transaction_id)
     }
 }
 
-fn thin<'t>(text: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
-    match &text.lv(name)?.segments.first()?.kind {
+fn thin<'t>(vg: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
+    match &vg.lv(name)?.segments.first()?.kind {
         SegmentKind::Thin(thin) => Some(thin),
         _ => None,
     }
 }
 
 /// Looks up a pool in a VG's metadata.
-pub(crate) fn find_pool_in_vg(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
-    let lv = text.lvs.iter().find(|other| other.uuid == lv)?;
+pub(crate) fn find_pool_in_vg(vg: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
+    let lv = vg.lvs.iter().find(|other| other.uuid == lv)?;
     match &lv.segments.first()?.kind {
         SegmentKind::ThinPool(pool) => Some((lv, pool)),
         _ => None,
@@ -219,11 +219,11 @@ pub(crate) fn find_pool_in_vg(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalV
 }
 
 /// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
-pub(crate) fn origins(text: &VolumeGroup) -> Vec<Uuid> {
-    let pools = text.lvs.iter().filter_map(|lv| find_pool_in_vg(text, lv.uuid));
+pub(crate) fn origins(vg: &VolumeGroup) -> Vec<Uuid> {
+    let pools = vg.lvs.iter().filter_map(|lv| find_pool_in_vg(vg, lv.uuid));
     let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {
-        ThinMessage::Create(name) => thin(text, name)?.origin.as_ref(),
+        ThinMessage::Create(name) => thin(vg, name)?.origin.as_ref(),
         ThinMessage::Delete(_) => None,
     });
-    created.filter_map(|name| Some(text.lv(name)?.uuid)).collect()
+    created.filter_map(|name| Some(vg.lv(name)?.uuid)).collect()
 }

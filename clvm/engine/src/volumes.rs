@@ -42,17 +42,17 @@ pub trait VolumeHost: Send + Sync {
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn promised(&self) -> Result<Vec<String>, HostError>;
-    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `patience`.
+    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `timeout`.
     /// Returns false if this node is not in a cluster.
     ///
     /// # Errors
     /// The node is in a cluster, but the engine has not joined.
-    fn meet(&self, patience: Duration) -> Result<bool, JoinError>;
-    /// Takes an exclusive cluster-wide reservation, waiting up to `patience`. Does nothing if this node already holds it.
+    fn meet(&self, timeout: Duration) -> Result<bool, JoinError>;
+    /// Takes an exclusive cluster-wide reservation, waiting up to `timeout`. Does nothing if this node already holds it.
     ///
     /// # Errors
     /// Another node holds it. The message names the holder, for example `in use on node 2`.
-    fn reserve(&self, name: &str, patience: Duration) -> Result<(), HostError>;
+    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError>;
     /// Releases a reservation.
     fn give_back(&self, name: &str);
     /// Describes the users of the device called `name`.
@@ -118,19 +118,19 @@ pub struct VolumeEngine {
 
 impl fmt::Debug for VolumeEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Volumes({} groups)", lock(&self.groups).len())
+        write!(f, "VolumeEngine({} groups)", lock(&self.groups).len())
     }
 }
 
 impl VolumeEngine {
     /// Creates the engine for a node's devices. No volume is active until [`VolumeEngine::restore`] is called.
-    pub fn new(root: Root, registry: Arc<Registry>, around: Arc<dyn VolumeHost>) -> VolumeEngine {
+    pub fn new(root: Root, registry: Arc<Registry>, host: Arc<dyn VolumeHost>) -> VolumeEngine {
         VolumeEngine {
             started: Mutex::new(BootActivatedGroups::load(&root)),
             root,
-            devices: PvDevices::new(registry, Arc::clone(&around)),
+            devices: PvDevices::new(registry, Arc::clone(&host)),
             keepers: ResyncThread::default(),
-            around,
+            around: host,
             changes: ChangeLock::new(),
             groups: Mutex::default(),
             awaited: Mutex::default(),
@@ -163,63 +163,63 @@ impl VolumeEngine {
     /// Whether no volume is active or waiting to be reactivated.
     pub fn is_idle(&self) -> bool {
         let has_groups = !lock(&self.groups).is_empty();
-        !has_groups && lock(&self.awaited).iter().all(|kept| kept.volumes.is_empty())
+        !has_groups && lock(&self.awaited).iter().all(|persisted| persisted.volumes.is_empty())
     }
 
     /// Handles [`api::ReadDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the read fails.
-    pub fn read(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
-        self.devices.read(piece)
+    pub fn read(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
+        self.devices.read(range)
     }
 
     /// Handles [`api::ReadDevice`] for read-only clients, which may read only PV labels and VG metadata.
     ///
     /// # Errors
     /// The device does not exist, the read fails, or the range holds user data.
-    pub fn read_metadata(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
-        self.devices.read_metadata(piece)
+    pub fn read_metadata(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
+        self.devices.read_metadata(range)
     }
 
     /// Handles [`api::WriteDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the write fails.
-    pub fn write(&self, piece: &DeviceRange) -> Result<(), VolumeError> {
-        self.devices.write(piece)
+    pub fn write(&self, range: &DeviceRange) -> Result<(), VolumeError> {
+        self.devices.write(range)
     }
 
     /// Handles [`api::Activate`] on this node.
     ///
     /// # Errors
     /// An LV cannot be activated. In that case no additional LV is activated.
-    pub fn activate(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
-        let _alone = self.changes.lock();
-        let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
-        let names = self.names(known.as_ref().map(|group| group.text.uuid), &wish.devices)?;
-        let looked = self.devices.look(names.values());
-        let text = self.current_vg_metadata(&looked, &wish.group, known.as_ref())?;
-        crate::clustered::check_devices(&text, &names)?;
-        if let Some(known) = known.as_ref().filter(|_| wish.share == ClusterActivation::Same) {
-            self.check_refresh(known, &text, &looked)?;
+    pub fn activate(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
+        let _guard = self.changes.lock();
+        let known = lock(&self.groups).iter().find(|group| group.text.name == request.group).cloned();
+        let names = self.names(known.as_ref().map(|group| group.text.uuid), &request.devices)?;
+        let scan = self.devices.look(names.values());
+        let vg = self.current_vg_metadata(&scan, &request.group, known.as_ref())?;
+        crate::clustered::check_devices(&vg, &names)?;
+        if let Some(known) = known.as_ref().filter(|_| request.share == ClusterActivation::Same) {
+            self.check_refresh(known, &vg, &scan)?;
         }
-        let exclusive = wish.share == ClusterActivation::Exclusive;
+        let exclusive = request.share == ClusterActivation::Exclusive;
         let mode =
-            ActivationMode { partial: wish.partial, degraded: wish.degraded, exclusive, read_only: false };
-        let (read_only, visible) = (self.read_only(wish, &text)?, text.visible());
+            ActivationMode { partial: request.partial, degraded: request.degraded, exclusive, read_only: false };
+        let (read_only, visible) = (self.read_only(request, &vg)?, vg.visible());
         let mut new = Vec::new();
-        let there = |uuid: Uuid| looked.place(uuid).is_some();
+        let is_present = |uuid: Uuid| scan.place(uuid).is_some();
         let mut wanted = known.as_ref().map(|group| group.wanted.clone()).unwrap_or_default();
-        for name in &wish.volumes {
-            let at = text.lvs.iter().position(|lv| lv.name == *name);
-            let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), text.name.clone()))?;
+        for name in &request.volumes {
+            let at = vg.lvs.iter().position(|lv| lv.name == *name);
+            let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), vg.name.clone()))?;
             if visible.get(at) != Some(&true) {
-                let words = format!("{}/{name} is a part of another volume; activate that one", text.name);
-                return Err(VolumeError::new(words));
+                let message = format!("{}/{name} is part of another volume; activate that volume instead", vg.name);
+                return Err(VolumeError::new(message));
             }
-            let (uuid, is_listed) = (text.lvs[at].uuid, read_only.contains(name));
-            if wish.share == ClusterActivation::Same {
+            let (uuid, is_listed) = (vg.lvs[at].uuid, read_only.contains(name));
+            if request.share == ClusterActivation::Same {
                 wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
@@ -227,79 +227,79 @@ impl VolumeEngine {
             // stays exclusive, even after the snapshot is removed.
             let mode = match wanted.get(&uuid) {
                 Some(before) => {
-                    let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&text, name);
+                    let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&vg, name);
                     ActivationMode { read_only: before.read_only, exclusive, ..mode }
                 }
                 None => ActivationMode { read_only: is_listed, ..mode },
             };
-            check(&text, name, &there, (mode.partial, mode.degraded))?;
-            if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive)
+            check(&vg, name, &is_present, (mode.partial, mode.degraded))?;
+            if wanted.insert(vg.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive)
             {
-                new.push(text.lvs[at].uuid);
+                new.push(vg.lvs[at].uuid);
             }
         }
-        check_not_mapped(&text, &new, &there)?;
+        check_not_mapped(&vg, &new, &is_present)?;
         // Weaken a lock only after the activation has succeeded, because another node could prevent restoring it.
         let was_active = |uuid: &Uuid| known.as_ref().is_some_and(|group| group.wanted.contains_key(uuid));
         let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =
             new.iter().partition(|uuid| !exclusive && was_active(uuid));
-        let rights = self.claim(&text, &new, exclusive)?;
-        let pool_of = |name: &String| Some(mapping::volume(&text, name).ok()?.table);
-        let tables: Vec<_> = wish.volumes.iter().filter_map(pool_of).flatten().collect();
-        let pvs = match wish.share {
-            ClusterActivation::Same => self.reopen((&text, known.as_ref()), &looked, &wanted),
-            _ => self.open((&text, known.as_ref()), &looked, &wanted),
+        let previous_locks = self.claim(&vg, &new, exclusive)?;
+        let pool_of = |name: &String| Some(mapping::volume(&vg, name).ok()?.table);
+        let tables: Vec<_> = request.volumes.iter().filter_map(pool_of).flatten().collect();
+        let pvs = match request.share {
+            ClusterActivation::Same => self.reopen((&vg, known.as_ref()), &scan, &wanted),
+            _ => self.open((&vg, known.as_ref()), &scan, &wanted),
         };
-        let turned =
-            pvs.and_then(|pvs| self.turn(known, DesiredGroup { text: text.clone(), pvs, wanted }, || Ok(())));
-        if turned.is_err() {
-            self.give_back(&text, &rights);
+        let result =
+            pvs.and_then(|pvs| self.turn(known, DesiredGroup { text: vg.clone(), pvs, wanted }, || Ok(())));
+        if result.is_err() {
+            self.give_back(&vg, &previous_locks);
         }
-        turned?;
-        self.mark_activation_decided(&text);
-        self.claim(&text, &weakened, false)?;
-        self.ensure_thins_created(&wish.group, &tables)
+        result?;
+        self.mark_activation_decided(&vg);
+        self.claim(&vg, &weakened, false)?;
+        self.ensure_thins_created(&request.group, &tables)
     }
 
     /// A refresh may move a PV to another device only if the open one no longer has it, and the metadata is not older.
     fn check_refresh(
         &self,
         known: &ActiveGroup,
-        text: &VolumeGroup,
-        looked: &ScanResult,
+        vg: &VolumeGroup,
+        scan: &ScanResult,
     ) -> Result<(), VolumeError> {
-        let Err(refused) = self.check_same_disks(known, looked) else { return Ok(()) };
+        let Err(refused) = self.check_same_disks(known, scan) else { return Ok(()) };
         let open = self.devices.look(known.pvs.values().map(|pv| &pv.name));
-        let is_on = |looked: &ScanResult, uuid: Uuid, pv: &OpenPv| {
-            looked.place(uuid).map(|at| self.devices.is_same_disk(pv, &*looked.devices[at]))
+        let is_on = |scan: &ScanResult, uuid: Uuid, pv: &OpenPv| {
+            scan.place(uuid).map(|at| self.devices.is_same_disk(pv, &*scan.devices[at]))
         };
         let leaves_working_disk = |(uuid, pv): (&Uuid, &OpenPv)| {
-            is_on(looked, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
+            is_on(scan, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
         };
-        if text.seqno >= known.text.seqno && !known.pvs.iter().any(leaves_working_disk) {
+        if vg.seqno >= known.text.seqno && !known.pvs.iter().any(leaves_working_disk) {
             return Ok(());
         }
         tracing::warn!("{refused}");
         Err(VolumeError::new(format!(
-            "VG {0} is not refreshed from a copy of its PVs. To switch to the copy, run `vgchange -an {0}` first.",
-            text.name
+            "Cannot refresh VG {0} from a copy of its PVs. To switch to the copy, run `vgchange -an {0}` first.",
+            vg.name
         )))
     }
 
     /// The names of the requested volumes that are to be read-only on this node.
-    fn read_only(&self, wish: &ActivateRequest, text: &VolumeGroup) -> Result<Vec<String>, VolumeError> {
-        let mut names = match &wish.read_only {
+    fn read_only(&self, request: &ActivateRequest, vg: &VolumeGroup) -> Result<Vec<String>, VolumeError> {
+        let mut names = match &request.read_only {
             Some(names) => names.clone(),
             None => {
                 let conf =
                     LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
                 let list = VolumeList::read_only(&conf);
-                text.lvs.iter().filter(|lv| list.admits(text, lv)).map(|lv| lv.name.clone()).collect()
+                vg.lvs.iter().filter(|lv| list.admits(vg, lv)).map(|lv| lv.name.clone()).collect()
             }
         };
         // The daemon itself must be able to write to a backup's snapshot store.
         names.retain(|name| {
-            text.lv(name).is_some_and(|lv| crate::backup_restore::backup_source_uuid(lv).is_none())
+            vg.lv(name).is_some_and(|lv| crate::backup_restore::backup_source_uuid(lv).is_none())
         });
         Ok(names)
     }
@@ -325,26 +325,26 @@ impl VolumeEngine {
     /// Returns the current metadata of a VG from the scanned devices.
     pub(crate) fn current_vg_metadata(
         &self,
-        looked: &ScanResult,
+        scan: &ScanResult,
         name: &str,
         known: Option<&ActiveGroup>,
     ) -> Result<VolumeGroup, VolumeError> {
-        let found: Vec<_> = looked.named(name).collect();
+        let found: Vec<_> = scan.named(name).collect();
         let found = match (&found[..], known) {
             ([one], _) => *one,
             ([], _) => {
-                let words = format!("Volume group \"{name}\" not found on the devices that were named");
-                return Err(VolumeError::new(words));
+                let message = format!("Volume group \"{name}\" not found on the specified devices");
+                return Err(VolumeError::new(message));
             }
             (all, Some(known)) if all.iter().any(|one| one.group.uuid == known.text.uuid) => {
-                looked.group(known.text.uuid).unwrap_or(all[0])
+                scan.group(known.text.uuid).unwrap_or(all[0])
             }
             _ => return Err(VolumeError::new(format!("Multiple VGs found with the same name: {name}"))),
         };
         if let Some(known) = known.filter(|known| known.text.uuid != found.group.uuid) {
-            let words =
-                format!("volumes of another group called {name} are in use: its UUID is {}", known.text.uuid);
-            return Err(VolumeError::busy(words));
+            let message =
+                format!("another volume group named {name} (UUID {}) has active volumes", known.text.uuid);
+            return Err(VolumeError::busy(message));
         }
         Ok(found.group.clone())
     }
@@ -353,66 +353,66 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of the volumes is in use. All of them stay active.
-    pub fn deactivate(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
-        let _alone = self.changes.lock();
-        let mut left = Vec::new();
+    pub fn deactivate(&self, request: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
+        let _guard = self.changes.lock();
+        let mut deactivated = Vec::new();
         // Cancel the pending reactivation of these volumes.
-        lock(&self.awaited).retain_mut(|kept| {
-            let is_meant = |name: &String| wish.volumes.is_empty() || wish.volumes.contains(name);
-            kept.volumes.retain(|volume| {
-                let stays = kept.name != wish.group || !is_meant(&volume.name);
+        lock(&self.awaited).retain_mut(|persisted| {
+            let is_selected = |name: &String| request.volumes.is_empty() || request.volumes.contains(name);
+            persisted.volumes.retain(|volume| {
+                let stays = persisted.name != request.group || !is_selected(&volume.name);
                 if !stays {
-                    left.push(format!("/dev/{}/{}", kept.name, volume.name));
+                    deactivated.push(format!("/dev/{}/{}", persisted.name, volume.name));
                 }
                 stays
             });
-            !kept.volumes.is_empty()
+            !persisted.volumes.is_empty()
         });
-        let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
+        let known = lock(&self.groups).iter().find(|group| group.text.name == request.group).cloned();
         let Some(group) = known else {
             self.save();
-            return Ok(left);
+            return Ok(deactivated);
         };
         let before = group.wanted.clone();
-        if wish.is_lost && self.deactivate_if_not_owned(&group)? {
-            left.extend(before.keys().filter_map(|uuid| group.device_name(*uuid)));
-            return Ok(left);
+        if request.is_lost && self.deactivate_if_not_owned(&group)? {
+            deactivated.extend(before.keys().filter_map(|uuid| group.device_name(*uuid)));
+            return Ok(deactivated);
         }
         let mut wanted = before.clone();
         let name_of = |uuid: &Uuid| group.text.lvs.iter().find(|lv| lv.uuid == *uuid).map(|lv| &lv.name);
-        let is_meant = |uuid: &Uuid| {
-            wish.volumes.is_empty() || name_of(uuid).is_some_and(|name| wish.volumes.contains(name))
+        let is_selected = |uuid: &Uuid| {
+            request.volumes.is_empty() || name_of(uuid).is_some_and(|name| request.volumes.contains(name))
         };
-        wanted.retain(|uuid, _| !is_meant(uuid));
+        wanted.retain(|uuid, _| !is_selected(uuid));
         let gone = before.keys().filter(|uuid| !wanted.contains_key(*uuid));
-        left.extend(gone.filter_map(|uuid| group.device_name(*uuid)));
-        let (text, pvs) = (group.text.clone(), group.pvs.clone());
-        self.turn(Some(group), DesiredGroup { text, pvs, wanted }, || Ok(left))
+        deactivated.extend(gone.filter_map(|uuid| group.device_name(*uuid)));
+        let (vg, pvs) = (group.text.clone(), group.pvs.clone());
+        self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, || Ok(deactivated))
     }
 
     /// Switches a VG to the desired state, and updates its devices in the registry. The caller must serialize changes.
     pub(crate) fn turn<T>(
         &self,
         known: Option<ActiveGroup>,
-        wish: DesiredGroup,
+        desired: DesiredGroup,
         write: impl FnOnce() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
-        let mut group = known.unwrap_or_else(|| ActiveGroup::new(wish.text.clone()));
+        let mut group = known.unwrap_or_else(|| ActiveGroup::new(desired.text.clone()));
         let before = devices_of(&group);
-        let left: Vec<Uuid> =
-            group.wanted.keys().copied().filter(|uuid| !wish.wanted.contains_key(uuid)).collect();
-        self.copies.invalidate_before_change(&group, &wish, &|name| self.users(name).is_empty());
-        self.check_unused(&group, &left)?;
-        let (old, text) = (group.pvs.clone(), group.text.clone());
-        let _rights = self.reserve_new(&group, &wish)?;
+        let deactivated: Vec<Uuid> =
+            group.wanted.keys().copied().filter(|uuid| !desired.wanted.contains_key(uuid)).collect();
+        self.copies.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
+        self.check_unused(&group, &deactivated)?;
+        let (old, vg) = (group.pvs.clone(), group.text.clone());
+        let _reservations = self.reserve_new(&group, &desired)?;
         let uuid = group.text.uuid;
-        let given = exchange(&mut group, wish, &self.keepers, write)?;
-        self.release(&text, &left);
+        let result = exchange(&mut group, desired, &self.keepers, write)?;
+        self.release(&vg, &deactivated);
         let after = devices_of(&group);
         if group.wanted.is_empty() {
             group.pvs.clear();
         }
-        let kept = group.pvs.clone();
+        let open_pvs = group.pvs.clone();
         {
             let mut groups = lock(&self.groups);
             groups.retain(|other| other.text.uuid != uuid);
@@ -421,17 +421,17 @@ impl VolumeEngine {
             }
         }
         self.register(&before, &after);
-        self.devices.put_away(old.into_iter().filter(|(uuid, _)| !kept.contains_key(uuid)).map(|(_, pv)| pv));
+        self.devices.put_away(old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv));
         self.save();
-        Ok(given)
+        Ok(result)
     }
 
     /// Removes a VG whose volumes have been fenced.
     pub(crate) fn forget(&self, group: &ActiveGroup) {
         lock(&self.groups).retain(|other| other.text.uuid != group.text.uuid);
         for images in &group.parts.images {
-            if let Some(kept) = images.kept() {
-                if images.is_moving() { drop(kept.halt()) } else { kept.put_away(&images.copies) }
+            if let Some(resync) = images.kept() {
+                if images.is_moving() { drop(resync.halt()) } else { resync.put_away(&images.copies) }
             }
         }
         self.register(&devices_of(group), &BTreeMap::new());
@@ -461,7 +461,7 @@ impl VolumeEngine {
         }
         for (name, device) in after.iter().filter(|(name, device)| !is_in(before, name, device)) {
             if registry.insert(name, Arc::clone(device)).is_err() {
-                tracing::error!("{name}: another device has that name");
+                tracing::error!(device = %name, "cannot register the volume: another device has the same name");
                 continue;
             }
             if let Some((old, _)) = moved.iter().find(|(_, new)| *new == name) {
@@ -472,16 +472,16 @@ impl VolumeEngine {
     }
 
     /// Refuses to remove volumes that are in use. Waits briefly, so that short-lived readers can close them.
-    pub(crate) fn check_unused(&self, group: &ActiveGroup, left: &[Uuid]) -> Result<(), VolumeError> {
+    pub(crate) fn check_unused(&self, group: &ActiveGroup, deactivated: &[Uuid]) -> Result<(), VolumeError> {
         let end = Instant::now() + CLOSE_TIMEOUT;
         loop {
-            let used = left.iter().find_map(|uuid| {
+            let used = deactivated.iter().find_map(|uuid| {
                 let (name, node) = (group.device_name(*uuid)?, group.parts.node(*uuid)?);
                 let user = self.users(&name).into_iter().next();
                 if user.is_none() {
                     self.around.let_go(&name);
                 }
-                let open = node.outer.is_open().then(|| "somebody who has it open".to_owned());
+                let open = node.outer.is_open().then(|| "an open handle".to_owned());
                 Some((name, user.or(open)?))
             });
             let Some((name, user)) = used else { return Ok(()) };
@@ -515,8 +515,8 @@ impl VolumeEngine {
         let groups = lock(&self.groups).clone();
         let policy = lock(&self.policies).pools;
         let grows = match policy.is_on() {
-            true => format!("grows by {}% when it is {}% full", policy.percent, policy.threshold),
-            false => "does not grow by itself".to_owned(),
+            true => format!("autoextends by {}% when it is {}% full", policy.percent, policy.threshold),
+            false => "autoextend is off".to_owned(),
         };
         let names: Vec<String> = groups.iter().flat_map(|group| devices_of(group).into_keys()).collect();
         let users = [groups_by_pv(&groups), self.around.users_of_all(&names)];
@@ -525,8 +525,8 @@ impl VolumeEngine {
         let mut all: Vec<ActiveVolume> = groups.iter().flat_map(|group| group.list(users)).collect();
         let contested: HashMap<String, String> = lock(&self.contested).values().cloned().collect();
         for one in &mut all {
-            if let Some(words) = contested.get(&format!("{}/{}", one.group, one.name)) {
-                one.trouble = Some(words.clone());
+            if let Some(message) = contested.get(&format!("{}/{}", one.group, one.name)) {
+                one.trouble = Some(message.clone());
                 one.trouble_kind = Some(api::ProblemKind::Contested);
             }
         }
@@ -561,38 +561,36 @@ impl VolumeEngine {
     /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
     pub fn awaited(&self) -> Vec<(String, String)> {
         let awaited = lock(&self.awaited);
-        let volumes = awaited.iter().flat_map(|kept| kept.volumes.iter().map(move |volume| (kept, volume)));
+        let volumes = awaited.iter().flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
         volumes
-            .map(|(kept, volume)| (format!("/dev/{}/{}", kept.name, volume.name), kept.why.clone()))
+            .map(|(persisted, volume)| (format!("/dev/{}/{}", persisted.name, volume.name), persisted.why.clone()))
             .collect()
     }
 
     pub(crate) fn save(&self) {
         // Read the state under this lock, so that an older state never overwrites a newer one.
-        let _alone = lock(&self.saves);
+        let _guard = lock(&self.saves);
         let groups: Vec<PersistedGroup> = lock(&self.groups).iter().map(PersistedGroup::of).collect();
         let awaited = lock(&self.awaited).clone();
         if let Err(e) = persisted::save(&self.root, groups, &awaited) {
-            tracing::error!(
-                "{e}: a daemon that follows this one will not know of the volumes that are in use"
-            );
+            tracing::error!(error = %e, "cannot save the list of active volumes; a restarted daemon will not reactivate them");
         }
     }
 
     /// Stops all work on the volumes. They stay in the state file of active volumes.
     pub fn stop(&self) {
-        self.copies.invalidate_snapshots("the node daemon ends", false);
-        let _alone = self.changes.lock();
+        self.copies.invalidate_snapshots("the node daemon is shutting down", false);
+        let _guard = self.changes.lock();
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {
             for images in &group.parts.images {
-                if let Some(kept) = images.kept() {
-                    if images.is_moving() { drop(kept.halt()) } else { kept.put_away(&images.copies) }
+                if let Some(resync) = images.kept() {
+                    if images.is_moving() { drop(resync.halt()) } else { resync.put_away(&images.copies) }
                 }
             }
             for pool in &group.parts.pools {
                 if let Err(e) = pool.commit() {
-                    tracing::error!("VG {}: {e}", group.text.name);
+                    tracing::error!(vg = %group.text.name, error = %e, "cannot commit the thin pool at shutdown");
                 }
             }
             devices_of(group).keys().for_each(|name| drop(self.devices.registry().remove(name)));
@@ -632,16 +630,16 @@ fn groups_by_pv(groups: &[ActiveGroup]) -> HashMap<String, Vec<String>> {
 
 /// Refuses volumes that are active in device-mapper, or whose pool, origin or snapshots are.
 fn check_not_mapped(
-    text: &VolumeGroup,
+    vg: &VolumeGroup,
     lvs: &[Uuid],
-    there: &dyn Fn(Uuid) -> bool,
+    is_present: &dyn Fn(Uuid) -> bool,
 ) -> Result<(), VolumeError> {
     let mapped = DeviceMapperLvs::read();
-    if !text.lvs.iter().any(|lv| mapped.has(text.uuid, lv.uuid)) {
+    if !vg.lvs.iter().any(|lv| mapped.has(vg.uuid, lv.uuid)) {
         return Ok(());
     }
-    match specs(text, lvs, there)?.iter().find(|spec| mapped.has(text.uuid, spec.uuid)) {
-        Some(spec) => Err(VolumeError::busy(device_mapper::refusal(&text.name, &spec.name))),
+    match specs(vg, lvs, is_present)?.iter().find(|spec| mapped.has(vg.uuid, spec.uuid)) {
+        Some(spec) => Err(VolumeError::busy(device_mapper::refusal(&vg.name, &spec.name))),
         None => Ok(()),
     }
 }

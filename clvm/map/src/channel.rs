@@ -122,16 +122,16 @@ impl TableView {
         // Read the number first. A newer table under an older number only causes another reload.
         let number = current.number();
         let table = current.table();
-        let lanes = table.below.iter().map(|_| OnceCell::new()).collect();
+        let targets = table.below.iter().map(|_| OnceCell::new()).collect();
         let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        TableView { number, table, lanes, guard }
+        TableView { number, table, lanes: targets, guard }
     }
 
     /// Returns the channel to a device, and opens it on first use.
-    pub fn lane(&self, lane: usize, context: &ChannelContext) -> Result<&Rc<TargetChannel>, IoError> {
-        let (known, below) = (&self.lanes[lane], &self.table.below[lane]);
-        if let Some(lane) = known.get() {
-            return Ok(lane);
+    pub fn lane(&self, target: usize, context: &ChannelContext) -> Result<&Rc<TargetChannel>, IoError> {
+        let (known, below) = (&self.lanes[target], &self.table.below[target]);
+        if let Some(target) = known.get() {
+            return Ok(target);
         }
         let channel = below.device.open(context)?;
         Ok(known.get_or_init(|| Rc::new(TargetChannel { channel, marks: Arc::clone(&below.marks) })))
@@ -150,7 +150,7 @@ pub(crate) struct TableChannel {
 impl TableChannel {
     pub fn open(current: &Arc<CurrentTable>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
         let view = TableView::new(current);
-        (0..view.lanes.len()).try_for_each(|lane| view.lane(lane, context).map(drop))?;
+        (0..view.lanes.len()).try_for_each(|target| view.lane(target, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
         let channel =
             Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
@@ -179,8 +179,8 @@ impl TableChannel {
     /// Submits a request to the one target that covers all of it, or else splits it.
     fn pass(&self, view: &Rc<TableView>, mut request: Request) {
         let result = match view.table.contiguous_target(request.offset, request.len) {
-            Some((RangeTarget::Lane(lane), below)) => match view.lane(lane, &self.context) {
-                Ok(lane) => return lane.submit(request, below),
+            Some((RangeTarget::Lane(target), below)) => match view.lane(target, &self.context) {
+                Ok(target) => return target.submit(request, below),
                 Err(e) => Err(e),
             },
             Some((to, _)) => serve_zero_or_error(to, &mut request),

@@ -41,10 +41,10 @@ impl DurableThin {
         let chunks = below.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
         // Every write beyond the tracked chunks is flushed.
         let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
-        let lasting = Mutex::new((losses.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
+        let persisted = Mutex::new((losses.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
         DurableThin {
             below,
-            known: Arc::new(PersistedChunks { chunk_bytes: chunk_bytes.max(1), chunks, losses, lasting }),
+            known: Arc::new(PersistedChunks { chunk_bytes: chunk_bytes.max(1), chunks, losses, lasting: persisted }),
         }
     }
 }
@@ -54,12 +54,12 @@ const CHUNKS_MAX: u32 = 1 << 28;
 
 impl PersistedChunks {
     fn lasting(&self) -> MutexGuard<'_, (u64, RegionBitmap)> {
-        let mut lasting = self.lasting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut persisted = self.lasting.lock().unwrap_or_else(PoisonError::into_inner);
         let losses = self.losses.load(Ordering::SeqCst);
-        if lasting.0 != losses {
-            *lasting = (losses, RegionBitmap::new(self.chunks, false));
+        if persisted.0 != losses {
+            *persisted = (losses, RegionBitmap::new(self.chunks, false));
         }
-        lasting
+        persisted
     }
 
     fn chunks(&self, request: &Request) -> std::ops::Range<u64> {
@@ -67,16 +67,16 @@ impl PersistedChunks {
     }
 
     fn is_mapping_durable(&self, request: &Request) -> bool {
-        let lasting = self.lasting();
-        self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| lasting.1.get(chunk)))
+        let persisted = self.lasting();
+        self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| persisted.1.get(chunk)))
     }
 
     /// Marks a request's chunks as persisted, unless the counter has changed from `losses`.
     fn settle(&self, request: &Request, losses: u64) {
-        let mut lasting = self.lasting();
-        if lasting.0 == losses {
+        let mut persisted = self.lasting();
+        if persisted.0 == losses {
             let chunks = self.chunks(request).filter_map(|chunk| u32::try_from(chunk).ok());
-            chunks.for_each(|chunk| _ = lasting.1.set(chunk, true));
+            chunks.for_each(|chunk| _ = persisted.1.set(chunk, true));
         }
     }
 }

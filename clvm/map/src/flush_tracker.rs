@@ -52,15 +52,15 @@ mod tests {
 
     #[test]
     fn flush_covers_only_writes_completed_before_it_began() {
-        let marks = FlushTracker::default();
-        assert_eq!(marks.begin(), None);
-        marks.written();
-        let first = marks.begin().unwrap();
-        assert!(marks.begin().is_some(), "the first has not ended");
-        marks.written();
-        marks.flushed(first);
-        let second = marks.begin().unwrap();
-        marks.flushed(second);
-        assert!(!marks.is_due() && marks.begin().is_none());
+        let tracker = FlushTracker::default();
+        assert_eq!(tracker.begin(), None);
+        tracker.written();
+        let first = tracker.begin().unwrap();
+        assert!(tracker.begin().is_some(), "the first flush has not finished");
+        tracker.written();
+        tracker.flushed(first);
+        let second = tracker.begin().unwrap();
+        tracker.flushed(second);
+        assert!(!tracker.is_due() && tracker.begin().is_none());
     }
 }

@@ -73,12 +73,12 @@ impl MappingTable {
             return None;
         }
         match &part.place {
-            IndexedTarget::Linear { lane, offset } => Some((RangeTarget::Lane(*lane), offset + within)),
+            IndexedTarget::Linear { lane: device, offset } => Some((RangeTarget::Lane(*device), offset + within)),
             IndexedTarget::Striped { chunk, stripes } => {
                 let (number, in_chunk) = (within / chunk, within % chunk);
-                let (lane, first) = stripes[(number % stripes.len() as u64) as usize];
+                let (device, first) = stripes[(number % stripes.len() as u64) as usize];
                 let below = first + number / stripes.len() as u64 * chunk + in_chunk;
-                (len <= chunk - in_chunk).then_some((RangeTarget::Lane(lane), below))
+                (len <= chunk - in_chunk).then_some((RangeTarget::Lane(device), below))
             }
             IndexedTarget::Error => Some((RangeTarget::Error, 0)),
             IndexedTarget::Zero => Some((RangeTarget::Zero, 0)),
@@ -94,8 +94,8 @@ impl MappingTable {
             let (from, to) = (offset.max(part.start), end.min(part.start + part.bytes));
             let (at, within) = (from - offset, from - part.start);
             match &part.place {
-                IndexedTarget::Linear { lane, offset } => {
-                    pieces.push(TargetRange::whole(RangeTarget::Lane(*lane), offset + within, at, to - from));
+                IndexedTarget::Linear { lane: device, offset } => {
+                    pieces.push(TargetRange::whole(RangeTarget::Lane(*device), offset + within, at, to - from));
                 }
                 IndexedTarget::Striped { chunk, stripes } => {
                     let range = (within, to - part.start);
@@ -117,7 +117,7 @@ fn stripe_piece(
     chunk: u64,
     stripes: usize,
     number: usize,
-    (lane, offset): (usize, u64),
+    (device, offset): (usize, u64),
     (from, to): (u64, u64),
     at: u64,
 ) -> Option<TargetRange> {
@@ -132,7 +132,7 @@ fn stripe_piece(
     let below = |byte: u64, of: u64| offset + of / stripes * chunk + (byte - of * chunk);
     let run = end.min((first + 1) * chunk) - start;
     Some(TargetRange {
-        to: RangeTarget::Lane(lane),
+        to: RangeTarget::Lane(device),
         below: below(start, first),
         len: below(end, last) - below(start, first),
         at: at + (start - from),

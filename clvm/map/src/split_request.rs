@@ -38,7 +38,7 @@ impl SplitRequest {
                 Op::Write { .. } => {
                     let mut buf = context.pool.get(piece.len as usize);
                     if let Some(whole) = &*join.whole.borrow() {
-                        between(&whole.bufs, piece, |theirs, ours| buf[ours].copy_from_slice(theirs));
+                        between(&whole.bufs, piece, |user_slice, piece_range| buf[piece_range].copy_from_slice(user_slice));
                     }
                     request.bufs = Bufs::from_iter([buf]);
                 }
@@ -46,9 +46,9 @@ impl SplitRequest {
             }
             request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, number as u64);
             let result = match piece.to {
-                RangeTarget::Lane(lane) => match view.lane(lane, context) {
-                    Ok(lane) => {
-                        lane.submit(request, piece.below);
+                RangeTarget::Lane(target) => match view.lane(target, context) {
+                    Ok(target) => {
+                        target.submit(request, piece.below);
                         continue;
                     }
                     Err(e) => Err(e),
@@ -61,27 +61,27 @@ impl SplitRequest {
 
     /// Flushes each device that has unflushed writes.
     pub fn flush(view: &TableView, context: &ChannelContext, whole: Request) {
-        let due = |lane: &usize| view.table.below[*lane].marks.is_due();
-        let lanes: Vec<usize> = (0..view.table.below.len()).filter(due).collect();
+        let due = |target: &usize| view.table.below[*target].marks.is_due();
+        let targets: Vec<usize> = (0..view.table.below.len()).filter(due).collect();
         let completions = &context.completions;
-        match lanes[..] {
+        match targets[..] {
             [] => completions.push(whole, Ok(())),
-            [lane] => match view.lane(lane, context) {
-                Ok(lane) => {
-                    if let Some(done) = lane.flush(whole) {
+            [target] => match view.lane(target, context) {
+                Ok(target) => {
+                    if let Some(done) = target.flush(whole) {
                         completions.push(done, Ok(()));
                     }
                 }
                 Err(e) => completions.push(whole, Err(e)),
             },
             _ => {
-                let join = SplitRequest::new(whole, Vec::new(), lanes.len());
-                for lane in lanes {
+                let join = SplitRequest::new(whole, Vec::new(), targets.len());
+                for target in targets {
                     let mut request = Request::flush();
                     request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, 0);
-                    match view.lane(lane, context) {
-                        Ok(lane) => {
-                            if let Some(done) = lane.flush(request) {
+                    match view.lane(target, context) {
+                        Ok(target) => {
+                            if let Some(done) = target.flush(request) {
                                 completions.push(done, Ok(()));
                             }
                         }
@@ -99,8 +99,8 @@ impl SplitRequest {
         match part.op {
             Op::Read => {
                 let Some(buf) = part.bufs.first() else { return };
-                for_each_buf_range_mut(&mut whole.bufs, piece, |theirs, ours| {
-                    theirs.copy_from_slice(&buf[ours]);
+                for_each_buf_range_mut(&mut whole.bufs, piece, |user_slice, piece_range| {
+                    user_slice.copy_from_slice(&buf[piece_range]);
                 });
             }
             Op::Map => {

@@ -52,10 +52,10 @@ pub struct TableSegment {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TableError {
     /// There are more than [`SEGMENTS_MAX`] segments or [`STRIPES_MAX`] stripes, or the size overflows.
-    #[error("the table is larger than any volume can be")]
+    #[error("the mapping table exceeds the limits of a volume")]
     TooLarge,
     /// A segment extends beyond the end of its device.
-    #[error("it needs {needed} bytes of a device that has {there}")]
+    #[error("a segment needs {needed} bytes of a device that has only {there} bytes")]
     Short {
         /// The end of the segment on the device.
         needed: u64,
@@ -64,7 +64,7 @@ pub enum TableError {
     },
     /// A segment is empty, has no stripes, or is not a whole number of chunks or blocks.
     #[error(
-        "a part of {bytes} bytes at {start} is no whole number of its stripes' chunks or its devices' blocks"
+        "the segment of {bytes} bytes at offset {start} is not aligned to its stripe size or to its devices' block size"
     )]
     Uneven {
         /// The segment's offset.
@@ -140,8 +140,8 @@ impl MappingTable {
             MappingTable { parts: Vec::new(), below: Vec::new(), geometry: EMPTY_GEOMETRY, read_only };
         let mut start = 0u64;
         for part in parts {
-            let place = table.place(start, part, sizes)?;
-            table.parts.push(IndexedSegment { start, bytes: part.bytes, place });
+            let target = table.place(start, part, sizes)?;
+            table.parts.push(IndexedSegment { start, bytes: part.bytes, place: target });
             start = start.checked_add(part.bytes).ok_or(TableError::TooLarge)?;
         }
         table.geometry = table.geometry_of(start);
@@ -190,12 +190,12 @@ impl MappingTable {
     /// Returns the index of a device, and checks that it has `bytes` from the offset in `at`.
     fn lane(&mut self, at: &DeviceOffset, bytes: u64, sizes: &DeviceSizeFn<'_>) -> Result<usize, TableError> {
         let needed = at.offset.checked_add(bytes).ok_or(TableError::TooLarge)?;
-        let there = sizes(&at.device);
-        if needed > there {
-            return Err(TableError::Short { needed, there });
+        let size = sizes(&at.device);
+        if needed > size {
+            return Err(TableError::Short { needed, there: size });
         }
-        if let Some(lane) = self.below.iter().position(|below| is_same(&below.device, &at.device)) {
-            return Ok(lane);
+        if let Some(index) = self.below.iter().position(|below| is_same(&below.device, &at.device)) {
+            return Ok(index);
         }
         self.below.push(TargetDevice { device: Arc::clone(&at.device), marks: Arc::default() });
         Ok(self.below.len() - 1)

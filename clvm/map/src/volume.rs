@@ -18,7 +18,7 @@ use crate::write_guard::WriteGuard;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TableMismatch {
     /// The new devices have a larger logical block size than the volume's users rely on.
-    #[error("its users write blocks of {now} bytes, and the new devices take {next} at least")]
+    #[error("the volume is in use with a block size of {now} bytes, but the new devices require at least {next} bytes")]
     Blocks {
         /// The current block size.
         now: u32,
@@ -57,10 +57,10 @@ impl MappedVolume {
         Arc::new(MappedVolume { gate, gated, parts, turns: Mutex::default() })
     }
 
-    /// Queues all new requests. `settled` is called, on any thread, once the earlier requests have drained.
-    pub fn suspend(&self, settled: impl FnOnce() + Send + 'static) {
+    /// Queues all new requests. `on_drained` is called, on any thread, once the earlier requests have drained.
+    pub fn suspend(&self, on_drained: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Frozen { epoch });
-        self.gate.when_drained(settled);
+        self.gate.when_drained(on_drained);
     }
 
     /// Resumes the queued requests and admits new ones.
@@ -68,18 +68,18 @@ impl MappedVolume {
         self.turn(|epoch| GateState::Open { epoch });
     }
 
-    /// Permanently fails all requests on the open handles. Once `settled` is called, no I/O is in flight, and others may use the
+    /// Permanently fails all requests on the open handles. Once `on_drained` is called, no I/O is in flight, and others may use the
     /// underlying devices.
-    pub fn fence(&self, settled: impl FnOnce() + Send + 'static) {
+    pub fn fence(&self, on_drained: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Fenced { epoch });
-        self.gate.when_drained(settled);
+        self.gate.when_drained(on_drained);
     }
 
     fn turn(&self, to: impl FnOnce(u64) -> GateState) {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        *turns += 1;
-        let moved = self.gate.set(to(*turns));
-        debug_assert!(moved, "epochs only grow");
+        let mut epoch = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        *epoch += 1;
+        let moved = self.gate.set(to(*epoch));
+        debug_assert!(moved, "gate epochs must increase");
     }
 
     /// Checks that the current users could continue with `table`.

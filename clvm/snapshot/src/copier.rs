@@ -27,7 +27,7 @@ pub(crate) trait CopyListener {
     /// A copy has finished, so some requests may proceed.
     fn copied(&self);
     /// A chunk could not be copied. The snapshot is still valid.
-    fn failed(&self, chunk: u64, why: IoError);
+    fn failed(&self, chunk: u64, error: IoError);
 }
 
 /// The reason for a copy.
@@ -108,10 +108,10 @@ impl Copier {
     pub fn new(
         store: Arc<CowStore>,
         cause: CopyCause,
-        ways: CopierResources,
+        resources: CopierResources,
         owner: Weak<dyn CopyListener>,
     ) -> Rc<Copier> {
-        let CopierResources { origin, device, pool, caller } = ways;
+        let CopierResources { origin, device, pool, caller } = resources;
         let work = RefCell::default();
         Rc::new_cyclic(|me| Copier {
             me: Weak::clone(me),
@@ -194,29 +194,29 @@ impl Copier {
         }
     }
 
-    fn fail(&self, chunk: u64, why: IoError) {
+    fn fail(&self, chunk: u64, error: IoError) {
         if let Some(owner) = self.owner.upgrade() {
-            owner.failed(chunk, why);
+            owner.failed(chunk, error);
         }
     }
 
-    fn invalidate(&self, work: &mut CopyJob, why: IoError) -> Vec<(u64, Request)> {
-        (work.step, work.open) = (CopyStep::Invalidate(why), 1);
+    fn invalidate(&self, work: &mut CopyJob, error: IoError) -> Vec<(u64, Request)> {
+        (work.step, work.open) = (CopyStep::Invalidate(error), 1);
         vec![(NON_DATA_TOKEN, write(0, &self.store.invalid_header(), true))]
     }
 
     fn next(&self, work: &mut CopyJob, result: Result<(), IoError>) -> StepOutcome {
-        if let CopyStep::Invalidate(why) = work.step {
-            self.store.invalidate(why, result.is_ok());
+        if let CopyStep::Invalidate(error) = work.step {
+            self.store.invalidate(error, result.is_ok());
             return StepOutcome::Settled;
         }
         match (work.broken, work.unread) {
-            (Some(why), _) => return StepOutcome::Send(self.invalidate(work, why)),
-            (None, Some((chunk, why))) if self.cause == CopyCause::Snapshot => {
+            (Some(error), _) => return StepOutcome::Send(self.invalidate(work, error)),
+            (None, Some((chunk, error))) if self.cause == CopyCause::Snapshot => {
                 self.store.end(None);
-                return StepOutcome::Failed(chunk, why);
+                return StepOutcome::Failed(chunk, error);
             }
-            (None, Some((_, why))) => return StepOutcome::Send(self.invalidate(work, why)),
+            (None, Some((_, error))) => return StepOutcome::Send(self.invalidate(work, error)),
             (None, None) => {}
         }
         let Some(plan) = &work.plan else { return StepOutcome::Settled };
@@ -244,17 +244,17 @@ fn write(offset: u64, bytes: &[u8], fua: bool) -> Request {
 
 impl CompletionHandler for Copier {
     fn complete(&self, token: u64, request: Request) {
-        let mut at_work = self.work.borrow_mut();
-        let Some(work) = &mut *at_work else { return };
+        let mut slot = self.work.borrow_mut();
+        let Some(work) = &mut *slot else { return };
         let (result, part) = (request.result, work.parts.get(token as usize));
         match (result, part) {
             (Ok(()), Some(part)) if request.op == Op::Read => {
                 let content = Request::write(part.new * self.store.chunk_bytes, request.bufs, false);
-                drop(at_work);
+                drop(slot);
                 return self.send(vec![(token, content)]);
             }
-            (Err(why), Some(part)) if request.op == Op::Read => work.unread = Some((part.old, why)),
-            (Err(why), _) => work.broken = Some(why),
+            (Err(error), Some(part)) if request.op == Op::Read => work.unread = Some((part.old, error)),
+            (Err(error), _) => work.broken = Some(error),
             (Ok(()), _) => {}
         }
         work.open -= 1;
@@ -263,17 +263,17 @@ impl CompletionHandler for Copier {
         }
         match self.next(work, result) {
             StepOutcome::Send(sends) => {
-                drop(at_work);
+                drop(slot);
                 return self.send(sends);
             }
-            StepOutcome::Settled => *at_work = None,
-            StepOutcome::Failed(chunk, why) => {
-                *at_work = None;
-                drop(at_work);
-                return self.fail(chunk, why);
+            StepOutcome::Settled => *slot = None,
+            StepOutcome::Failed(chunk, error) => {
+                *slot = None;
+                drop(slot);
+                return self.fail(chunk, error);
             }
         }
-        drop(at_work);
+        drop(slot);
         if let Some(owner) = self.owner.upgrade() {
             owner.copied();
         }

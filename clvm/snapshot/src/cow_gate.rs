@@ -45,12 +45,12 @@ impl CowGate {
     ) -> Result<Rc<CowGate>, IoError> {
         let devices: Result<Vec<_>, _> = stores.iter().map(|store| store.device.open(context)).collect();
         let devices = devices?;
-        let door = Rc::new_cyclic(|me: &Weak<CowGate>| {
+        let gate = Rc::new_cyclic(|me: &Weak<CowGate>| {
             let copier = |(store, device): (&Arc<CowStore>, Rc<dyn Channel>)| {
                 let (pool, caller) = (context.pool.clone(), context.calls.caller());
-                let ways = CopierResources { origin: Rc::clone(origin), device, pool, caller };
+                let resources = CopierResources { origin: Rc::clone(origin), device, pool, caller };
                 let owner: Weak<CowGate> = Weak::clone(me);
-                Copier::new(Arc::clone(store), cause, ways, owner)
+                Copier::new(Arc::clone(store), cause, resources, owner)
             };
             CowGate {
                 copiers: stores.iter().zip(devices).map(copier).collect(),
@@ -59,9 +59,9 @@ impl CowGate {
                 waiting: RefCell::default(),
             }
         });
-        let called = Rc::downgrade(&door);
+        let called = Rc::downgrade(&gate);
         context.calls.add(called);
-        Ok(door)
+        Ok(gate)
     }
 
     /// Returns the offset of the first chunk in the range that some store does not have yet.
@@ -76,20 +76,20 @@ impl CowGate {
     /// Submits the writes that may proceed, and starts copies for the others.
     fn advance(&self) {
         loop {
-            let mut settled = Vec::new();
+            let mut ready = Vec::new();
             let mut waiting = self.waiting.borrow_mut();
-            for mut one in std::mem::take(&mut *waiting) {
-                match self.missing(one.next, one.end) {
+            for mut write in std::mem::take(&mut *waiting) {
+                match self.missing(write.next, write.end) {
                     Some(next) => {
-                        one.next = next.max(one.next);
-                        waiting.push_back(one);
+                        write.next = next.max(write.next);
+                        waiting.push_back(write);
                     }
-                    None => settled.push(one.request),
+                    None => ready.push(write.request),
                 }
             }
-            let wanted: Vec<Range<u64>> = waiting.iter().map(|one| one.next..one.end).collect();
+            let wanted: Vec<Range<u64>> = waiting.iter().map(|write| write.next..write.end).collect();
             drop(waiting);
-            settled.into_iter().for_each(|request| self.below.submit(request));
+            ready.into_iter().for_each(|request| self.below.submit(request));
             if wanted.is_empty() {
                 return;
             }
@@ -97,7 +97,7 @@ impl CowGate {
                 copier.start(wanted.iter().map(|bytes| chunks(&copier.store, bytes.clone())))
             };
             let started: Vec<CopyStart> = self.copiers.iter().map(start).collect();
-            let missing = |one: &WaitingWrite| self.missing(one.next, one.end).is_some();
+            let missing = |write: &WaitingWrite| self.missing(write.next, write.end).is_some();
             if !started.contains(&CopyStart::Failed) && self.waiting.borrow().iter().all(missing) {
                 return;
             }
@@ -121,13 +121,13 @@ impl CopyListener for CowGate {
         self.advance();
     }
 
-    fn failed(&self, chunk: u64, why: IoError) {
+    fn failed(&self, chunk: u64, error: IoError) {
         let mut waiting = self.waiting.borrow_mut();
-        for one in std::mem::take(&mut *waiting) {
-            if self.copiers.iter().any(|copier| chunks(&copier.store, one.next..one.end).contains(&chunk)) {
-                self.completions.push(one.request, Err(IoError { offset: Some(one.next), ..why }));
+        for write in std::mem::take(&mut *waiting) {
+            if self.copiers.iter().any(|copier| chunks(&copier.store, write.next..write.end).contains(&chunk)) {
+                self.completions.push(write.request, Err(IoError { offset: Some(write.next), ..error }));
             } else {
-                waiting.push_back(one);
+                waiting.push_back(write);
             }
         }
     }
@@ -143,8 +143,8 @@ impl Notifiable for CowGate {
 
 impl Drop for CowGate {
     fn drop(&mut self) {
-        for one in self.waiting.take() {
-            self.completions.push(one.request, Err(IoErrorKind::Gone.into()));
+        for write in self.waiting.take() {
+            self.completions.push(write.request, Err(IoErrorKind::Gone.into()));
         }
     }
 }

@@ -40,8 +40,8 @@ impl BlockDevice for OriginDevice {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
-        let door = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
-        Ok(Rc::new(OriginChannel { below, door, completions: context.completions.clone() }))
+        let gate = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
+        Ok(Rc::new(OriginChannel { below, door: gate, completions: context.completions.clone() }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -154,8 +154,8 @@ struct SnapshotChannel {
 
 impl Channel for SnapshotChannel {
     fn submit(&self, request: Request) {
-        if let Err(why) = check(&request, &self.geometry, self.features) {
-            return self.completions.push(request, Err(why));
+        if let Err(error) = check(&request, &self.geometry, self.features) {
+            return self.completions.push(request, Err(error));
         }
         match request.op {
             Op::Read => self.pieces.submit(request),

@@ -83,13 +83,13 @@ impl ExceptionTable {
             }
             let refused = |what| CowStoreError::Exception { index: self.count, old, new, what };
             if new >= chunks || new < 2 {
-                return Err(refused("outside of the store"));
+                return Err(refused("outside the store"));
             }
             if new % (self.exceptions_per_area() + 1) == 1 {
-                return Err(refused("where exceptions are"));
+                return Err(refused("a metadata area"));
             }
             if old > CHUNK_MAX || self.find(old).0.is_some() {
-                return Err(refused("there twice, or beyond all volumes"));
+                return Err(refused("a duplicate mapping or beyond the maximum volume size"));
             }
             self.insert(old, new);
             self.count += 1;
@@ -175,8 +175,8 @@ impl ExceptionTable {
         if pairs.is_empty() {
             return None;
         }
-        let place = |index: usize| self.location(first + index as u64) * self.chunk_bytes;
-        let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (place(index), bytes));
+        let offset_of = |index: usize| self.location(first + index as u64) * self.chunk_bytes;
+        let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (offset_of(index), bytes));
         let now = areas.next()?;
         Some(ExceptionPlan { pairs, later: areas.collect(), now, next_free })
     }
@@ -209,11 +209,11 @@ impl ExceptionTable {
             let (old, new) = pair(bytes, at);
             self.find(old).0 == Some(new)
         };
-        let is_it = bytes.len() == self.area.len() && (0..self.exceptions_per_area()).all(is_known);
-        if is_it {
+        let matches = bytes.len() == self.area.len() && (0..self.exceptions_per_area()).all(is_known);
+        if matches {
             self.area.copy_from_slice(bytes);
         }
-        is_it
+        matches
     }
 
     /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
@@ -272,7 +272,7 @@ mod tests {
         let plan = table.plan(1000..1300, 1000).unwrap();
         assert_eq!((plan.now.0, plan.later.len(), plan.pairs.len()), (4096, 1, 300));
         assert_eq!(plan.later[0].0, 258 * 4096);
-        assert_eq!((plan.pairs[255].1, plan.pairs[256].1), (257, 259), "an area lies between them");
+        assert_eq!((plan.pairs[255].1, plan.pairs[256].1), (257, 259), "a metadata area separates them");
         let (now, later) = (plan.now.1.clone(), plan.later[0].1.clone());
         table.adopt(plan);
         assert_eq!(table.runs.len(), 2);

@@ -21,21 +21,21 @@ pub struct CowHeader {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CowStoreError {
     /// The magic number is wrong.
-    #[error("it begins with {0:#010x}, which is no snapshot store; a new one begins with zeroes")]
+    #[error("not a snapshot store: found magic number {0:#010x}; a new store must start with zeroes")]
     Foreign(u32),
     /// The format version is unknown.
-    #[error("its version is {0}; {VERSION} would be right")]
+    #[error("unsupported version {0}: expected {VERSION}")]
     Version(u32),
     /// The chunk size is invalid.
     #[error(
-        "its chunks have {0} sectors; a power of two from {CHUNK_SECTORS_MIN} to {CHUNK_SECTORS_MAX} would be right"
+        "invalid chunk size of {0} sectors: expected a power of two from {CHUNK_SECTORS_MIN} to {CHUNK_SECTORS_MAX}"
     )]
     Chunk(u32),
     /// The device is too small to hold any data.
-    #[error("it has {0} bytes, which is less than four chunks")]
+    #[error("the store is too small: {0} bytes is less than four chunks")]
     Small(u64),
     /// An exception is invalid: no kernel would write it.
-    #[error("exception {index} is of chunk {old} at {new}, which is {what}")]
+    #[error("exception {index} maps origin chunk {old} to store chunk {new}, which is {what}")]
     Exception {
         /// The exception's index.
         index: u64,

@@ -11,7 +11,7 @@
 //! # How an engine uses this
 //! 1. Open a [`CowStore`] for each snapshot with [`CowStore::open`]: it reads the volume that holds the exceptions, or initializes it
 //!    if it starts with zeroes. All threads share the one object. It does blocking I/O through a function such as
-//!    `|ask| match ask { StoreRequest::Read(at, len) => blocking.read(at, len),
+//!    `|request| match request { StoreRequest::Read(at, len) => blocking.read(at, len),
 //!    StoreRequest::Write(at, bytes) => blocking.write(at, bytes, true).map(|()| Buf::zeroed(0)) }`.
 //! 2. Call [`OriginDevice::new`] with the underlying volume and all stores. Call [`SnapshotDevice::new`] with the underlying volume (not the
 //!    origin) and the snapshot's own store.

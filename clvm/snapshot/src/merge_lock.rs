@@ -30,42 +30,42 @@ impl MergeRangeLock {
 
     /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
     pub fn enter(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
-        let mut now = self.now();
-        if meet(&now.held, &bytes) {
-            now.waiting.push(caller.clone());
+        let mut state = self.now();
+        if meet(&state.held, &bytes) {
+            state.waiting.push(caller.clone());
             return None;
         }
-        Some(now.changes.insert(bytes))
+        Some(state.changes.insert(bytes))
     }
 
     /// Unregisters a finished write.
     pub fn leave(&self, change: usize) {
-        let mut now = self.now();
-        let bytes = now.changes.try_remove(change);
-        let awaited = bytes.is_some_and(|bytes| meet(&now.held, &bytes));
-        let waiting = if awaited { std::mem::take(&mut now.waiting) } else { Vec::new() };
-        drop(now);
+        let mut state = self.now();
+        let bytes = state.changes.try_remove(change);
+        let awaited = bytes.is_some_and(|bytes| meet(&state.held, &bytes));
+        let waiting = if awaited { std::mem::take(&mut state.waiting) } else { Vec::new() };
+        drop(state);
         waiting.iter().for_each(ChannelNotifier::call);
     }
 
     /// Locks this range against new writes. Returns whether no write to it is in flight. If one is, `caller` is called when that
     /// may have changed.
     pub fn hold(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
-        let mut now = self.now();
-        now.held = bytes.clone();
-        let is_free = !now.changes.iter().any(|(_, change)| meet(change, bytes));
+        let mut state = self.now();
+        state.held = bytes.clone();
+        let is_free = !state.changes.iter().any(|(_, change)| meet(change, bytes));
         if !is_free {
-            now.waiting.push(caller.clone());
+            state.waiting.push(caller.clone());
         }
         is_free
     }
 
     /// Releases the locked range, and wakes the waiting writes.
     pub fn let_go(&self) {
-        let mut now = self.now();
-        now.held = 0..0;
-        let waiting = std::mem::take(&mut now.waiting);
-        drop(now);
+        let mut state = self.now();
+        state.held = 0..0;
+        let waiting = std::mem::take(&mut state.waiting);
+        drop(state);
         waiting.iter().for_each(ChannelNotifier::call);
     }
 }

@@ -68,7 +68,7 @@ impl Merger {
     pub(crate) fn start(
         merging: &MergingOrigin,
         context: &ChannelContext,
-        tell: MergeCallback,
+        callback: MergeCallback,
     ) -> Result<Merger, IoError> {
         let (origin, device) = (merging.origin.open(context)?, merging.store.device.open(context)?);
         let inner = Rc::new_cyclic(|me| Inner {
@@ -82,7 +82,7 @@ impl Merger {
             run: Cell::default(),
             step: Cell::new(MergeStep::Look),
             is_stopped: Cell::new(false),
-            tell: RefCell::new(Some(tell)),
+            tell: RefCell::new(Some(callback)),
         });
         let called = Rc::downgrade(&inner);
         context.calls.add(called);
@@ -108,8 +108,8 @@ impl Inner {
     }
 
     fn end(&self, result: Result<(), IoError>) {
-        if let Some(tell) = self.tell.take() {
-            tell(result);
+        if let Some(callback) = self.tell.take() {
+            callback(result);
         }
     }
 
@@ -162,8 +162,8 @@ impl Inner {
 
 impl CompletionHandler for Inner {
     fn complete(&self, _: u64, request: Request) {
-        if let Err(why) = request.result {
-            return self.end(Err(why));
+        if let Err(error) = request.result {
+            return self.end(Err(error));
         }
         if self.is_stopped.get() && self.step.get() != MergeStep::Commit {
             return;

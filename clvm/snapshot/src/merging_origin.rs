@@ -34,7 +34,7 @@ impl MergingOrigin {
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> Result<MergingOrigin, IoError> {
         match store.health() {
             StoreValidity::Valid => Ok(MergingOrigin { origin, store, holds: Arc::default() }),
-            StoreValidity::Invalid { why, .. } => Err(why.unwrap_or(IoErrorKind::Medium.into())),
+            StoreValidity::Invalid { why: error, .. } => Err(error.unwrap_or(IoErrorKind::Medium.into())),
         }
     }
 
@@ -46,9 +46,9 @@ impl MergingOrigin {
     pub fn start(
         &self,
         context: &ChannelContext,
-        tell: impl Fn(Result<(), IoError>) + 'static,
+        callback: impl Fn(Result<(), IoError>) + 'static,
     ) -> Result<Merger, IoError> {
-        Merger::start(self, context, Box::new(tell))
+        Merger::start(self, context, Box::new(callback))
     }
 }
 
@@ -65,10 +65,10 @@ impl BlockDevice for MergingOrigin {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let (origin, device) = (self.origin.open(context)?, self.store.device.open(context)?);
-        let ways = (Rc::clone(&origin), Rc::clone(&device));
+        let channels = (Rc::clone(&origin), Rc::clone(&device));
         let inner = Rc::new_cyclic(|me| Inner {
             me: RcWeak::clone(me),
-            pieces: RemapChannel::new(&self.store, ways, context, false),
+            pieces: RemapChannel::new(&self.store, channels, context, false),
             origin,
             device,
             holds: Arc::clone(&self.holds),

@@ -49,7 +49,7 @@ impl RemapChannel {
         store: &Arc<CowStore>,
         (origin, device): (Rc<dyn Channel>, Rc<dyn Channel>),
         context: &block::ChannelContext,
-        is_kept: bool,
+        is_snapshot: bool,
     ) -> Rc<RemapChannel> {
         Rc::new_cyclic(|me| RemapChannel {
             me: Weak::clone(me),
@@ -58,7 +58,7 @@ impl RemapChannel {
             device,
             pool: context.pool.clone(),
             completions: context.completions.clone(),
-            is_kept,
+            is_kept: is_snapshot,
             split: RefCell::default(),
         })
     }
@@ -67,8 +67,8 @@ impl RemapChannel {
         let Some(me) = self.me.upgrade() else { return };
         let kind = if piece.place.is_some() { FROM_STORE } else { FROM_ORIGIN };
         request.push_frame(me, request.offset | kind);
-        if let Some(place) = piece.place {
-            request.offset = place;
+        if let Some(store_offset) = piece.place {
+            request.offset = store_offset;
             return self.device.submit(request);
         }
         self.origin.submit(request);
@@ -92,7 +92,7 @@ impl RemapChannel {
         if matches!(op, Op::Read | Op::Write { .. }) {
             let mut buf = self.pool.get(piece.len as usize);
             if op != Op::Read {
-                copy(&mut one.request.bufs, skip, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
+                copy(&mut one.request.bufs, skip, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
             }
             part.bufs = Bufs::from_iter([buf]);
         }
@@ -115,8 +115,8 @@ impl RemapChannel {
 
     /// Whether this range still maps to the origin, as it did when the read started.
     fn still_maps_to_origin(&self, offset: u64, len: u64) -> bool {
-        let is_there = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
-        !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| is_there(&pieces))
+        let all_on_origin = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
+        !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| all_on_origin(&pieces))
     }
 }
 
@@ -141,7 +141,7 @@ fn to_volume_error(result: Result<(), IoError>, offset: u64) -> Result<(), IoErr
 impl Channel for RemapChannel {
     fn submit(&self, request: Request) {
         match self.store.pieces(request.offset, request.len) {
-            Err(why) => self.completions.push(request, Err(why)),
+            Err(error) => self.completions.push(request, Err(error)),
             Ok(pieces) => match pieces[..] {
                 [] => self.completions.push(request, Ok(())),
                 _ if self.is_kept
@@ -179,7 +179,7 @@ impl CompletionHandler for PartCompletion {
             if piece.place.is_none() && !pieces.still_maps_to_origin(piece.at, piece.len) {
                 match pieces.store.pieces(piece.at, piece.len) {
                     Ok(again) => again.iter().for_each(|piece| pieces.part(*key, *piece)),
-                    Err(why) => return pieces.part_done(*key, Err(why)),
+                    Err(error) => return pieces.part_done(*key, Err(error)),
                 }
                 return pieces.part_done(*key, Ok(()));
             }
@@ -188,7 +188,7 @@ impl CompletionHandler for PartCompletion {
                 (split.get_mut(*key), request.result, request.bufs.first_mut())
             {
                 let skip = piece.at - one.request.offset;
-                copy(&mut one.request.bufs, skip, buf, |theirs, ours| theirs.copy_from_slice(ours));
+                copy(&mut one.request.bufs, skip, buf, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
             }
         }
         pieces.part_done(*key, to_volume_error(request.result, piece.at));

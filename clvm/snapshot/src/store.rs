@@ -190,10 +190,10 @@ impl CowStore {
         let (mut pieces, mut at) = (SmallVec::new(), offset);
         while at < end {
             let chunk = at / self.chunk_bytes;
-            let (place, until) = state.table.find(chunk);
+            let (location, until) = state.table.find(chunk);
             let to = until.saturating_mul(self.chunk_bytes).min(end);
-            let place = place.map(|place| place * self.chunk_bytes + at % self.chunk_bytes);
-            pieces.push(MappedRange { at, len: to - at, place });
+            let location = location.map(|location| location * self.chunk_bytes + at % self.chunk_bytes);
+            pieces.push(MappedRange { at, len: to - at, place: location });
             at = to;
         }
         Ok(pieces)
@@ -221,11 +221,11 @@ impl CowStore {
         for Range { start: mut at, end } in wanted {
             let end = end.min(all);
             while at < end && missing.len() < most {
-                let (place, until) = state.table.find(at);
-                if place.is_none() {
+                let (location, until) = state.table.find(at);
+                if location.is_none() {
                     missing.insert(at);
                 }
-                at = if place.is_none() { at + 1 } else { until };
+                at = if location.is_none() { at + 1 } else { until };
             }
         }
         if missing.is_empty() {
@@ -250,10 +250,10 @@ impl CowStore {
     }
 
     /// Marks the store as invalid.
-    pub(crate) fn invalidate(&self, why: IoError, is_noted: bool) {
+    pub(crate) fn invalidate(&self, error: IoError, is_recorded: bool) {
         let mut state = self.write();
         if state.health == StoreValidity::Valid {
-            state.health = StoreValidity::Invalid { why: Some(why), is_noted };
+            state.health = StoreValidity::Invalid { why: Some(error), is_noted: is_recorded };
         }
         state.is_at_work = false;
         drop(state);
@@ -276,8 +276,8 @@ impl CowStore {
     }
 
     /// Gives a merge access to the exception table.
-    pub(crate) fn with_table<T>(&self, look: impl FnOnce(&mut ExceptionTable) -> T) -> T {
-        look(&mut self.write().table)
+    pub(crate) fn with_table<T>(&self, access: impl FnOnce(&mut ExceptionTable) -> T) -> T {
+        access(&mut self.write().table)
     }
 
     /// Returns the header that marks this store as invalid.

@@ -72,7 +72,7 @@ pub enum PoolMessageError {
     #[error("{0}")]
     Refused(#[from] MessageRefusal),
     /// The origin has requests in flight.
-    #[error("volume {0} has requests under way: a snapshot needs it frozen")]
+    #[error("cannot snapshot thin device {0}: it has requests in flight and must be suspended first")]
     Busy(u32),
     /// The metadata is read-only.
     #[error("{0}")]
@@ -88,11 +88,11 @@ fn read(io: &mut PoolIoFn<'_>, at: u64) -> Result<Arc<BlockBytes>, IoError> {
 }
 
 /// Loads an existing pool's metadata, reading the blocks that it needs one at a time.
-fn load(top: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpenError> {
-    let total = top.metadata.blocks;
-    let mut blocks = BlockManager::new(top.clone(), vec![1; total as usize], Vec::new());
+fn load(superblock: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpenError> {
+    let total = superblock.metadata.blocks;
+    let mut blocks = BlockManager::new(superblock.clone(), vec![1; total as usize], Vec::new());
     loop {
-        match load_counts(&blocks, top) {
+        match load_counts(&blocks, superblock) {
             Ok((counts, bitmaps)) => {
                 blocks.count(counts, bitmaps);
                 return Ok(blocks);
@@ -103,7 +103,7 @@ fn load(top: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, PoolOpe
                     blocks.load(at, kind, bytes)?;
                 }
             }
-            Err(MetadataError::Damaged(damage)) => return Err(damage.into()),
+            Err(MetadataError::Damaged(corruption)) => return Err(corruption.into()),
             Err(MetadataError::Full) => return Err(IoError::new(IoErrorKind::NoSpace).into()),
         }
     }
@@ -126,14 +126,14 @@ impl Pool {
         }
         let found = Superblock::decode(&*read(io, 0)?)?;
         let blocks = match found {
-            Some(top) if top.metadata.blocks > total => {
+            Some(superblock) if superblock.metadata.blocks > total => {
                 return small(
                     "metadata",
                     total * BLOCK_BYTES as u64,
-                    top.metadata.blocks.saturating_mul(BLOCK_BYTES as u64),
+                    superblock.metadata.blocks.saturating_mul(BLOCK_BYTES as u64),
                 );
             }
-            Some(top) => load(&top, io)?,
+            Some(superblock) => load(&superblock, io)?,
             None => {
                 new_blocks(total, options.chunk_sectors).map_err(|_| IoError::new(IoErrorKind::NoSpace))?
             }
@@ -200,10 +200,10 @@ impl Pool {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
         let result = self.carry_out(&commit, io);
         if result.is_err() {
-            let first = self.read().blocks.needs_check_superblock();
+            let superblock = self.read().blocks.needs_check_superblock();
             // If this fails too, the next open finds the last commit.
             drop(
-                io(PoolIoRequest::Write(0, &first[..]))
+                io(PoolIoRequest::Write(0, &superblock[..]))
                     .and_then(|_| io(PoolIoRequest::Flush(PoolDevice::Metadata))),
             );
         }

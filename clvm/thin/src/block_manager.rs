@@ -74,9 +74,9 @@ impl BlockSource for BlockManager {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
         match self.cached.get(at as usize) {
             Some(Some(block)) if block.kind == kind => Ok(&block.bytes),
-            Some(Some(_)) => damaged(at, "it is used as two things"),
+            Some(Some(_)) => damaged(at, "referenced as two different block types"),
             Some(None) if at > 0 => Err(MetadataError::Missing(vec![(at, kind)])),
-            _ => damaged(at, "it is named and does not exist"),
+            _ => damaged(at, "referenced, but out of range"),
         }
     }
 }
@@ -109,8 +109,8 @@ impl BlockManager {
     /// Validates a block that was read, and adds it to the cache.
     pub fn load(&mut self, at: u64, kind: BlockKind, bytes: Arc<BlockBytes>) -> Result<(), PoolCorruption> {
         kind.check(at, &bytes)?;
-        if let Some(place @ None) = self.cached.get_mut(at as usize) {
-            *place = Some(MetadataBlock { kind, bytes });
+        if let Some(slot @ None) = self.cached.get_mut(at as usize) {
+            *slot = Some(MetadataBlock { kind, bytes });
             self.cached_count += 1;
         }
         if self.cached_count > CACHED_MAX * 2 {
@@ -204,12 +204,12 @@ impl BlockManager {
         if self.cached_count <= CACHED_MAX || self.is_eviction_suspended {
             return;
         }
-        for (at, place) in (0..).zip(&mut self.cached) {
+        for (at, slot) in (0..).zip(&mut self.cached) {
             if self.cached_count <= CACHED_MAX / 4 * 3 {
                 return;
             }
-            if place.is_some() && !self.fresh.contains(&at) {
-                *place = None;
+            if slot.is_some() && !self.fresh.contains(&at) {
+                *slot = None;
                 self.cached_count -= 1;
             }
         }
@@ -236,7 +236,7 @@ impl BlockSource for MetadataUpdate<'_> {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
         match self.made.get(&at) {
             Some(block) if block.kind == kind => Ok(&block.bytes),
-            Some(_) => damaged(at, "it is used as two things"),
+            Some(_) => damaged(at, "referenced as two different block types"),
             None => self.base.block(at, kind),
         }
     }
@@ -252,9 +252,9 @@ impl MetadataUpdate<'_> {
         }
         for (at, block) in made {
             base.fresh.insert(at);
-            if let Some(place) = base.cached.get_mut(at as usize) {
-                base.cached_count += usize::from(place.is_none());
-                *place = Some(block);
+            if let Some(slot) = base.cached.get_mut(at as usize) {
+                base.cached_count += usize::from(slot.is_none());
+                *slot = Some(block);
             }
         }
         (base.top, base.free, base.cursor) = (top, free, cursor);
@@ -268,7 +268,7 @@ impl MetadataUpdate<'_> {
     pub fn count(&self, at: u64) -> MetadataResult<u32> {
         match self.counts.get(&at).or_else(|| self.base.counts.get(at as usize)) {
             Some(count) => Ok(*count),
-            None => damaged(at, "it is named and does not exist"),
+            None => damaged(at, "referenced, but out of range"),
         }
     }
 
@@ -294,7 +294,7 @@ impl MetadataUpdate<'_> {
     /// Increments a block's reference count.
     pub fn add(&mut self, at: u64) -> MetadataResult<()> {
         match self.count(at)? {
-            0 => damaged(at, "it is used, and counts as free"),
+            0 => damaged(at, "in use, but its reference count is zero"),
             count => self.set_count(at, count.saturating_add(1)),
         }
     }
@@ -302,7 +302,7 @@ impl MetadataUpdate<'_> {
     /// Decrements a block's reference count, and returns the new count.
     pub fn release(&mut self, at: u64) -> MetadataResult<u32> {
         match self.count(at)? {
-            0 => damaged(at, "it is used, and counts as free"),
+            0 => damaged(at, "in use, but its reference count is zero"),
             count => self.set_count(at, count - 1).map(|()| count - 1),
         }
     }
@@ -338,7 +338,7 @@ impl MetadataUpdate<'_> {
         }
         match self.made.get_mut(&at) {
             Some(block) if block.kind == kind => Ok(Arc::make_mut(&mut block.bytes)),
-            _ => damaged(at, "it is used as two things"),
+            _ => damaged(at, "referenced as two different block types"),
         }
     }
 

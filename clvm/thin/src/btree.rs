@@ -64,7 +64,7 @@ impl BtreeKind {
             }
             at = node.word(node.child(key));
         }
-        damaged(root, "its tree has no end")
+        damaged(root, "B-tree exceeds the maximum depth")
     }
 
     /// Returns the first key in the range, with its value.
@@ -87,11 +87,11 @@ impl BtreeKind {
         let node = self.node(view, at)?;
         if node.is_leaf() {
             let entry = node.search(range.start).unwrap_or_else(|entry| entry);
-            let is_there = entry < node.len() && node.key(entry) < range.end;
-            return Ok(is_there.then(|| (node.key(entry), node.value(entry))));
+            let in_range = entry < node.len() && node.key(entry) < range.end;
+            return Ok(in_range.then(|| (node.key(entry), node.value(entry))));
         }
         if depth == 0 {
-            return damaged(at, "its tree has no end");
+            return damaged(at, "B-tree exceeds the maximum depth");
         }
         let first = node.child(range.start);
         for entry in first..node.len() {
@@ -176,9 +176,9 @@ impl BtreeKind {
         for _ in 0..DEPTH_MAX {
             let node = self.node(change, at)?;
             if node.is_leaf() {
-                let place = node.search(key);
+                let position = node.search(key);
                 let mut node = self.edit(change, at)?;
-                match place {
+                match position {
                     Ok(entry) => node.set_value(entry, value),
                     Err(entry) => node.insert(entry, key, value),
                 }
@@ -196,7 +196,7 @@ impl BtreeKind {
             }
             at = self.node(change, at)?.word(entry);
         }
-        damaged(root, "its tree has no end")
+        damaged(root, "B-tree exceeds the maximum depth")
     }
 
     fn shadow_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
@@ -261,7 +261,7 @@ impl BtreeKind {
             }
             at = below;
         }
-        damaged(root, "its tree has no end")
+        damaged(root, "B-tree exceeds the maximum depth")
     }
 
     /// Refills a minimally filled child from a sibling, or merges the two.
@@ -272,7 +272,7 @@ impl BtreeKind {
         let (one, other) = (self.node(change, left)?, self.node(change, right)?);
         let total = one.len() + other.len();
         if one.is_leaf() != other.is_leaf() {
-            return damaged(above, "what is below it has several depths");
+            return damaged(above, "child nodes have different depths");
         }
         if total <= one.max() {
             self.share(change, left, right, total)?;
@@ -316,7 +316,7 @@ impl BtreeKind {
         };
         let node = match self.node(change, at) {
             Ok(node) => node,
-            Err(stop) => return note(Err(stop)),
+            Err(error) => return note(Err(error)),
         };
         if node.is_leaf() {
             let is_data = self.holds == ValueReferences::Data;
@@ -328,7 +328,7 @@ impl BtreeKind {
             });
         }
         if depth == 0 {
-            return damaged(at, "its tree has no end");
+            return damaged(at, "B-tree exceeds the maximum depth");
         }
         for entry in 0..node.len() {
             if change.count(node.word(entry))? != 1 {
@@ -355,9 +355,9 @@ impl BtreeKind {
     ) -> MetadataResult<()> {
         let below = self.node(view, node.word(entry))?;
         let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
-        let is_right =
+        let is_valid =
             below.len() > 0 && below.key(0) >= node.key(entry) && below.key(below.len() - 1) < until;
-        if is_right { Ok(()) } else { damaged(node.word(entry), "its keys are not those that lead to it") }
+        if is_valid { Ok(()) } else { damaged(node.word(entry), "keys are outside the parent's key range") }
     }
 
     fn release_subtree(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
@@ -365,7 +365,7 @@ impl BtreeKind {
             return change.release(at).map(drop);
         }
         if depth == 0 {
-            return damaged(at, "its tree has no end");
+            return damaged(at, "B-tree exceeds the maximum depth");
         }
         let bytes: BlockBytes = *self.node(change, at)?.0;
         change.release(at)?;

@@ -20,19 +20,19 @@ pub(crate) fn check(bytes: &BlockBytes, value_bytes: usize) -> Result<(), &'stat
     let node = BtreeNode(bytes);
     let flags = u32_at(bytes, 4);
     if flags != INTERNAL && flags != LEAF {
-        return Err("it is neither a leaf nor above leaves");
+        return Err("neither a leaf nor an internal node");
     }
     if node.value_bytes() != if flags == LEAF { value_bytes } else { 8 } {
-        return Err("its values have a size that this tree's have not");
+        return Err("wrong value size for this B-tree");
     }
     if node.max() != room(node.value_bytes()) {
-        return Err("it has room for another number of entries");
+        return Err("wrong maximum number of entries");
     }
     if node.len() > node.max() || (flags == INTERNAL && node.len() == 0) {
-        return Err("the number of its entries is impossible");
+        return Err("invalid number of entries");
     }
     if (1..node.len()).any(|at| node.key(at - 1) >= node.key(at)) {
-        return Err("its keys are not in order");
+        return Err("keys are out of order");
     }
     Ok(())
 }

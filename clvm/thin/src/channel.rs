@@ -141,10 +141,10 @@ impl Inner {
 
     /// Handles a read or write, on the fast path if possible.
     pub fn pass(&self, mut request: Request) {
-        let is_forced = request.op == Op::Write { fua: true };
+        let is_fua = request.op == Op::Write { fua: true };
         let writes = request.op != Op::Read;
         let range = request.offset..request.offset + request.len;
-        match (self.pool.route(self.volume, range, (writes, is_forced), &self.flights), self.me.upgrade()) {
+        match (self.pool.route(self.volume, range, (writes, is_fua), &self.flights), self.me.upgrade()) {
             (Some((at, phase)), Some(me)) => {
                 request.push_frame(me, request.offset | FAST_PATH_FLAG | phase as u64);
                 request.offset = at;
@@ -158,10 +158,10 @@ impl Inner {
     pub fn split(&self, request: Request) {
         let (op, start, end) = (request.op, request.offset, request.offset + request.len);
         let chunk = self.pool.chunk_bytes;
-        let is_forced = op == Op::Write { fua: true };
+        let is_fua = op == Op::Write { fua: true };
         // Count one extra part, so that the request cannot complete while parts are still being created.
         let split =
-            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_forced });
+            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_forced: is_fua });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {
@@ -263,8 +263,8 @@ impl Inner {
 
     /// Makes a job wait for metadata blocks, or fails it if they could not be read.
     fn lacks(&self, job: MetadataJob, blocks: Vec<(u64, BlockKind)>, later: &mut VecDeque<MetadataJob>) {
-        if let Some(why) = self.unread.get() {
-            return self.fail(job, why);
+        if let Some(error) = self.unread.get() {
+            return self.fail(job, error);
         }
         blocks.into_iter().for_each(|(at, kind)| self.fetch(at, kind));
         later.push_back(job);
@@ -277,18 +277,18 @@ impl Inner {
         }
     }
 
-    pub fn fail(&self, job: MetadataJob, why: IoError) {
+    pub fn fail(&self, job: MetadataJob, error: IoError) {
         if let MetadataJob::Map(fill) = job {
             self.pool.write().give_back(&fill.place);
             self.pool.notify_all_waiters();
         }
-        self.part_done(job.split(), Err(why));
+        self.part_done(job.split(), Err(error));
     }
 
     /// Starts reading a metadata block.
     fn fetch(&self, at: u64, kind: BlockKind) {
-        let is_asked = |(_, asked): (usize, &IoPurpose)| matches!(asked, IoPurpose::Block { at: other, .. } if *other == at);
-        if self.asked.borrow().iter().any(is_asked) {
+        let is_requested = |(_, purpose): (usize, &IoPurpose)| matches!(purpose, IoPurpose::Block { at: other, .. } if *other == at);
+        if self.asked.borrow().iter().any(is_requested) {
             return;
         }
         self.reading.set(self.reading.get() + 1);
@@ -298,8 +298,8 @@ impl Inner {
         self.send(&self.metadata, IoPurpose::Block { at, kind, generation }, read);
     }
 
-    pub fn send(&self, to: &Rc<dyn Channel>, asked: IoPurpose, mut request: Request) {
-        let token = self.asked.borrow_mut().insert(asked);
+    pub fn send(&self, to: &Rc<dyn Channel>, purpose: IoPurpose, mut request: Request) {
+        let token = self.asked.borrow_mut().insert(purpose);
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, (token as u64) << LOW_BITS);
             to.submit(request);

@@ -65,16 +65,16 @@ impl Committer {
 
     /// Handles the completion of one of the commit's requests.
     pub fn answered(&self, inner: &Inner, result: Result<(), IoError>) {
-        let mut now = self.0.borrow_mut();
-        let Some(work) = &mut *now else { return };
+        let mut slot = self.0.borrow_mut();
+        let Some(work) = &mut *slot else { return };
         work.open -= 1;
         // Ignore failures of discards, which leave the data as it is, and of the `needs_check` write.
         if work.step != CommitStep::Discards && work.step != CommitStep::Doubt {
             work.result = work.result.and(result);
         }
-        let is_over = work.open == 0;
-        drop(now);
-        if is_over {
+        let is_step_done = work.open == 0;
+        drop(slot);
+        if is_step_done {
             self.next(inner);
         }
     }
@@ -88,8 +88,8 @@ impl Committer {
 
     fn next(&self, inner: &Inner) {
         loop {
-            let mut now = self.0.borrow_mut();
-            let Some(work) = &mut *now else { return };
+            let mut slot = self.0.borrow_mut();
+            let Some(work) = &mut *slot else { return };
             if work.step == CommitStep::Drain && !work.commit.freed.is_empty() {
                 // Register first, so that a request that finishes after the check causes a wakeup.
                 inner.listen();
@@ -104,7 +104,7 @@ impl Committer {
             let requests: Vec<Request> = work.queue.drain(..work.queue.len().min(IN_FLIGHT_MAX)).collect();
             let (step, open) = (work.step, requests.len());
             work.open = open;
-            drop(now);
+            drop(slot);
             if step == CommitStep::Over {
                 break;
             }

@@ -53,14 +53,14 @@ pub(crate) fn set_bits(bitmap: &mut BlockBytes, at: u64, count: u32) {
 fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
     match BITMAPS_TREE.find(view, map.bitmaps, bitmap)? {
         Some(bytes) => Ok(IndexEntry::decode(bytes)),
-        None => damaged(map.bitmaps, "a bitmap of data blocks is missing"),
+        None => damaged(map.bitmaps, "a bitmap of the data space map is missing"),
     }
 }
 
 /// Returns the reference count of a data block.
 pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> MetadataResult<u32> {
     if at >= map.blocks {
-        return damaged(map.bitmaps, "a data block is used that does not exist");
+        return damaged(map.bitmaps, "a referenced data block is out of range");
     }
     let entry = entry(view, map, at / BITMAP_ENTRIES)?;
     let count = bits(view.block(entry.block, BlockKind::Bitmap)?, at % BITMAP_ENTRIES);
@@ -69,7 +69,7 @@ pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> Metadat
     }
     match REFCOUNT_TREE.find(view, map.counts, at)? {
         Some(count) => Ok(u32_at(count, 0)),
-        None => damaged(map.counts, "a count of a data block is missing"),
+        None => damaged(map.counts, "the reference count of a data block is missing"),
     }
 }
 
@@ -84,10 +84,10 @@ fn own(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
 }
 
 fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
-    let (bitmap, place) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
+    let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
     let mut entry = entry(change, &change.top.data, bitmap)?;
     let block = own(change, entry.block)?;
-    set_bits(change.edit(block, BlockKind::Bitmap)?, place, new);
+    set_bits(change.edit(block, BlockKind::Bitmap)?, index, new);
     if new > 2 {
         change.top.data.counts =
             REFCOUNT_TREE.insert(change, change.top.data.counts, at, &new.to_le_bytes())?;
@@ -96,11 +96,11 @@ fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> Metadata
     }
     if old == 0 {
         entry.free = entry.free.saturating_sub(1);
-        entry.first_free += u32::from(u64::from(entry.first_free) == place);
+        entry.first_free += u32::from(u64::from(entry.first_free) == index);
         change.top.data.used = change.top.data.used.saturating_add(1);
     } else if new == 0 {
         entry.free = entry.free.saturating_add(1);
-        entry.first_free = entry.first_free.min(place as u32);
+        entry.first_free = entry.first_free.min(index as u32);
         change.top.data.used = change.top.data.used.saturating_sub(1);
     } else if block == entry.block {
         return Ok(());
@@ -115,14 +115,14 @@ fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> Metadata
 pub(crate) fn take(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
     match count(change, &change.top.data, at)? {
         0 => set(change, at, 0, 1),
-        _ => damaged(change.top.data.bitmaps, "a data block that was free is in use"),
+        _ => damaged(change.top.data.bitmaps, "a data block that should be free is in use"),
     }
 }
 
 /// Increments a data block's reference count.
 pub(crate) fn add(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
     match count(change, &change.top.data, at)? {
-        0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
+        0 => damaged(change.top.data.bitmaps, "a data block is in use, but its reference count is zero"),
         old => set(change, at, old, old.saturating_add(1)),
     }
 }
@@ -130,7 +130,7 @@ pub(crate) fn add(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()
 /// Decrements a data block's reference count.
 pub(crate) fn release(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
     match count(change, &change.top.data, at)? {
-        0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
+        0 => damaged(change.top.data.bitmaps, "a data block is in use, but its reference count is zero"),
         old => {
             if old == 1 {
                 change.freed.push(at);
@@ -149,14 +149,14 @@ pub(crate) fn find_free(
 ) -> MetadataResult<Option<u64>> {
     let mut at = from;
     while at < map.blocks {
-        let (bitmap, place) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
+        let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
         let (entry, next) = (entry(view, map, bitmap)?, (bitmap + 1) * BITMAP_ENTRIES);
         if entry.free == 0 {
             at = next;
             continue;
         }
         let bytes = view.block(entry.block, BlockKind::Bitmap)?;
-        let start = bitmap * BITMAP_ENTRIES + place.max(entry.first_free.into());
+        let start = bitmap * BITMAP_ENTRIES + index.max(entry.first_free.into());
         if let Some(found) =
             (start..next.min(map.blocks)).find(|at| bits(bytes, at % BITMAP_ENTRIES) == 0 && !is_taken(*at))
         {

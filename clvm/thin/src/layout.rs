@@ -29,7 +29,7 @@ pub(crate) enum BlockKind {
 /// Corruption in the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "metadata block {block}: {what}; thin_check says more, thin_repair makes new metadata of what is there"
+    "metadata block {block}: {what}; run thin_check for details, and thin_repair to rebuild the metadata"
 )]
 pub struct PoolCorruption {
     /// The block in which the corruption was found.
@@ -62,10 +62,10 @@ impl BlockKind {
     /// Verifies a block's checksum, number and structure for this kind.
     pub fn check(self, block: u64, bytes: &BlockBytes) -> Result<(), PoolCorruption> {
         if u32_at(bytes, 0) != self.sum(bytes) {
-            return Err(PoolCorruption { block, what: "its checksum is wrong" });
+            return Err(PoolCorruption { block, what: "checksum mismatch" });
         }
         if u64_at(bytes, 8) != block {
-            return Err(PoolCorruption { block, what: "it belongs somewhere else" });
+            return Err(PoolCorruption { block, what: "block number mismatch" });
         }
         match self {
             BlockKind::Node(value_bytes) => {
@@ -146,7 +146,7 @@ pub enum PoolOpenError {
     #[error("{0}")]
     Damaged(#[from] PoolCorruption),
     /// The device holds another format, or an unsupported version.
-    #[error("{what} is {found}; {right} would be right")]
+    #[error("{what} is {found}, expected {right}")]
     Foreign {
         /// The name of the field.
         what: &'static str,
@@ -156,7 +156,7 @@ pub enum PoolOpenError {
         right: &'static str,
     },
     /// A device is too small.
-    #[error("the {what} device has {found} bytes; {wanted} are needed")]
+    #[error("the {what} device has {found} bytes, but needs {wanted}")]
     Small {
         /// The device: metadata or data.
         what: &'static str,
@@ -176,9 +176,9 @@ impl Superblock {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let foreign = |what, found, right| Err(PoolOpenError::Foreign { what, found, right });
+        let foreign = |what, found, expected| Err(PoolOpenError::Foreign { what, found, right: expected });
         if u64_at(bytes, 32) != MAGIC {
-            return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata,");
+            return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata");
         }
         BlockKind::Superblock.check(0, bytes)?;
         if u32_at(bytes, 40) != VERSION {
@@ -189,10 +189,10 @@ impl Superblock {
         }
         let chunk = u32_at(bytes, 336);
         if !CHUNK_SECTORS_RANGE.contains(&chunk) || !chunk.is_multiple_of(128) {
-            return foreign("the data block in sectors", chunk.into(), "a multiple of 128 up to 2097152");
+            return foreign("the data block size in sectors", chunk.into(), "a multiple of 128 up to 2097152");
         }
         if u32_at(bytes, 44) > TIME_MAX {
-            return foreign("the time", u32_at(bytes, 44).into(), "a number of 24 bits");
+            return foreign("the timestamp", u32_at(bytes, 44).into(), "a 24-bit number");
         }
         let mut uuid = [0; 16];
         uuid.copy_from_slice(&bytes[16..32]);

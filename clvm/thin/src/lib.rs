@@ -8,7 +8,7 @@
 //!
 //! # How an engine uses this
 //! 1. Call [`Pool::open`] with the metadata and data devices. Metadata that starts with a block of zeroes becomes a new pool. The
-//!    pool does blocking I/O through a function that performs an [`PoolIoRequest`]: a metadata read or write, a flush, a data discard, or a
+//!    pool does blocking I/O through a function that performs a [`PoolIoRequest`]: a metadata read or write, a flush, a data discard, or a
 //!    one-millisecond pause while another thread is working.
 //! 2. Call [`ThinVolume::new`] for each volume, with its device ID in the pool and its size from the VG.
 //! 3. Call [`Pool::tell`] for each message in the VG metadata. A message is either on stable storage when the call returns, or

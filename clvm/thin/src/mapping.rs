@@ -40,16 +40,16 @@ pub(crate) struct BlockMapping {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageRefusal {
     /// The device ID is already in use.
-    #[error("the pool has a volume {0} already")]
+    #[error("thin device {0} already exists in the pool")]
     Exists(u32),
     /// No volume has this device ID.
-    #[error("the pool has no volume {0}")]
+    #[error("thin device {0} does not exist in the pool")]
     Unknown(u32),
     /// The device ID is out of range.
-    #[error("volumes have numbers up to {TIME_MAX}, and not {0}")]
+    #[error("thin device ID {0} exceeds the maximum of {TIME_MAX}")]
     Number(u32),
     /// Another writer has changed the transaction ID.
-    #[error("the pool's transaction id is {found}, and not {expected}")]
+    #[error("the pool's transaction ID is {found}, expected {expected}")]
     Transaction {
         /// The actual ID.
         found: u64,
@@ -57,7 +57,7 @@ pub enum MessageRefusal {
         expected: u64,
     },
     /// The pool's clock is exhausted by too many snapshots.
-    #[error("the pool's clock is at its end after {TIME_MAX} snapshots")]
+    #[error("the pool's timestamp has reached its limit after {TIME_MAX} snapshots")]
     Time,
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn next_volume(blocks: &BlockManager, from: u32) -> MetadataResult<Op
 fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u64> {
     match VOLUMES_TREE.find(view, volumes, volume.into())? {
         Some(root) => Ok(u64_at(root, 0)),
-        None => damaged(volumes, "a volume has no mappings"),
+        None => damaged(volumes, "a thin device has no mapping tree"),
     }
 }
 
@@ -139,7 +139,7 @@ impl<'a> MappingView<'a> {
     fn mapped(&self, value: &[u8]) -> MetadataResult<BlockMapping> {
         let (data, time) = unpack(u64_at(value, 0));
         if data >= self.blocks.top.data.blocks {
-            return damaged(self.root, "a data block is mapped that does not exist");
+            return damaged(self.root, "a mapped data block is out of range");
         }
         Ok(BlockMapping { data, is_shared: self.snapshotted_time > time })
     }
@@ -230,8 +230,8 @@ impl MetadataUpdate<'_> {
         if volume > TIME_MAX {
             return Ok(Err(MessageRefusal::Number(volume)));
         }
-        let is_there = details(self, self.top.details, volume)?.is_some();
-        Ok(if is_there { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
+        let exists = details(self, self.top.details, volume)?.is_some();
+        Ok(if exists { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
     }
 
     fn insert_thin_device(&mut self, volume: u32, root: u64, mapped: u64) -> MetadataResult<()> {

@@ -42,11 +42,11 @@ impl MetadataUpdate<'_> {
             if bitmaps.len() as u64 <= next {
                 bitmaps.resize(next as usize + 1, IndexEntry { block: 0, free: 0, first_free: 0 });
             }
-            let place = &mut bitmaps[next as usize].block;
-            if *place != 0 {
-                self.release(*place)?;
+            let location = &mut bitmaps[next as usize].block;
+            if *location != 0 {
+                self.release(*location)?;
             }
-            *place = self.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+            *location = self.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
         }
         for bitmap in moved {
             let entry = &mut bitmaps[bitmap as usize];
@@ -57,8 +57,8 @@ impl MetadataUpdate<'_> {
         for (entry, out) in bitmaps.iter().zip(index[INDEX_HEADER_BYTES..].chunks_exact_mut(16)) {
             out.copy_from_slice(&entry.encode());
         }
-        let place = self.top.metadata.bitmaps;
-        *self.edit(place, BlockKind::Index)? = *index;
+        let location = self.top.metadata.bitmaps;
+        *self.edit(location, BlockKind::Index)? = *index;
         let counted = bitmaps.len() as u64 * BITMAP_ENTRIES;
         (self.top.metadata.blocks, self.top.metadata.used) = (self.total(), counted - free);
         self.bitmaps = Some(bitmaps);
@@ -130,13 +130,13 @@ pub(crate) fn load_counts(
     for at in 0..total {
         if counts[at as usize] == 3 {
             let Some(count) = REFCOUNT_TREE.find(view, top.metadata.counts, at)? else {
-                return damaged(at, "its count is missing");
+                return damaged(at, "reference count is missing");
             };
             counts[at as usize] = u32_at(count, 0);
         }
     }
     if counts.first().is_none_or(|count| *count == 0) {
-        return damaged(0, "the first block counts as free");
+        return damaged(0, "the superblock is marked as free");
     }
     Ok((counts, bitmaps))
 }

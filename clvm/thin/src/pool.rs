@@ -152,9 +152,9 @@ impl Pool {
     /// Whether a volume has requests in flight. The state must be locked.
     pub(crate) fn is_busy(&self, volume: u32) -> bool {
         let flights = lock(&self.flights);
-        let mut its =
+        let mut counters =
             flights.iter().filter(|(of, _)| *of == volume).filter_map(|(_, flights)| flights.upgrade());
-        its.any(|flights| !(flights.is_over(0) && flights.is_over(1)))
+        counters.any(|flights| !(flights.is_over(0) && flights.is_over(1)))
     }
 
     /// Records that a request of this phase has finished.
@@ -167,12 +167,12 @@ impl Pool {
     /// Whether all requests of this phase have finished. If not, waiters are woken when they have.
     pub(crate) fn is_over(&self, phase: usize) -> bool {
         self.is_awaited.store(true, Ordering::SeqCst);
-        let is_over = lock(&self.flights)
+        let is_drained = lock(&self.flights)
             .iter()
             .filter_map(|(_, flights)| flights.upgrade())
             .all(|flights| flights.is_over(phase));
-        self.is_awaited.store(!is_over, Ordering::SeqCst);
-        is_over
+        self.is_awaited.store(!is_drained, Ordering::SeqCst);
+        is_drained
     }
 
     /// Grows the pool to the current sizes of its devices. Returns whether they have grown.
@@ -187,26 +187,26 @@ impl Pool {
         &self,
         volume: u32,
         bytes: Range<u64>,
-        (writes, is_forced): (bool, bool),
+        (writes, is_fua): (bool, bool),
         flights: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
-        let look = MappingView::new(&state.blocks, volume).ok()??;
+        let view = MappingView::new(&state.blocks, volume).ok()??;
         let first = bytes.start / self.chunk_bytes;
-        let mut place = None;
+        let mut target = None;
         for block in first..bytes.end.div_ceil(self.chunk_bytes) {
-            let mapped = look.find(block).ok()??;
-            let start = *place.get_or_insert(mapped.data);
+            let mapped = view.find(block).ok()??;
+            let start = *target.get_or_insert(mapped.data);
             if (writes && mapped.is_shared) || mapped.data - start.min(mapped.data) != block - first {
                 return None;
             }
         }
-        if is_forced && !state.is_clean(volume) {
+        if is_fua && !state.is_clean(volume) {
             return None;
         }
-        let place = place?;
+        let target = target?;
         flights.begin(state.phase);
-        Some((place * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
+        Some((target * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
     }
 
     /// Looks up one block. If it can be read or written in place, starts a request and returns its phase.
@@ -236,21 +236,21 @@ impl Pool {
         block: u64,
         flights: &InFlightCounts,
     ) -> StepResult<Option<(PendingMapping, usize)>> {
-        let mut is_again = false;
+        let mut is_retry = false;
         loop {
             let mut state = self.write();
             match state.reserve(volume, block) {
-                Err(WaitReason::Called | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_again => {}
-                place => {
-                    return Ok(place?.map(|place| {
+                Err(WaitReason::Called | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
+                target => {
+                    return Ok(target?.map(|target| {
                         flights.begin(state.phase);
-                        (place, state.phase)
+                        (target, state.phase)
                     }));
                 }
             }
             drop(state);
             self.apply_size_update()?;
-            is_again = true;
+            is_retry = true;
         }
     }
 
@@ -267,8 +267,8 @@ impl Pool {
             // A commit has happened since, so the block may have been reused.
             return Ok(());
         }
-        state.blocks.load(at, kind, bytes).map_err(|damage| {
-            state.read_only = Some(ReadOnlyCause::Damaged(damage));
+        state.blocks.load(at, kind, bytes).map_err(|corruption| {
+            state.read_only = Some(ReadOnlyCause::Damaged(corruption));
             IoErrorKind::Medium.into()
         })
     }

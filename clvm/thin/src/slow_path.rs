@@ -45,14 +45,14 @@ impl Inner {
             BlockLookup::At(data, phase) => self.part(part, phase, op, data + within),
             BlockLookup::Nowhere if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
-                self.copy(part.split, part.at, &mut zeroes, |theirs, ours| theirs.copy_from_slice(ours));
+                self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
                 self.part_done(part.split, Ok(()));
             }
             // An unmapped block already reads as zeroes.
             BlockLookup::Nowhere if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
             BlockLookup::Nowhere | BlockLookup::Elsewhere => {
                 match self.pool.reserve(self.volume, block, &self.flights)? {
-                    Some((place, phase)) => self.fill(BlockFill { part, place, phase, done: 0 }),
+                    Some((pending, phase)) => self.fill(BlockFill { part, place: pending, phase, done: 0 }),
                     None => self.jobs.borrow_mut().push_back(MetadataJob::Part(part)),
                 }
             }
@@ -67,7 +67,7 @@ impl Inner {
         if let Op::Read | Op::Write { .. } = op {
             let mut buf = self.buffers.get(part.len as usize);
             if op != Op::Read {
-                self.copy(part.split, part.at, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
+                self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
             }
             request.bufs = Bufs::from_iter([buf]);
         }
@@ -76,15 +76,15 @@ impl Inner {
 
     /// Fills the next piece of a new block, including the user's data.
     fn fill(&self, fill: BlockFill) {
-        let BlockFill { part, place, done: start, .. } = fill;
+        let BlockFill { part, place: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let end = (start + PIECE_BYTES).min(chunk);
         let within = part.at % chunk;
-        if place.old.is_none() && !self.pool.options.zero_new_blocks {
+        if pending.old.is_none() && !self.pool.options.zero_new_blocks {
             // Zeroing is disabled, so the rest of the block is left as it is.
             let mut buf = self.buffers.get(part.len as usize);
-            self.copy(part.split, part.at, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
-            let write = Request::write(place.data * chunk + within, Bufs::from_iter([buf]), false);
+            self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
+            let write = Request::write(pending.data * chunk + within, Bufs::from_iter([buf]), false);
             return self.send(
                 &self.data,
                 IoPurpose::Fill(BlockFill { done: chunk - part.len, ..fill }),
@@ -93,7 +93,7 @@ impl Inner {
         }
         let is_all_new = within <= start && within + part.len >= end;
         let mut buf = self.buffers.get((end - start) as usize);
-        match place.old {
+        match pending.old {
             Some(old) if !is_all_new => {
                 let read = Request::read(old * chunk + start, Bufs::from_iter([buf]));
                 return self.send(&self.data, IoPurpose::Fill(fill), read);
@@ -105,31 +105,31 @@ impl Inner {
     }
 
     fn write_piece(&self, fill: BlockFill, mut bufs: Bufs) {
-        let BlockFill { part, place, done: start, .. } = fill;
+        let BlockFill { part, place: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let len: usize = bufs.iter().map(|buf| buf.len()).sum();
         let within = part.at % chunk;
         let (from, to) = (within.max(start), (within + part.len).min(start + len as u64));
         if let (Some(buf), true) = (bufs.first_mut(), from < to) {
-            let ours = &mut buf[(from - start) as usize..(to - start) as usize];
+            let part_buf = &mut buf[(from - start) as usize..(to - start) as usize];
             match self.op(part.split) {
                 Op::Write { .. } => {
                     let at = part.at - within + from;
-                    self.copy(part.split, at, ours, |theirs, ours| ours.copy_from_slice(theirs));
+                    self.copy(part.split, at, part_buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
                 }
-                _ => ours.fill(0),
+                _ => part_buf.fill(0),
             }
         }
-        let write = Request::write(place.data * chunk + start, bufs, false);
+        let write = Request::write(pending.data * chunk + start, bufs, false);
         self.send(&self.data, IoPurpose::Fill(fill), write);
     }
 
     fn filled(&self, mut fill: BlockFill, request: Request) {
-        if let Err(why) = request.result {
+        if let Err(error) = request.result {
             self.pool.complete_in_flight(&self.flights, fill.phase);
             self.pool.write().give_back(&fill.place);
             self.pool.notify_all_waiters();
-            return self.part_done(fill.part.split, Err(why));
+            return self.part_done(fill.part.split, Err(error));
         }
         if request.op == Op::Read {
             return self.write_piece(fill, request.bufs);
@@ -156,7 +156,7 @@ impl Inner {
         let state = self.pool.read();
         while next < end && extents.len() < EXTENTS_MAX {
             let found = MappingView::new(&state.blocks, self.volume)
-                .and_then(|look| look.map(|look| look.next(next / chunk..end.div_ceil(chunk))).transpose());
+                .and_then(|view| view.map(|view| view.next(next / chunk..end.div_ceil(chunk))).transpose());
             let found = state.looked(found)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))?;
             let start = found.map_or(end, |(block, _)| (block * chunk).max(next));
             let until = found.map_or(end, |(block, _)| ((block + 1) * chunk).min(end));
@@ -195,13 +195,13 @@ impl CompletionHandler for Inner {
             let result = with_volume_offset(request.result, request.offset);
             return request.complete(result);
         }
-        let Some(asked) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
-        match asked {
+        let Some(purpose) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
+        match purpose {
             IoPurpose::Part(part, phase) => {
                 self.pool.complete_in_flight(&self.flights, phase);
                 if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
                 {
-                    self.copy(part.split, part.at, buf, |theirs, ours| theirs.copy_from_slice(ours));
+                    self.copy(part.split, part.at, buf, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
                 }
                 self.part_done(part.split, with_volume_offset(request.result, part.at));
             }
@@ -214,8 +214,8 @@ impl CompletionHandler for Inner {
                     (Ok(()), Some(bytes)) => self.pool.load(at, kind, Arc::new(*bytes), generation),
                     (result, _) => result.and(Err(IoErrorKind::Medium.into())),
                 };
-                if let Err(why) = loaded {
-                    self.unread.set(Some(why));
+                if let Err(error) = loaded {
+                    self.unread.set(Some(error));
                 }
                 if self.reading.get() > 0 {
                     return;
@@ -241,8 +241,8 @@ impl Notifiable for Inner {
 impl Drop for Inner {
     /// Abandons this channel's unfinished work when its thread exits, so that other threads can continue.
     fn drop(&mut self) {
-        for (_, asked) in self.asked.take() {
-            if let IoPurpose::Fill(fill) = asked {
+        for (_, purpose) in self.asked.take() {
+            if let IoPurpose::Fill(fill) = purpose {
                 self.pool.complete_in_flight(&self.flights, fill.phase);
                 self.pool.write().forget(&fill.place);
             }

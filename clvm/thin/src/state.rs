@@ -20,19 +20,19 @@ const FREED_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadOnlyCause {
     /// The metadata is full. It becomes writable again once its device has grown.
-    #[error("its metadata are full: extend their volume")]
+    #[error("the pool metadata is full: extend the metadata volume")]
     Full,
     /// The `needs_check` flag is set, because corruption was found or suspected.
-    #[error("its metadata need a check: run thin_check, and thin_repair if that finds something")]
+    #[error("the pool metadata needs a check: run thin_check, and thin_repair if it finds errors")]
     NeedsCheck,
     /// The metadata is corrupt.
     #[error("{0}")]
     Damaged(PoolCorruption),
     /// A write or flush of the metadata or of the data failed.
-    #[error("its metadata could not be written: {0}")]
+    #[error("the pool metadata could not be written: {0}")]
     Io(IoError),
     /// A newer program has enabled features that a write by this one would break.
-    #[error("its metadata have features ({0:#x}) that only let others read them")]
+    #[error("the pool metadata is read-only because it uses unsupported features ({0:#x})")]
     Features(u32),
 }
 
@@ -158,7 +158,7 @@ impl PoolState {
 
     /// Converts the result of a read-only step.
     pub fn looked<T>(&self, step: MetadataResult<T>) -> StepResult<T> {
-        step.map_err(|stop| match stop {
+        step.map_err(|error| match error {
             MetadataError::Missing(blocks) => WaitReason::Missing(blocks),
             MetadataError::Full | MetadataError::Damaged(_) => WaitReason::Failed(IoErrorKind::Medium),
         })
@@ -166,7 +166,7 @@ impl PoolState {
 
     pub fn find(&self, volume: u32, block: u64) -> StepResult<Option<BlockMapping>> {
         let step = MappingView::new(&self.blocks, volume)
-            .and_then(|look| look.map(|look| look.find(block)).transpose());
+            .and_then(|view| view.map(|view| view.find(block)).transpose());
         self.looked(step)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))
     }
 
@@ -198,8 +198,8 @@ impl PoolState {
                 self.read_only = Some(ReadOnlyCause::Full);
                 Err(WaitReason::Failed(IoErrorKind::NoSpace))
             }
-            Err(MetadataError::Damaged(damage)) => {
-                self.read_only = Some(ReadOnlyCause::Damaged(damage));
+            Err(MetadataError::Damaged(corruption)) => {
+                self.read_only = Some(ReadOnlyCause::Damaged(corruption));
                 Err(WaitReason::Failed(IoErrorKind::Medium))
             }
         }
@@ -249,13 +249,13 @@ impl PoolState {
     }
 
     /// Maps a filled data block into its volume.
-    pub fn map(&mut self, place: &PendingMapping) -> StepResult<()> {
-        let done = self.change(|change| change.map(place.volume, place.block, place.data));
+    pub fn map(&mut self, pending: &PendingMapping) -> StepResult<()> {
+        let done = self.change(|change| change.map(pending.volume, pending.block, pending.data));
         if done.is_ok() {
-            self.changed.insert(place.volume);
+            self.changed.insert(pending.volume);
         }
         if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Called | WaitReason::Commit)) {
-            self.give_back(place);
+            self.give_back(pending);
         }
         if done? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
     }
@@ -272,14 +272,14 @@ impl PoolState {
     }
 
     /// Releases the reservation of a block that was not mapped.
-    pub fn give_back(&mut self, place: &PendingMapping) {
-        self.reserved.remove(&place.data);
-        self.moving.remove(&(place.volume, place.block));
+    pub fn give_back(&mut self, pending: &PendingMapping) {
+        self.reserved.remove(&pending.data);
+        self.moving.remove(&(pending.volume, pending.block));
     }
 
     /// Abandons a block whose filling may still be in flight. It stays reserved, so that it is never reused.
-    pub fn forget(&mut self, place: &PendingMapping) {
-        self.moving.remove(&(place.volume, place.block));
+    pub fn forget(&mut self, pending: &PendingMapping) {
+        self.moving.remove(&(pending.volume, pending.block));
     }
 
     /// Whether all of a volume's mappings are committed.
@@ -306,8 +306,8 @@ impl PoolState {
                 self.read_only = Some(ReadOnlyCause::Io(IoErrorKind::NoSpace.into()));
                 return Err(WaitReason::Failed(IoErrorKind::NoSpace));
             }
-            Err(MetadataError::Damaged(damage)) => {
-                self.read_only = Some(ReadOnlyCause::Damaged(damage));
+            Err(MetadataError::Damaged(corruption)) => {
+                self.read_only = Some(ReadOnlyCause::Damaged(corruption));
                 return Err(WaitReason::Failed(IoErrorKind::Medium));
             }
         }
@@ -333,7 +333,7 @@ impl PoolState {
                 self.changed.clear();
                 self.generation += 1;
             }
-            Err(why) => self.read_only = Some(ReadOnlyCause::Io(why)),
+            Err(error) => self.read_only = Some(ReadOnlyCause::Io(error)),
         }
     }
 

@@ -68,8 +68,8 @@ struct ThinChannel {
 
 impl Channel for ThinChannel {
     fn submit(&self, request: Request) {
-        if let Err(why) = check(&request, &self.geometry, self.features) {
-            return self.inner.completions.push(request, Err(why));
+        if let Err(error) = check(&request, &self.geometry, self.features) {
+            return self.inner.completions.push(request, Err(error));
         }
         match request.op {
             Op::Read | Op::Write { .. } => self.inner.pass(request),

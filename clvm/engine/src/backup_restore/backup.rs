@@ -57,10 +57,10 @@ impl<'a> BackupCoordinator<'a> {
         (group, name): (&str, &str),
         lvm: &'a RunLvmFn<'a>,
     ) -> Result<BackupCoordinator<'a>, VolumeError> {
-        let text = volumes.read_vg_by_name(group)?;
-        let turn = CopyLock::of(volumes, &text, name)?;
-        let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(turn.lv).is_some());
-        Ok(BackupCoordinator { turn, lvm, text, name: name.to_owned(), id, was_active, reader: None })
+        let vg = volumes.read_vg_by_name(group)?;
+        let copy_lock = CopyLock::of(volumes, &vg, name)?;
+        let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(copy_lock.lv).is_some());
+        Ok(BackupCoordinator { turn: copy_lock, lvm, text: vg, name: name.to_owned(), id, was_active, reader: None })
     }
 
     /// Returns the volume's UUID.
@@ -68,14 +68,14 @@ impl<'a> BackupCoordinator<'a> {
         self.turn.lv
     }
 
-    /// Does all the slow work before the snapshot is taken. `room_bytes` is the size of the snapshot store for all nodes
+    /// Does all the slow work before the snapshot is taken. `store_bytes` is the size of the snapshot store for all nodes
     /// together. `None` selects the default size, limited to the VG's free space.
     ///
     /// # Errors
     /// A node cannot take part.
     pub fn prepare(
         &mut self,
-        room_bytes: Option<u64>,
+        store_bytes: Option<u64>,
         mounted: MountScope,
     ) -> Result<SnapshotLayout, VolumeError> {
         let volumes = self.turn.volumes;
@@ -85,22 +85,22 @@ impl<'a> BackupCoordinator<'a> {
         let device = volumes.devices.registry().get(&self.turn.device_name()?);
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
         self.remove_snapshot_stores()?;
-        let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |others| others.nodes().1);
+        let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
         // Allow for the records, which take a sixteenth of the store.
         let each = (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
-        let room = self.make_room(room_bytes, each.saturating_mul(nodes.len() as u64))?;
+        let store = self.make_room(store_bytes, each.saturating_mul(nodes.len() as u64))?;
         let step = |may_be_mounted| BackupStep::Prepare {
             id: self.id,
-            room: room.clone(),
+            room: store.clone(),
             nodes: nodes.clone(),
             may_be_mounted,
         };
         volumes.step(self.turn.lv, &step(mounted != MountScope::Nowhere))?;
         self.turn.there(step(mounted == MountScope::Anywhere))?;
-        let NodeArea { volume, room, layout, .. } = self.share()?;
-        let ways = SnapshotHandles::open(volume as Arc<dyn BlockDevice>, room.map(|(_, room)| room));
-        let ways = ways.map_err(|e| VolumeError::new(format!("the volume cannot be opened: {e}")))?;
-        self.reader = Some((SavedChunkIndex::new(layout), ways));
+        let NodeArea { volume, room: store, layout, .. } = self.share()?;
+        let handles = SnapshotHandles::open(volume as Arc<dyn BlockDevice>, store.map(|(_, store)| store));
+        let handles = handles.map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
+        self.reader = Some((SavedChunkIndex::new(layout), handles));
         Ok(layout)
     }
 
@@ -112,13 +112,13 @@ impl<'a> BackupCoordinator<'a> {
     }
 
     /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
-    fn make_room(&self, given: Option<u64>, usual: u64) -> Result<Option<String>, VolumeError> {
-        let text = self.turn.volumes.read_vg_by_name(&self.text.name)?;
-        let (space, extent_bytes) = (ExtentMap::of(&text), u64::from(text.extent_size) * 512);
-        let usable = text.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
+    fn make_room(&self, requested_bytes: Option<u64>, default_bytes: u64) -> Result<Option<String>, VolumeError> {
+        let vg = self.turn.volumes.read_vg_by_name(&self.text.name)?;
+        let (space, extent_bytes) = (ExtentMap::of(&vg), u64::from(vg.extent_size) * 512);
+        let usable = vg.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
         let extents =
-            given.map_or(usual.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
+            requested_bytes.map_or(default_bytes.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
         if extents == 0 {
             return Ok(None);
         }
@@ -126,34 +126,34 @@ impl<'a> BackupCoordinator<'a> {
             (format!("backup_{:08x}", self.id as u32), format!("{STORE_TAG_PREFIX}{}", self.turn.lv));
         let (extents, quiet) =
             (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
-        let words =
-            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &text.name], &quiet[..]].concat();
-        (self.lvm)(&words)
-            .map_err(|e| VolumeError { words: format!("no room for the snapshot: {e}"), ..e })?;
+        let args =
+            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &vg.name], &quiet[..]].concat();
+        (self.lvm)(&args)
+            .map_err(|e| VolumeError { words: format!("cannot create the snapshot store: {e}"), ..e })?;
         Ok(Some(name))
     }
 
     /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
     fn remove_snapshot_stores(&self) -> Result<(), VolumeError> {
         let volumes = self.turn.volumes;
-        let text = volumes.read_vg_by_name(&self.text.name)?;
-        for (room, of) in text.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
-            let other = (of != self.turn.lv).then(|| CopyLock::take(volumes, &text, of, Duration::ZERO));
+        let vg = volumes.read_vg_by_name(&self.text.name)?;
+        for (store, of) in vg.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
+            let other = (of != self.turn.lv).then(|| CopyLock::take(volumes, &vg, of, Duration::ZERO));
             // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
-                || other.is_some() && volumes.read_vg_by_name(&text.name)?.lv(&room.name).is_none()
+                || other.is_some() && volumes.read_vg_by_name(&vg.name)?.lv(&store.name).is_none()
             {
                 continue;
             }
-            let wish = DeactivateRequest {
-                group: text.name.clone(),
-                volumes: vec![room.name.clone()],
+            let request = DeactivateRequest {
+                group: vg.name.clone(),
+                volumes: vec![store.name.clone()],
                 ..DeactivateRequest::default()
             };
             if self.turn.others.is_some() {
-                volumes.deactivate_cluster_wide(&wish)?;
+                volumes.deactivate_cluster_wide(&request)?;
             }
-            (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", text.name, room.name)])?;
+            (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", vg.name, store.name)])?;
         }
         Ok(())
     }
@@ -164,18 +164,18 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// A node cannot start the snapshot.
     pub fn take(&self) -> Result<(), VolumeError> {
-        let (turn, group) = (&self.turn, self.text.uuid);
-        let _agreed = turn.others.as_ref().map(|others| others.alone(&self.text)).transpose()?;
+        let (copy_lock, group) = (&self.turn, self.text.uuid);
+        let _cluster_guard = copy_lock.others.as_ref().map(|peers| peers.alone(&self.text)).transpose()?;
         let begin = || {
-            let _alone = turn.volumes.changes.lock();
+            let _guard = copy_lock.volumes.changes.lock();
             let mut suspended = SuspendedVolumes::default();
             suspended.add(&self.share()?.volume)?;
-            turn.others.as_ref().map_or(Ok(()), |others| others.suspend(group, vec![turn.lv]))?;
-            turn.everywhere(BackupStep::Begin(self.id))
+            copy_lock.others.as_ref().map_or(Ok(()), |peers| peers.suspend(group, vec![copy_lock.lv]))?;
+            copy_lock.everywhere(BackupStep::Begin(self.id))
         };
         let begun = begin();
-        let troubles = turn.others.as_ref().map(|others| others.reload(group)).unwrap_or_default();
-        begun.and(troubles.first().map_or(Ok(()), |why| Err(VolumeError::new(why))))
+        let errors = copy_lock.others.as_ref().map(|peers| peers.reload(group)).unwrap_or_default();
+        begun.and(errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error))))
     }
 
     /// Reads whole chunks of the snapshot. The data is valid only once the next [`BackupCoordinator::check`] has succeeded.
@@ -184,9 +184,9 @@ impl<'a> BackupCoordinator<'a> {
     /// The snapshot is invalid.
     pub fn read(&mut self, at: u64, len: usize) -> Result<Buf, VolumeError> {
         self.check_local_snapshot(at)?;
-        let (known, ways) =
-            self.reader.as_mut().ok_or_else(|| VolumeError::new("there is no snapshot yet"))?;
-        let read = known.read(at, len, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
+        let (index, handles) =
+            self.reader.as_mut().ok_or_else(|| VolumeError::new("the snapshot has not been taken yet"))?;
+        let read = index.read(at, len, &mut |request| handles.volume(request), &mut |request| handles.room(request));
         read.map_err(|e| VolumeError::new(e.to_string()))
     }
 
@@ -203,9 +203,9 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// A node's part is invalid, or its state is unknown.
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
-        let said = self.turn.everywhere(BackupStep::Check { id: self.id, done });
+        let all_nodes = self.turn.everywhere(BackupStep::Check { id: self.id, done });
         // Check locally afterwards: a node that failed instead of replying has invalidated this node's part.
-        self.check_local_snapshot(done).and(said)
+        self.check_local_snapshot(done).and(all_nodes)
     }
 
     /// Ends the backup and restores the previous state. Returns a warning for each step that failed.
@@ -214,10 +214,10 @@ impl<'a> BackupCoordinator<'a> {
         let ended = self.turn.everywhere(BackupStep::End(self.id));
         let removed = self
             .remove_snapshot_stores()
-            .map_err(|e| format!("the snapshot's room stays until the next backup: {e}"));
-        let left = if self.was_active { Ok(()) } else { self.turn.deactivate() };
-        let left = left.map_err(|e| format!("the volume stays active on this node: {e}"));
-        [ended.map_err(|e| e.words), removed, left].into_iter().filter_map(Result::err).collect()
+            .map_err(|e| format!("cannot remove the snapshot store, so it remains until the next backup: {e}"));
+        let deactivated = if self.was_active { Ok(()) } else { self.turn.deactivate() };
+        let deactivated = deactivated.map_err(|e| format!("cannot deactivate the volume on this node: {e}"));
+        [ended.map_err(|e| e.words), removed, deactivated].into_iter().filter_map(Result::err).collect()
     }
 }
 

@@ -42,14 +42,14 @@ impl VolumeEngine {
     /// Reads a VG's metadata from its disks.
     pub(super) fn read_vg_by_name(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
-        let looked =
+        let scan =
             known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.look_at(known)))?;
-        if looked.named(group).next().is_none() {
+        if scan.named(group).next().is_none() {
             return Err(VolumeError::new(format!(
-                "Volume group \"{group}\" not found; `vgs` shows what there is"
+                "Volume group \"{group}\" not found; run `vgs` to list the volume groups"
             )));
         }
-        self.current_vg_metadata(&looked, group, known.as_ref())
+        self.current_vg_metadata(&scan, group, known.as_ref())
     }
 }
 
@@ -57,45 +57,45 @@ impl<'a> CopyLock<'a> {
     /// Takes the copy lock of an LV, by name.
     pub fn of(
         volumes: &'a VolumeEngine,
-        text: &VolumeGroup,
+        vg: &VolumeGroup,
         name: &str,
     ) -> Result<CopyLock<'a>, VolumeError> {
-        let lv = text.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), text.name.clone()))?;
+        let lv = vg.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), vg.name.clone()))?;
         if backup_source_uuid(lv).is_some() {
-            return Err(VolumeError::new(format!("{}/{name} is the room of a backup's snapshot", text.name)));
+            return Err(VolumeError::new(format!("{}/{name} is the snapshot store of a backup", vg.name)));
         }
-        CopyLock::take(volumes, text, lv.uuid, CLEANUP_TIMEOUT)
-            .map_err(|e| VolumeError { words: format!("{}/{name}: {e}", text.name), ..e })
+        CopyLock::take(volumes, vg, lv.uuid, CLEANUP_TIMEOUT)
+            .map_err(|e| VolumeError { words: format!("{}/{name}: {e}", vg.name), ..e })
     }
 
     pub fn take(
         volumes: &'a VolumeEngine,
-        text: &VolumeGroup,
+        vg: &VolumeGroup,
         lv: Uuid,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<CopyLock<'a>, VolumeError> {
-        let (others, began) =
-            (volumes.retry_after_join(|| volumes.peers_if_clustered(text))?, Instant::now());
+        let (peers, began) =
+            (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
         while !lock(&volumes.copies.own).insert(lv) {
-            if began.elapsed() >= patience {
-                return Err(VolumeError::busy("a backup or a restore of it is under way on this node"));
+            if began.elapsed() >= timeout {
+                return Err(VolumeError::busy("a backup or restore of this volume is already running on this node"));
             }
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
-        let turn = CopyLock { volumes, lv, others };
-        if turn.others.is_some() {
-            let taken = volumes.around.reserve(&right(lv), patience);
-            taken.map_err(|why| {
-                VolumeError::busy(format!("the right to back it up or restore it is {why}"))
+        let copy_lock = CopyLock { volumes, lv, others: peers };
+        if copy_lock.others.is_some() {
+            let taken = volumes.around.reserve(&right(lv), timeout);
+            taken.map_err(|error| {
+                VolumeError::busy(format!("its backup and restore lock is {error}"))
             })?;
         }
-        Ok(turn)
+        Ok(copy_lock)
     }
 
     /// Runs a step on the other nodes.
     pub fn there(&self, step: BackupStep) -> Result<(), VolumeError> {
-        let troubles = self.others.as_ref().map(|others| others.step(self.lv, step)).unwrap_or_default();
-        troubles.first().map_or(Ok(()), |why| Err(VolumeError::new(why)))
+        let errors = self.others.as_ref().map(|peers| peers.step(self.lv, step)).unwrap_or_default();
+        errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error)))
     }
 
     /// Runs a step on all nodes.
@@ -107,22 +107,22 @@ impl<'a> CopyLock<'a> {
     /// Activates the volume on this node, regardless of its state on other nodes.
     pub fn activate(
         &self,
-        text: &VolumeGroup,
+        vg: &VolumeGroup,
         name: &str,
-        share: ClusterActivation,
+        mode: ClusterActivation,
         lvm: &RunLvmFn<'_>,
     ) -> Result<(), VolumeError> {
         let volumes = self.volumes;
         match volumes.reactivation_request(self.lv) {
-            Some(wish) if is_clustered(text) => volumes.activate(&ActivateRequest { share, ..wish }),
+            Some(request) if is_clustered(vg) => volumes.activate(&ActivateRequest { share: mode, ..request }),
             Some(_) => Ok(()),
-            None if is_clustered(text) => volumes.activate(&ActivateRequest {
+            None if is_clustered(vg) => volumes.activate(&ActivateRequest {
                 volumes: vec![name.to_owned()],
-                share,
-                ..here(&volumes.scan_all_devices()?, text)?
+                share: mode,
+                ..here(&volumes.scan_all_devices()?, vg)?
             }),
             // Use lvchange, because it checks the VG's ownership.
-            None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),
+            None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", vg.name)]),
         }
     }
 
@@ -130,14 +130,14 @@ impl<'a> CopyLock<'a> {
     pub fn device_name(&self) -> Result<String, VolumeError> {
         let name = self.volumes.vg_of_active_lv(self.lv).and_then(|group| group.device_name(self.lv));
         name.filter(|name| self.volumes.devices.registry().get(name).is_some()).ok_or_else(|| {
-            VolumeError::new("the volume has no device on this node: it is a pool, or lvm.conf's volume_list leaves it out")
+            VolumeError::new("the volume has no device on this node: it is a pool, or volume_list in lvm.conf excludes it")
         })
     }
 
     /// Deactivates the volume on this node.
     pub fn deactivate(&self) -> Result<(), VolumeError> {
         let active = self.volumes.reactivation_request(self.lv);
-        active.map_or(Ok(()), |wish| self.volumes.deactivate_locally(&wish.group, &wish.volumes[0]))
+        active.map_or(Ok(()), |request| self.volumes.deactivate_locally(&request.group, &request.volumes[0]))
     }
 }
 

@@ -31,8 +31,8 @@ pub(crate) struct BackupTable {
     pub(super) own: Mutex<BTreeSet<Uuid>>,
 }
 
-pub(super) fn by_uuid(text: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
-    text.lvs.iter().find(|other| other.uuid == lv)
+pub(super) fn by_uuid(vg: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
+    vg.lvs.iter().find(|other| other.uuid == lv)
 }
 
 impl BackupTable {
@@ -43,35 +43,35 @@ impl BackupTable {
     pub(super) fn get(&self, lv: Uuid, id: u64) -> Result<Arc<BackupSnapshot>, VolumeError> {
         let known = lock(&self.snapshots).get(&lv).filter(|snapshot| snapshot.id == id).cloned();
         known.ok_or_else(|| {
-            VolumeError::new("it knows nothing of the snapshot: it has joined the cluster since")
+            VolumeError::new("the node joined the cluster after the backup started, so it has no snapshot")
         })
     }
 
     /// Registers a snapshot. Only one node copies a volume at a time, so any earlier snapshot of it was abandoned.
     fn add(&self, lv: Uuid, snapshot: &Arc<BackupSnapshot>) -> Result<(), VolumeError> {
         let mut snapshots = lock(&self.snapshots);
-        snapshots.remove(&lv).inspect(|earlier| earlier.spoil("another backup has begun"));
+        snapshots.remove(&lv).inspect(|earlier| earlier.spoil("another backup has started"));
         if snapshots.len() == SNAPSHOTS_MAX {
             snapshots.retain(|_, other| other.check(0).is_ok());
         }
         if snapshots.len() == SNAPSHOTS_MAX {
-            return Err(VolumeError::busy(format!("{SNAPSHOTS_MAX} backups are under way already")));
+            return Err(VolumeError::busy(format!("{SNAPSHOTS_MAX} backups are already running")));
         }
         snapshots.insert(lv, Arc::clone(snapshot));
         Ok(())
     }
 
-    pub fn invalidate_snapshots(&self, why: &str, only_clustered: bool) {
-        self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(why));
+    pub fn invalidate_snapshots(&self, reason: &str, only_clustered: bool) {
+        self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(reason));
     }
 
     /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
     /// wait for a suspended store would never complete.
     pub fn invalidate_before_suspend(&self, group: &ActiveGroup, volumes: &[Uuid]) {
         for snapshot in self.all().values() {
-            let Some((room, _)) = snapshot.share().and_then(|share| share.room) else { continue };
-            if group.wanted.contains_key(&room) && (volumes.is_empty() || volumes.contains(&room)) {
-                snapshot.spoil("the snapshot's room was moved or changed");
+            let Some((store, _)) = snapshot.share().and_then(|node_area| node_area.room) else { continue };
+            if group.wanted.contains_key(&store) && (volumes.is_empty() || volumes.contains(&store)) {
+                snapshot.spoil("the snapshot store was moved or changed");
             }
         }
     }
@@ -80,23 +80,23 @@ impl BackupTable {
     pub fn invalidate_before_change(
         &self,
         group: &ActiveGroup,
-        wish: &DesiredGroup,
+        desired: &DesiredGroup,
         is_unused: &dyn Fn(&str) -> bool,
     ) {
         for (lv, snapshot) in self.all() {
-            let (was, is) = (group.wanted.contains_key(&lv), wish.wanted.contains_key(&lv));
-            let extents = |text| by_uuid(text, lv).map(LogicalVolume::extents);
-            let room = snapshot.share().and_then(|share| share.room).map(|(room, _)| room);
-            let is_disturbed = |room: Uuid| {
-                !wish.wanted.contains_key(&room) || by_uuid(&group.text, room) != by_uuid(&wish.text, room)
+            let (was, is) = (group.wanted.contains_key(&lv), desired.wanted.contains_key(&lv));
+            let extents = |vg| by_uuid(vg, lv).map(LogicalVolume::extents);
+            let store = snapshot.share().and_then(|node_area| node_area.room).map(|(store, _)| store);
+            let is_disturbed = |store: Uuid| {
+                !desired.wanted.contains_key(&store) || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
             };
             snapshot.spoil(match (was, is) {
                 (false, true) => "the volume was activated",
                 (true, false) if group.device_name(lv).is_some_and(|name| is_unused(&name)) => {
                     "the volume was deactivated"
                 }
-                (true, true) if extents(&wish.text) < extents(&group.text) => "the volume was reduced",
-                (true, true) if room.is_some_and(is_disturbed) => "the snapshot's room was moved or changed",
+                (true, true) if extents(&desired.text) < extents(&group.text) => "the volume was reduced",
+                (true, true) if store.is_some_and(is_disturbed) => "the snapshot store was moved or changed",
                 _ => continue,
             });
         }
@@ -111,8 +111,8 @@ impl VolumeEngine {
 
     /// Invalidates the clustered snapshots after a node, possibly this one, has joined or left. That node may have overwritten
     /// data without saving it.
-    pub fn members_changed(&self, why: &str) {
-        self.copies.invalidate_snapshots(why, true);
+    pub fn members_changed(&self, reason: &str) {
+        self.copies.invalidate_snapshots(reason, true);
     }
 
     /// Returns a status line for each backup for which this node maintains a snapshot.
@@ -120,7 +120,7 @@ impl VolumeEngine {
         let line = |(lv, snapshot): (Uuid, Arc<BackupSnapshot>)| {
             let name = snapshot.share().and(self.vg_of_active_lv(lv))?.device_name(lv)?;
             let (done, fill) = snapshot.figures();
-            Some(format!("{name}, {}% copied, this node's room is {}% full", done / 100, fill / 100))
+            Some(format!("{name}, {}% copied, this node's snapshot space is {}% full", done / 100, fill / 100))
         };
         self.copies.all().into_iter().filter_map(line).collect()
     }
@@ -131,13 +131,13 @@ impl VolumeEngine {
     /// The backup or restore cannot continue.
     pub fn step(&self, lv: Uuid, step: &BackupStep) -> Result<(), VolumeError> {
         match step {
-            BackupStep::Prepare { id, room, nodes, may_be_mounted } => {
-                self.prepare((lv, *id), room.as_deref(), nodes, *may_be_mounted)
+            BackupStep::Prepare { id, room: store, nodes, may_be_mounted } => {
+                self.prepare((lv, *id), store.as_deref(), nodes, *may_be_mounted)
             }
             BackupStep::Begin(id) => self.copies.get(lv, *id)?.begin(),
             BackupStep::Check { id, done } => self.copies.get(lv, *id)?.check(*done),
             BackupStep::End(id) => {
-                self.copies.get(lv, *id).iter().for_each(|snapshot| snapshot.spoil("it is over"));
+                self.copies.get(lv, *id).iter().for_each(|snapshot| snapshot.spoil("the backup has ended"));
                 lock(&self.copies.snapshots).retain(|_, snapshot| snapshot.id != *id);
                 Ok(())
             }
@@ -149,22 +149,22 @@ impl VolumeEngine {
                 self.users(&name).first().map_or(Ok(()), used)
             }
             BackupStep::Lend => {
-                let Some(wish) = self.reactivation_request(lv) else { return Ok(()) };
-                self.deactivate_locally(&wish.group, &wish.volumes[0])?;
-                lock(&self.copies.lent).insert(lv, wish);
+                let Some(request) = self.reactivation_request(lv) else { return Ok(()) };
+                self.deactivate_locally(&request.group, &request.volumes[0])?;
+                lock(&self.copies.lent).insert(lv, request);
                 Ok(())
             }
             BackupStep::Return => {
                 let lent = lock(&self.copies.lent).remove(&lv);
-                lent.map_or(Ok(()), |wish| self.activate(&wish))
+                lent.map_or(Ok(()), |request| self.activate(&request))
             }
         }
     }
 
     /// Returns the request that would reactivate an LV in its current mode.
     pub(super) fn reactivation_request(&self, lv: Uuid) -> Option<ActivateRequest> {
-        let kept = PersistedGroup::of(&self.vg_of_active_lv(lv)?);
-        kept.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| kept.activate(volume))
+        let persisted = PersistedGroup::of(&self.vg_of_active_lv(lv)?);
+        persisted.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| persisted.activate(volume))
     }
 
     pub(super) fn deactivate_locally(&self, group: &str, volume: &str) -> Result<(), VolumeError> {
@@ -175,45 +175,45 @@ impl VolumeEngine {
     fn prepare(
         &self,
         (lv, id): (Uuid, u64),
-        room: Option<&str>,
+        store: Option<&str>,
         nodes: &[u32],
         may_be_mounted: bool,
     ) -> Result<(), VolumeError> {
         // Under this lock, an activation either completes first or sees the snapshot.
-        let alone = self.changes.lock();
+        let guard = self.changes.lock();
         let group = self.vg_of_active_lv(lv);
         let snapshot = BackupSnapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));
         self.copies.add(lv, &snapshot)?;
-        drop(alone);
+        drop(guard);
         let Some(group) = group else { return Ok(()) };
         let name = group.device_name(lv).unwrap_or_default();
         if let Some(mount) = self.around.mounts(&name).first().filter(|_| !may_be_mounted) {
             return Err(VolumeError::new(format!(
-                "{name} has {mount}, which cannot be frozen from here: run the command where it is mounted, or with --no-freeze"
+                "this command cannot freeze {mount} on {name}: run it on the node where it is mounted, or use --no-freeze"
             )));
         }
-        let me = self.peers_if_clustered(&group.text)?.map_or(0, |others| others.nodes().0);
+        let me = self.peers_if_clustered(&group.text)?.map_or(0, |peers| peers.nodes().0);
         let area = nodes.iter().position(|node| *node == me).filter(|_| nodes.len() <= base::NODES_MAX);
-        let area = area.ok_or_else(|| VolumeError::new("it has joined the cluster just now"))? as u32;
-        if let Some(room) = room {
+        let area = area.ok_or_else(|| VolumeError::new("the node has only just joined the cluster"))? as u32;
+        if let Some(store) = store {
             self.activate(&ActivateRequest {
-                volumes: vec![room.to_owned()],
+                volumes: vec![store.to_owned()],
                 ..here(&self.look_at(&group), &group.text)?
             })?;
         }
         let gone = || VolumeError::new("the volume was deactivated");
         let group = self.vg_of_active_lv(lv).ok_or_else(gone)?;
         let device = |lv: Uuid| group.parts.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
-        let room = room
-            .map(|room| group.text.lv(room).and_then(|room| device(room.uuid)).ok_or_else(gone))
+        let store = store
+            .map(|store| group.text.lv(store).and_then(|store| device(store.uuid)).ok_or_else(gone))
             .transpose()?;
         let (_, volume) = device(lv).ok_or_else(gone)?;
         let layout = SnapshotLayout {
             snapshot: id,
             size_bytes: volume.geometry().size_bytes,
-            room_bytes: room.as_ref().map_or(0, |(_, room)| room.geometry().size_bytes),
+            room_bytes: store.as_ref().map_or(0, |(_, store)| store.geometry().size_bytes),
             areas: nodes.len() as u32,
         };
-        snapshot.prepare(NodeArea { volume, room, layout, area })
+        snapshot.prepare(NodeArea { volume, room: store, layout, area })
     }
 }

@@ -40,21 +40,22 @@ impl<'a> RestoreCoordinator<'a> {
         (group, name): (&str, &str),
         bytes: u64,
     ) -> Result<RestoreCoordinator<'a>, VolumeError> {
-        let text = volumes.read_vg_by_name(group)?;
-        let turn = CopyLock::of(volumes, &text, name)?;
+        let vg = volumes.read_vg_by_name(group)?;
+        let copy_lock = CopyLock::of(volumes, &vg, name)?;
         // A snapshot is as large as its origin.
-        let sized = clvm_volume::snapshot::snapshot_of_cow_store(&text, name)
+        let sized = clvm_volume::snapshot::snapshot_of_cow_store(&vg, name)
             .map_or(name, |snapshot| &snapshot.origin);
-        let extents = text.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
-        let size = extents * u64::from(text.extent_size) * 512;
+        let extents = vg.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
+        let size = extents * u64::from(vg.extent_size) * 512;
         if size < bytes {
             return Err(VolumeError::new(format!(
-                "{group}/{name} has {size} bytes, and the image {bytes}; `lvextend -L {bytes}b {group}/{name}` makes room"
+                "{group}/{name} ({size} bytes) is too small for the image ({bytes} bytes); extend it with `lvextend -L {bytes}b \
+                 {group}/{name}`"
             )));
         }
-        turn.everywhere(BackupStep::Unused).map_err(|e| VolumeError::busy(e.words))?;
-        let before = volumes.reactivation_request(turn.lv);
-        Ok(RestoreCoordinator { turn, text, name: name.to_owned(), before, hidden: None })
+        copy_lock.everywhere(BackupStep::Unused).map_err(|e| VolumeError::busy(e.words))?;
+        let before = volumes.reactivation_request(copy_lock.lv);
+        Ok(RestoreCoordinator { turn: copy_lock, text: vg, name: name.to_owned(), before, hidden: None })
     }
 
     /// Takes the volume out of use on all nodes, and returns its device.
@@ -65,7 +66,7 @@ impl<'a> RestoreCoordinator<'a> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
         self.turn.there(BackupStep::Lend).map_err(|e| VolumeError::busy(e.words))?;
         self.turn.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
-        let _alone = volumes.changes.lock();
+        let _guard = volumes.changes.lock();
         let (name, gone) = (self.turn.device_name()?, || VolumeError::new("the volume was deactivated"));
         let group = volumes.vg_of_active_lv(lv).ok_or_else(gone)?;
         volumes.check_unused(&group, &[lv])?;
@@ -78,16 +79,16 @@ impl<'a> RestoreCoordinator<'a> {
     /// Reactivates the volume on the nodes that had it active. Returns a warning for each step that failed.
     pub fn end(self) -> Vec<String> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
-        let alone = volumes.changes.lock();
+        let guard = volumes.changes.lock();
         let name = volumes.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden) {
             // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));
             volumes.around.came(&name);
         }
-        drop(alone);
-        let here = self.before.map_or_else(|| self.turn.deactivate(), |before| volumes.activate(&before));
-        let failed = [here, self.turn.there(BackupStep::Return)].into_iter().filter_map(Result::err);
-        failed.map(|e| format!("the volume is not active as it was before: {e}")).collect()
+        drop(guard);
+        let local = self.before.map_or_else(|| self.turn.deactivate(), |before| volumes.activate(&before));
+        let failed = [local, self.turn.there(BackupStep::Return)].into_iter().filter_map(Result::err);
+        failed.map(|e| format!("cannot restore the volume's previous activation state: {e}")).collect()
     }
 }

@@ -29,25 +29,25 @@ pub(super) struct SnapshotHandles {
 impl SnapshotHandles {
     pub fn open(
         volume: Arc<dyn BlockDevice>,
-        room: Option<Arc<MappedVolume>>,
+        store: Option<Arc<MappedVolume>>,
     ) -> std::io::Result<SnapshotHandles> {
         Ok(SnapshotHandles {
             volume: BlockingDevice::open(volume)?,
-            room: room.map(|room| BlockingDevice::open(room)).transpose()?,
+            room: store.map(|store| BlockingDevice::open(store)).transpose()?,
         })
     }
 
-    pub fn volume(&self, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
-        carry_out(&self.volume, ask)
+    pub fn volume(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+        carry_out(&self.volume, request)
     }
 
-    pub fn room(&self, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
-        carry_out(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, ask)
+    pub fn room(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+        carry_out(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, request)
     }
 }
 
-fn carry_out(device: &BlockingDevice, ask: StoreRequest<'_>) -> Result<Buf, IoError> {
-    match ask {
+fn carry_out(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+    match request {
         StoreRequest::Read(at, len) => device.read(at, len),
         // Use FUA, so that a target that loses its cache cannot lose a record.
         StoreRequest::Write(at, bytes) => device.write(at, bytes, true).map(|()| Buf::zeroed(0)),
@@ -104,19 +104,19 @@ impl BackupSnapshot {
     }
 
     /// Starts the copy thread and the stall watchdog.
-    pub fn prepare(self: &Arc<Self>, share: NodeArea) -> Result<(), VolumeError> {
+    pub fn prepare(self: &Arc<Self>, node_area: NodeArea) -> Result<(), VolumeError> {
         let mut state = lock(&self.state);
-        if let Some(why) = &state.spoiled {
-            return Err(VolumeError::new(why));
+        if let Some(reason) = &state.spoiled {
+            return Err(VolumeError::new(reason));
         }
-        state.needed = 0..share.layout.size_bytes.div_ceil(CHUNK_BYTES);
-        state.share = Some(share.clone());
+        state.needed = 0..node_area.layout.size_bytes.div_ceil(CHUNK_BYTES);
+        state.share = Some(node_area.clone());
         let me = Arc::clone(self);
-        let body = move || me.copy(&share).unwrap_or_else(|e| me.spoil(&e.words));
+        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.spoil(&e.words));
         let me = Arc::clone(self);
         let both = task::detach("volume-snapshot", body)
             .and_then(|()| task::detach("volume-stall", move || me.watch()));
-        both.map_err(|e| VolumeError::new(format!("no thread for the snapshot: {e}")))
+        both.map_err(|e| VolumeError::new(format!("cannot start a snapshot thread: {e}")))
     }
 
     /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
@@ -125,7 +125,7 @@ impl BackupSnapshot {
         while self.check(0).is_ok() {
             if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
                 self.spoil(&format!(
-                    "a disk has not answered for {} s, and writes waited for it",
+                    "a disk did not respond for {} s while writes were waiting for it",
                     COPY_STALL_TIMEOUT.as_secs()
                 ));
             }
@@ -135,8 +135,8 @@ impl BackupSnapshot {
 
     /// Starts preserving the volume's current contents. The volume must be suspended.
     pub fn begin(self: &Arc<Self>) -> Result<(), VolumeError> {
-        if let Some(share) = &lock(&self.state).share {
-            share.volume.set_guard(Some(Arc::clone(self) as Arc<dyn WriteGuard>));
+        if let Some(node_area) = &lock(&self.state).share {
+            node_area.volume.set_guard(Some(Arc::clone(self) as Arc<dyn WriteGuard>));
         }
         self.check(0)
     }
@@ -145,38 +145,38 @@ impl BackupSnapshot {
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let mut state = lock(&self.state);
         state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
-        state.spoiled.as_ref().map_or(Ok(()), |why| Err(VolumeError::new(why)))
+        state.spoiled.as_ref().map_or(Ok(()), |reason| Err(VolumeError::new(reason)))
     }
 
     /// Invalidates the snapshot: stops saving chunks and releases the waiting writes. Only the first reason is kept.
-    pub fn spoil(&self, why: &str) {
+    pub fn spoil(&self, reason: &str) {
         let mut state = lock(&self.state);
         if state.spoiled.is_some() {
             return;
         }
         let before = std::mem::replace(
             &mut *state,
-            SnapshotState { spoiled: Some(why.to_owned()), ..SnapshotState::default() },
+            SnapshotState { spoiled: Some(reason.to_owned()), ..SnapshotState::default() },
         );
-        if let Some(share) = &before.share {
-            share.volume.set_guard(None);
+        if let Some(node_area) = &before.share {
+            node_area.volume.set_guard(None);
         }
         drop(state);
         self.work.notify_all();
         before.callers.iter().for_each(ChannelNotifier::call);
     }
 
-    fn copy(&self, share: &NodeArea) -> Result<(), VolumeError> {
-        let room = share.room.as_ref().map(|(_, room)| Arc::clone(room));
-        let ways = SnapshotHandles::open(share.volume.ungated(), room)
-            .map_err(|e| VolumeError::new(format!("the volume cannot be opened: {e}")))?;
-        let mut known = SavedChunkIndex::new(share.layout);
+    fn copy(&self, node_area: &NodeArea) -> Result<(), VolumeError> {
+        let store = node_area.room.as_ref().map(|(_, store)| Arc::clone(store));
+        let handles = SnapshotHandles::open(node_area.volume.ungated(), store)
+            .map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
+        let mut index = SavedChunkIndex::new(node_area.layout);
         while let Some(chunks) = self.next() {
-            let kept =
-                known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
-            kept.map_err(|e| VolumeError::new(e.to_string()))?;
+            let result =
+                index.keep(node_area.area, &chunks, &mut |request| handles.volume(request), &mut |request| handles.room(request));
+            result.map_err(|e| VolumeError::new(e.to_string()))?;
             let mut state = lock(&self.state);
-            (state.busy_since, state.fill) = (None, known.fill(share.area));
+            (state.busy_since, state.fill) = (None, index.fill(node_area.area));
             chunks.iter().for_each(|chunk| _ = state.wanted.remove(chunk));
             state.kept.extend(chunks);
             let callers = std::mem::take(&mut state.callers);

@@ -96,8 +96,8 @@ impl Inner {
 
     /// Reads from one of the `readable` images. Nearby offsets are read from the same image.
     fn read_from_any_image(self: &Rc<Self>, request: Request, readable: ImageMask) {
-        let turn = (request.offset >> 20) as u32 % readable.count_ones().max(1);
-        self.read(request, 0, images(readable).nth(turn as usize));
+        let index = (request.offset >> 20) as u32 % readable.count_ones().max(1);
+        self.read(request, 0, images(readable).nth(index as usize));
     }
 
     /// Reads from `image`. `tried` holds the images on which this read has failed.
@@ -113,15 +113,15 @@ impl Inner {
     }
 
     fn begin(self: &Rc<Self>, request: Request) {
-        let place = self.shared.place(request.offset, request.len);
+        let range = self.shared.place(request.offset, request.len);
         let is_read = matches!(request.op, Op::Read | Op::Map);
         let begin = self.shared.change(|state| {
-            let begin = if is_read { state.begin_read(&place) } else { state.begin(&place) };
+            let begin = if is_read { state.begin_read(&range) } else { state.begin(&range) };
             (begin, begin == IoAdmission::Mark)
         });
         match begin {
             IoAdmission::Go(readable) if is_read => self.read_from_any_image(request, readable),
-            IoAdmission::Go(live) => self.write(request, place, live),
+            IoAdmission::Go(live) => self.write(request, range, live),
             IoAdmission::Refused(error) => self.context.completions.push(request, Err(error)),
             IoAdmission::Mark | IoAdmission::Wait => {
                 let mut waiting = self.waiting.borrow_mut();
@@ -134,13 +134,13 @@ impl Inner {
     }
 
     /// Submits a write, discard or flush to all `live` images.
-    fn write(self: &Rc<Self>, mut request: Request, place: WriteRange, live: ImageMask) {
+    fn write(self: &Rc<Self>, mut request: Request, range: WriteRange, live: ImageMask) {
         let (op, offset, len) = (request.op, request.offset, request.len);
         let mut bufs = std::mem::take(&mut request.bufs);
         let fan = Rc::new(FanOut {
             inner: Rc::clone(self),
             whole: RefCell::new(Some(request)),
-            place,
+            place: range,
             live,
             left: Cell::new(live.count_ones()),
             failed: Cell::new(0),
@@ -203,17 +203,17 @@ impl CompletionHandler for Inner {
 
 impl Notifiable for Inner {
     fn called(self: Rc<Self>) {
-        let (noted, broken) = {
+        let (logged_version, broken) = {
             let state = lock(&self.shared.state);
             (state.noted, state.broken)
         };
         let unanswered = self.unanswered.take();
-        let is_due = |(version, _): &(u64, Request)| *version <= noted || broken.is_some();
+        let is_due = |(version, _): &(u64, Request)| *version <= logged_version || broken.is_some();
         let (due, rest) = unanswered.into_iter().partition(is_due);
         *self.unanswered.borrow_mut() = rest;
         let due: Vec<(u64, Request)> = due;
         for (version, request) in due {
-            let result = broken.filter(|_| version > noted).map_or(Ok(()), Err);
+            let result = broken.filter(|_| version > logged_version).map_or(Ok(()), Err);
             self.context.completions.push(request, result);
         }
         let waiting = self.waiting.take();

@@ -45,16 +45,16 @@ pub struct RaidParameters {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RaidError {
     /// No up-to-date image is present.
-    #[error("no image that is there has all data; the best of them failed before the others")]
+    #[error("no up-to-date image is present; the available images are out of date")]
     Outdated,
     /// There are no images, or more than are supported.
-    #[error("it has {0} images")]
+    #[error("unsupported number of images: {0}")]
     Images(usize),
     /// The kernel has started to reshape the raid.
-    #[error("a reshape of it has begun, which only the kernel can end")]
+    #[error("a reshape is in progress, which only the kernel can finish")]
     Reshaping,
     /// The bitmap would not fit, or its region size is invalid.
-    #[error("its bitmap has regions of {0} bytes, which does not fit")]
+    #[error("bitmap region size of {0} bytes is invalid, or the bitmap does not fit")]
     Regions(u64),
 }
 
@@ -110,12 +110,12 @@ impl ImageMetadata<'_> {
     /// Returns the region size, if the bitmap is valid and current.
     fn region_bytes(&self) -> Option<u64> {
         let bitmap = self.bitmap();
-        let is_right = bitmap.starts_with(b"bitm")
+        let is_valid = bitmap.starts_with(b"bitm")
             && matches!(u32_at(bitmap, 4), 3 | 4)
             && u32_at(bitmap, 48) & 3 == 0
             && u64_at(bitmap, 24) >= self.events();
         let bytes = u64::from(u32_at(bitmap, 52));
-        (is_right && bytes.is_power_of_two() && bytes >= SECTOR).then_some(bytes)
+        (is_valid && bytes.is_power_of_two() && bytes >= SECTOR).then_some(bytes)
     }
 }
 
@@ -147,47 +147,47 @@ pub(crate) struct LogUpdate {
 /// Derives a raid's state from the logs of its images, and returns it with the log to continue from. A missing image is `None` in
 /// `found`. Images in `are_new` that have no log are rebuilt from the others.
 pub(crate) fn begin(
-    about: RaidParameters,
+    parameters: RaidParameters,
     found: &[Option<Vec<u8>>],
     are_new: &[bool],
 ) -> Result<(MirrorState, RaidLog), RaidError> {
     if found.is_empty() || found.len() > IMAGES_MAX {
         return Err(RaidError::Images(found.len()));
     }
-    let there = found.iter().enumerate().filter_map(|(image, bytes)| Some((image, bytes.as_deref()?)));
-    let said: Vec<ImageMetadata<'_>> =
-        there.filter_map(|(image, bytes)| ImageMetadata::of(image, bytes)).collect();
-    let best = said.iter().filter(|one| !one.marks_image_failed(one.number()) && !one.is_recovering());
+    let present = found.iter().enumerate().filter_map(|(image, bytes)| Some((image, bytes.as_deref()?)));
+    let headers: Vec<ImageMetadata<'_>> =
+        present.filter_map(|(image, bytes)| ImageMetadata::of(image, bytes)).collect();
+    let best = headers.iter().filter(|one| !one.marks_image_failed(one.number()) && !one.is_recovering());
     let best = best.max_by_key(|one| (one.events(), std::cmp::Reverse(one.image)));
-    if said.iter().any(ImageMetadata::is_reshaping) {
+    if headers.iter().any(ImageMetadata::is_reshaping) {
         return Err(RaidError::Reshaping);
     }
     let Some(best) = best else {
-        if !said.is_empty() || found.iter().all(Option::is_none) {
+        if !headers.is_empty() || found.iter().all(Option::is_none) {
             return Err(RaidError::Outdated);
         }
-        let log = RaidLog::new(about, found.len(), about.region_bytes)?;
-        let regions = log.regions(about.size_bytes);
-        let standing = |(found, is_new): (&Option<Vec<u8>>, &bool)| match (found, is_new) {
+        let log = RaidLog::new(parameters, found.len(), parameters.region_bytes)?;
+        let regions = log.regions(parameters.size_bytes);
+        let image_state = |(found, is_new): (&Option<Vec<u8>>, &bool)| match (found, is_new) {
             (None, _) => ImageState::Missing,
             (Some(_), true) => ImageState::Recovering,
             (Some(_), false) => ImageState::Counts,
         };
-        let standings: Vec<ImageState> = found.iter().zip(are_new).map(standing).collect();
-        if !standings.contains(&ImageState::Counts) {
+        let image_states: Vec<ImageState> = found.iter().zip(are_new).map(image_state).collect();
+        if !image_states.contains(&ImageState::Counts) {
             return Err(RaidError::Outdated);
         }
-        let stale = RegionBitmap::new(regions, !about.is_synced);
-        return Ok((MirrorState::new(standings, stale, regions, true), log));
+        let stale = RegionBitmap::new(regions, !parameters.is_synced);
+        return Ok((MirrorState::new(image_states, stale, regions, true), log));
     };
-    let mut log = RaidLog::new(about, found.len(), best.region_bytes().unwrap_or(about.region_bytes))?;
+    let mut log = RaidLog::new(parameters, found.len(), best.region_bytes().unwrap_or(parameters.region_bytes))?;
     log.superblock.copy_from_slice(&best.bytes[..SECTOR as usize]);
-    log.describe(about, found.len());
+    log.describe(parameters, found.len());
     log.events = best.events();
-    let regions = log.regions(about.size_bytes);
+    let regions = log.regions(parameters.size_bytes);
     let cleared = u64_at(best.bitmap(), 32);
     let mut is_all_stale = best.region_bytes().is_none();
-    let standing = |(image, bytes): (usize, &Option<Vec<u8>>)| {
+    let image_state = |(image, bytes): (usize, &Option<Vec<u8>>)| {
         let Some(bytes) = bytes else { return ImageState::Missing };
         let Some(one) = ImageMetadata::of(image, bytes) else {
             // An image without a superblock is new.
@@ -197,14 +197,14 @@ pub(crate) fn begin(
         // Tolerate a difference of one event, because a crash may have come between the superblock writes.
         let is_behind = one.events() + 1 < best.events();
         is_all_stale |= one.events() < cleared || one.region_bytes() != Some(log.region_bytes);
-        let lacks = best.marks_image_failed(one.number())
+        let is_incomplete = best.marks_image_failed(one.number())
             || one.marks_image_failed(one.number())
             || one.is_recovering();
-        if is_behind || lacks { ImageState::Recovering } else { ImageState::Counts }
+        if is_behind || is_incomplete { ImageState::Recovering } else { ImageState::Counts }
     };
-    let standings = found.iter().enumerate().map(standing).collect();
+    let image_states = found.iter().enumerate().map(image_state).collect();
     let mut stale = RegionBitmap::new(regions, is_all_stale);
-    for one in said.iter().filter(|one| one.region_bytes() == Some(log.region_bytes)) {
+    for one in headers.iter().filter(|one| one.region_bytes() == Some(log.region_bytes)) {
         let bits = &one.bitmap()[BITS_AT..];
         let is_set =
             |region: &u32| bits.get(*region as usize / 8).is_none_or(|byte| byte >> (region % 8) & 1 == 1);
@@ -213,20 +213,20 @@ pub(crate) fn begin(
     // Regions that were added since the bitmap was written are stale.
     let known = u64_at(best.bitmap(), 40).saturating_mul(SECTOR) / log.region_bytes;
     (known.min(u64::from(regions)) as u32..regions).for_each(|region| _ = stale.set(region, true));
-    Ok((MirrorState::new(standings, stale, regions, true), log))
+    Ok((MirrorState::new(image_states, stale, regions, true), log))
 }
 
 impl RaidLog {
-    fn new(about: RaidParameters, number: usize, region_bytes: u64) -> Result<RaidLog, RaidError> {
-        let is_right = region_bytes.is_power_of_two() && (SECTOR..=1 << 31).contains(&region_bytes);
-        if !is_right || about.size_bytes.div_ceil(region_bytes) > REGIONS_MAX {
+    fn new(parameters: RaidParameters, number: usize, region_bytes: u64) -> Result<RaidLog, RaidError> {
+        let is_valid = region_bytes.is_power_of_two() && (SECTOR..=1 << 31).contains(&region_bytes);
+        if !is_valid || parameters.size_bytes.div_ceil(region_bytes) > REGIONS_MAX {
             return Err(RaidError::Regions(region_bytes));
         }
         let mut superblock = [0; SECTOR as usize];
         put(&mut superblock, 0, b"DmRd");
         put(&mut superblock, 4, &1u32.to_le_bytes());
         put(&mut superblock, 64, &OFFSET_FINISHED.to_le_bytes());
-        let regions = about.size_bytes.div_ceil(region_bytes);
+        let regions = parameters.size_bytes.div_ceil(region_bytes);
         let bytes = (BITS_AT + regions.div_ceil(8) as usize).next_multiple_of(PAGE);
         let mut log = RaidLog {
             superblock,
@@ -236,13 +236,13 @@ impl RaidLog {
             is_clean: false,
             region_bytes,
         };
-        log.describe(about, number);
+        log.describe(parameters, number);
         Ok(log)
     }
 
     /// Sets the fields that come from the VG metadata.
-    fn describe(&mut self, about: RaidParameters, number: usize) {
-        let sectors = (about.size_bytes / SECTOR).to_le_bytes();
+    fn describe(&mut self, parameters: RaidParameters, number: usize) {
+        let sectors = (parameters.size_bytes / SECTOR).to_le_bytes();
         put(&mut self.superblock, 8, &(number as u32).to_le_bytes());
         // The level is raid1, and so is the level after a reshape (none is in progress).
         put(&mut self.superblock, 48, &1u32.to_le_bytes());
@@ -306,17 +306,17 @@ impl RaidLog {
         self.events += 1;
         self.is_clean = is_clean;
         put(&mut self.bitmap, 24, &self.events.to_le_bytes());
-        let away = state.with(ImageState::Failed) | state.with(ImageState::Missing);
-        if away | state.with(ImageState::Recovering) == 0 {
+        let unavailable = state.with(ImageState::Failed) | state.with(ImageState::Missing);
+        if unavailable | state.with(ImageState::Recovering) == 0 {
             put(&mut self.bitmap, 32, &self.events.to_le_bytes());
         }
         self.changed.insert(0);
-        let one = |(image, standing): (usize, &ImageState)| {
+        let one = |(image, image_state): (usize, &ImageState)| {
             let mut block = self.superblock.to_vec();
             put(&mut block, 12, &(image as u32).to_le_bytes());
             put(&mut block, 16, &self.events.to_le_bytes());
-            put(&mut block, 24, &away.to_le_bytes());
-            let recovery = if *standing == ImageState::Recovering { 0 } else { OFFSET_FINISHED };
+            put(&mut block, 24, &unavailable.to_le_bytes());
+            let recovery = if *image_state == ImageState::Recovering { 0 } else { OFFSET_FINISHED };
             put(&mut block, 32, &recovery.to_le_bytes());
             put(&mut block, 40, &if is_clean { OFFSET_FINISHED } else { 0 }.to_le_bytes());
             // Pad with zeroes to a whole number of blocks on any disk.
@@ -327,17 +327,17 @@ impl RaidLog {
     }
 
     /// Records that an update is on disk, except on the images in `failed`.
-    pub fn done(&mut self, state: &mut MirrorState, round: &LogUpdate, failed: ImageMask) {
+    pub fn done(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
         state.marking = RegionBitmap::new(state.regions, false);
-        let counts = state.with(ImageState::Counts);
-        if counts & !failed == 0 {
+        let in_sync = state.with(ImageState::Counts);
+        if in_sync & !failed == 0 {
             state.broken = Some(block::IoErrorKind::Medium.into());
             return;
         }
         images(failed).for_each(|image| state.fail(image));
-        round.marks.iter().for_each(|region| _ = state.marked.set(*region, true));
-        if !round.superblocks.is_empty() {
-            state.noted = round.version;
+        update.marks.iter().for_each(|region| _ = state.marked.set(*region, true));
+        if !update.superblocks.is_empty() {
+            state.noted = update.version;
         }
     }
 }

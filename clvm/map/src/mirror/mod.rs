@@ -72,7 +72,7 @@ pub struct MirrorStatus {
 impl MirrorStatus {
     /// Whether all images are present and in sync.
     pub fn is_done(&self) -> bool {
-        self.stale == 0 && self.images.iter().all(|standing| *standing == ImageState::Counts)
+        self.stale == 0 && self.images.iter().all(|state| *state == ImageState::Counts)
     }
 
     /// Returns the sync progress in hundredths of a percent.
@@ -128,38 +128,38 @@ impl MirrorDevice {
         let regions =
             regions.filter(|regions| *regions < REGIONS_MAX).ok_or(RaidError::Regions(region_bytes))?;
         let regions = regions as u32 + u32::from(!size.is_multiple_of(region_bytes));
-        let standings = vec![ImageState::Counts, ImageState::Recovering];
-        let state = MirrorState::new(standings, RegionBitmap::new(regions, true), regions, false);
+        let image_states = vec![ImageState::Counts, ImageState::Recovering];
+        let state = MirrorState::new(image_states, RegionBitmap::new(regions, true), regions, false);
         let images = [from, to].map(|data| Some(ImageDevices { data, metadata: None }));
         Ok(MirrorDevice::new(images.into(), size, region_bytes, state, None))
     }
 
-    /// Creates a raid1. `said` holds the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume (or all of a smaller one),
+    /// Creates a raid1. `logs` holds the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume (or all of a smaller one),
     /// and `None` for a missing image.
     ///
     /// # Errors
     /// See [`RaidError`].
     pub fn raid1(
         images: Vec<Option<MirrorImage>>,
-        said: &[Option<Vec<u8>>],
-        about: RaidParameters,
+        logs: &[Option<Vec<u8>>],
+        parameters: RaidParameters,
     ) -> Result<MirrorDevice, RaidError> {
-        if images.len() != said.len() {
-            return Err(RaidError::Images(said.len()));
+        if images.len() != logs.len() {
+            return Err(RaidError::Images(logs.len()));
         }
-        let is_there =
-            |(image, said): (&Option<MirrorImage>, &Option<Vec<u8>>)| image.as_ref().and(said.clone());
-        let said: Vec<Option<Vec<u8>>> = images.iter().zip(said).map(is_there).collect();
+        let if_present =
+            |(image, log): (&Option<MirrorImage>, &Option<Vec<u8>>)| image.as_ref().and(log.clone());
+        let logs: Vec<Option<Vec<u8>>> = images.iter().zip(logs).map(if_present).collect();
         let is_new = |image: &Option<MirrorImage>| image.as_ref().is_some_and(|image| image.is_new);
-        let (state, log) = log::begin(about, &said, &images.iter().map(is_new).collect::<Vec<_>>())?;
-        let room = images.iter().flatten().map(|image| image.metadata.geometry().size_bytes).min();
-        if room.is_none_or(|room| room < log.bytes()) {
+        let (state, log) = log::begin(parameters, &logs, &images.iter().map(is_new).collect::<Vec<_>>())?;
+        let capacity = images.iter().flatten().map(|image| image.metadata.geometry().size_bytes).min();
+        if capacity.is_none_or(|capacity| capacity < log.bytes()) {
             return Err(RaidError::Regions(log.region_bytes));
         }
         let below = |image: MirrorImage| ImageDevices { data: image.data, metadata: Some(image.metadata) };
         let images = images.into_iter().map(|image| image.map(below)).collect();
         let region_bytes = log.region_bytes;
-        Ok(MirrorDevice::new(images, about.size_bytes, region_bytes, state, Some(log)))
+        Ok(MirrorDevice::new(images, parameters.size_bytes, region_bytes, state, Some(log)))
     }
 
     fn new(
@@ -226,15 +226,15 @@ impl SharedMirror {
     /// Changes the state, and notifies all threads if `change` says that they may be waiting for it.
     fn change<T>(&self, change: impl FnOnce(&mut MirrorState) -> (T, bool)) -> T {
         let mut state = lock(&self.state);
-        let (given, is_news) = change(&mut state);
+        let (result, should_notify) = change(&mut state);
         self.readable.store(state.readable_everywhere(), Ordering::Release);
         drop(state);
-        if is_news {
+        if should_notify {
             let callers: Vec<ChannelNotifier> =
                 lock(&self.callers).iter().map(|(_, caller)| caller.clone()).collect();
             callers.iter().for_each(ChannelNotifier::call);
         }
-        given
+        result
     }
 
     /// Records user I/O, which slows down the resync.
@@ -264,8 +264,8 @@ impl SharedMirror {
 
     /// Returns the mask of the images that are present.
     fn there(&self) -> ImageMask {
-        let is_there = |(image, below): (usize, &Option<ImageDevices>)| u64::from(below.is_some()) << image;
-        self.images.iter().enumerate().map(is_there).sum()
+        let if_present = |(image, below): (usize, &Option<ImageDevices>)| u64::from(below.is_some()) << image;
+        self.images.iter().enumerate().map(if_present).sum()
     }
 
     /// Whether discards can be passed down. All images must read zeroes after a discard, or else they would differ.

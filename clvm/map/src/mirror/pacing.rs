@@ -72,9 +72,9 @@ impl ResyncPacer {
                 let whole = Duration::from_micros(copied.saturating_mul(1_000_000) / rate.max(1));
                 whole.saturating_sub(took)
             };
-            let spares =
+            let yield_pause =
                 if has_users { (took * BUSY_PAUSE_FACTOR).min(rest(rates.least)) } else { Duration::ZERO };
-            self.rests = Some(now + spares.max(rates.most.map_or(Duration::ZERO, rest)));
+            self.rests = Some(now + yield_pause.max(rates.most.map_or(Duration::ZERO, rest)));
         }
         if let Some(until) = self.rests.filter(|until| now < *until) {
             return Err(Some(until));
@@ -93,14 +93,14 @@ mod tests {
     /// Simulates a minute of resync on a disk that transfers `disk` bytes per second. Returns the rate achieved and the fraction
     /// of time spent copying.
     fn run(rates: ResyncRates, has_users: bool, disk: u64) -> (u64, f64) {
-        let (mut pace, mut now, end) =
+        let (mut pacer, mut now, end) =
             (ResyncPacer::default(), Mono::from_nanos(1), Mono::from_nanos(60_000_000_001));
         let (mut copied, mut busy) = (0, Duration::ZERO);
         while now < end {
             if has_users {
-                pace.is_used(now);
+                pacer.is_used(now);
             }
-            match pace.begin(now, rates, 0, REGION) {
+            match pacer.begin(now, rates, 0, REGION) {
                 Ok(()) => {
                     let took = Duration::from_nanos(REGION * 1_000_000_000 / disk);
                     (now, copied, busy) = (now + took, copied + REGION, busy + took);
@@ -113,27 +113,27 @@ mod tests {
 
     #[test]
     fn resync_yields_to_application_io_and_honors_rate_limits() {
-        let (disk, usual) = (200 << 20, ResyncRates::default());
-        let (speed, busy) = run(usual, false, disk);
+        let (disk, default) = (200 << 20, ResyncRates::default());
+        let (speed, busy) = run(default, false, disk);
         assert!(speed > disk * 9 / 10 && busy > 0.9, "{speed}, {busy}");
-        let (speed, busy) = run(usual, true, disk);
+        let (speed, busy) = run(default, true, disk);
         assert!(speed > disk / 5 && busy < 0.3, "{speed}, {busy}");
         // This disk is so slow that a quarter of its rate is below the minimum.
-        let (speed, _) = run(usual, true, 2 << 20);
+        let (speed, _) = run(default, true, 2 << 20);
         assert!(speed > 950 << 10, "{speed}");
         for has_users in [false, true] {
-            let (speed, _) = run(ResyncRates { most: Some(10 << 20), ..usual }, has_users, disk);
+            let (speed, _) = run(ResyncRates { most: Some(10 << 20), ..default }, has_users, disk);
             assert!((9 << 20..=(10 << 20) + REGION / 60).contains(&speed), "{speed}");
         }
     }
 
     #[test]
     fn resync_copies_one_region_at_a_time_during_application_io() {
-        let (mut pace, now) = (ResyncPacer::default(), Mono::from_nanos(1));
-        assert_eq!(pace.begin(now, ResyncRates::default(), 3, REGION), Ok(()));
-        pace.is_used(now);
-        assert_eq!(pace.begin(now, ResyncRates::default(), 3, REGION), Err(None));
-        assert_eq!(pace.begin(now, ResyncRates::default(), 0, REGION), Ok(()));
-        assert_eq!(pace.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION), Ok(()), "they have gone");
+        let (mut pacer, now) = (ResyncPacer::default(), Mono::from_nanos(1));
+        assert_eq!(pacer.begin(now, ResyncRates::default(), 3, REGION), Ok(()));
+        pacer.is_used(now);
+        assert_eq!(pacer.begin(now, ResyncRates::default(), 3, REGION), Err(None));
+        assert_eq!(pacer.begin(now, ResyncRates::default(), 0, REGION), Ok(()));
+        assert_eq!(pacer.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION), Ok(()), "the device is idle again");
     }
 }

@@ -86,7 +86,7 @@ impl ResyncWorker {
             let metadata = below.metadata.as_ref().map(|metadata| metadata.open(context)).transpose()?;
             Ok(Some((below.data.open(context)?, metadata)))
         };
-        let keeper = Rc::new(ResyncWorker {
+        let worker = Rc::new(ResyncWorker {
             id: Cell::default(),
             shared: Arc::clone(shared),
             context: context.clone(),
@@ -101,10 +101,10 @@ impl ResyncWorker {
             out: Cell::default(),
             halts: Cell::default(),
         });
-        let called = Rc::downgrade(&keeper);
-        keeper.id.set(shared.enter(context, called));
-        keeper.step();
-        Ok(keeper)
+        let called = Rc::downgrade(&worker);
+        worker.id.set(shared.enter(context, called));
+        worker.step();
+        Ok(worker)
     }
 
     /// Pauses the worker. It then only writes the dirty marks that users are waiting for. Once [`ResyncWorker::is_idle`] is true, it
@@ -155,28 +155,28 @@ impl ResyncWorker {
             return;
         }
         self.is_flushing.set(true);
-        self.flush(move |keeper, is_whole| {
-            if is_whole {
-                let idle = keeper.shared.change(|state| (state.unmark(idle), false));
-                if let Some(log) = &mut *lock(&keeper.shared.log) {
+        self.flush(move |worker, succeeded| {
+            if succeeded {
+                let idle = worker.shared.change(|state| (state.unmark(idle), false));
+                if let Some(log) = &mut *lock(&worker.shared.log) {
                     log.unmark(&idle);
                 }
             }
-            keeper.step();
+            worker.step();
         });
     }
 
     /// Flushes all live images, and then calls `then` with whether all of them succeeded.
     fn flush(self: &Rc<Self>, then: impl FnOnce(&Rc<ResyncWorker>, bool) + 'static) {
         let live = lock(&self.shared.state).live();
-        let then: Continuation = Box::new(move |keeper, done| {
-            keeper.is_flushing.set(false);
+        let then: Continuation = Box::new(move |worker, done| {
+            worker.is_flushing.set(false);
             let failed = failed(&done);
             let end = |state: &mut super::MirrorState| {
                 (images(failed).for_each(|image| state.fail(image)), failed != 0)
             };
-            keeper.shared.change(end);
-            then(keeper, failed == 0);
+            worker.shared.change(end);
+            then(worker, failed == 0);
         });
         self.each(live, ImageArea::Data, |_| Request::flush(), then);
     }
@@ -190,24 +190,24 @@ impl ResyncWorker {
         then: Continuation,
     ) {
         let left = Cell::new(mask.count_ones() as usize);
-        let round = Rc::new(RequestBatch {
+        let batch = Rc::new(RequestBatch {
             keeper: Rc::clone(self),
             left,
             done: RefCell::default(),
             then: RefCell::new(Some(then)),
         });
         if mask == 0 {
-            if let Some(then) = round.then.take() {
+            if let Some(then) = batch.then.take() {
                 then(self, Vec::new());
             }
             return;
         }
         for image in images(mask) {
             let mut request = request(image);
-            request.push_frame(Rc::clone(&round) as Rc<dyn CompletionHandler>, image as u64);
+            request.push_frame(Rc::clone(&batch) as Rc<dyn CompletionHandler>, image as u64);
             self.out.set(self.out.get() + 1);
-            let ways = self.ways[image].as_ref();
-            match ways.and_then(
+            let channels = self.ways[image].as_ref();
+            match channels.and_then(
                 |(data, metadata)| if of == ImageArea::Data { Some(data) } else { metadata.as_ref() },
             ) {
                 Some(channel) => channel.submit(request),
@@ -218,21 +218,21 @@ impl ResyncWorker {
 
     /// Returns the next region that may be copied now, and locks it against writes.
     fn next(&self) -> Option<u32> {
-        let (now, mut pace, rates) = ((self.clock)(), self.pace.get(), *lock(&self.shared.rates));
+        let (now, mut pacer, rates) = ((self.clock)(), self.pace.get(), *lock(&self.shared.rates));
         if self.shared.is_used.swap(false, Ordering::Relaxed) {
-            pace.is_used(now);
+            pacer.is_used(now);
         }
         let (region, due) = self.shared.change(|state| {
             let Some((region, is_urgent)) = state.next_copy() else { return ((None, None), false) };
             let may_begin =
-                pace.begin(now, rates, state.regions_being_copied.len(), self.shared.region_bytes);
+                pacer.begin(now, rates, state.regions_being_copied.len(), self.shared.region_bytes);
             if let (Err(due), false) = (may_begin, is_urgent) {
                 return ((None, due), false);
             }
             state.begin_copy(region);
             ((Some(region), None), false)
         });
-        self.pace.set(pace);
+        self.pace.set(pacer);
         self.due.set(due);
         region
     }
@@ -256,11 +256,11 @@ impl ResyncWorker {
         quiet.into_iter().for_each(|region| self.copy(region, 0));
         let copies = lock(&self.shared.state).regions_to_flush();
         if !copies.is_empty() && !self.is_stuck.get() && !self.is_flushing.replace(true) {
-            self.flush(move |keeper, is_done| {
+            self.flush(move |worker, is_done| {
                 if is_done {
-                    keeper.shared.change(|state| (state.flushed(&copies), true));
+                    worker.shared.change(|state| (state.flushed(&copies), true));
                 }
-                keeper.step();
+                worker.step();
             });
         }
         if self.shared.change(|state| (state.promote(), false)) {
@@ -292,11 +292,11 @@ impl ResyncWorker {
         };
         let buf = RefCell::new(Some(self.context.pool.get(len as usize)));
         let request = |_| Request::read(offset, buf.take().into_iter().collect());
-        let then: Continuation = Box::new(move |keeper, done| {
+        let then: Continuation = Box::new(move |worker, done| {
             let Some((_, request)) = done.into_iter().next() else { return };
             match request.result {
-                Ok(()) => keeper.write(region, source, &request),
-                Err(_) => keeper.read(region, (offset, len), sources & !(1 << source)),
+                Ok(()) => worker.write(region, source, &request),
+                Err(_) => worker.read(region, (offset, len), sources & !(1 << source)),
             }
         });
         self.each(1 << source, ImageArea::Data, request, then);
@@ -310,10 +310,10 @@ impl ResyncWorker {
         let (offset, len) = (read.offset, read.len);
         let request =
             |_| Request::write(offset, read.bufs.iter().map(|buf| Buf::copy_of(buf)).collect(), false);
-        let then: Continuation = Box::new(move |keeper, done| {
+        let then: Continuation = Box::new(move |worker, done| {
             let failed = failed(&done);
-            keeper.shared.change(|state| (images(failed).for_each(|image| state.fail(image)), failed != 0));
-            keeper.copy(region, offset + len - u64::from(region) * keeper.shared.region_bytes);
+            worker.shared.change(|state| (images(failed).for_each(|image| state.fail(image)), failed != 0));
+            worker.copy(region, offset + len - u64::from(region) * worker.shared.region_bytes);
         });
         self.each(others, ImageArea::Data, request, then);
     }
@@ -323,54 +323,54 @@ impl ResyncWorker {
         if self.is_writing_log.get() {
             return;
         }
-        let (round, live) = {
+        let (update, live) = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
-            let Some(round) = log.as_mut().and_then(|log| log.next(&mut state)) else { return };
-            (Rc::new(round), state.live())
+            let Some(update) = log.as_mut().and_then(|log| log.next(&mut state)) else { return };
+            (Rc::new(update), state.live())
         };
         self.is_writing_log.set(true);
-        self.write_page(&round, 0, live, 0);
+        self.write_page(&update, 0, live, 0);
     }
 
     fn write_page(
         self: &Rc<Self>,
-        round: &Rc<super::log::LogUpdate>,
+        update: &Rc<super::log::LogUpdate>,
         page: usize,
         live: ImageMask,
         failed_before: ImageMask,
     ) {
-        let forced =
+        let fua_write =
             |offset, bytes: &[u8]| Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true);
-        if let Some((offset, bytes)) = round.pages.get(page) {
-            let next = Rc::clone(round);
-            let then: Continuation = Box::new(move |keeper, done| {
-                keeper.write_page(&next, page + 1, live, failed_before | failed(&done));
+        if let Some((offset, bytes)) = update.pages.get(page) {
+            let next = Rc::clone(update);
+            let then: Continuation = Box::new(move |worker, done| {
+                worker.write_page(&next, page + 1, live, failed_before | failed(&done));
             });
-            return self.each(live, ImageArea::Metadata, |_| forced(*offset, bytes), then);
+            return self.each(live, ImageArea::Metadata, |_| fua_write(*offset, bytes), then);
         }
-        let next = Rc::clone(round);
+        let next = Rc::clone(update);
         let then: Continuation =
-            Box::new(move |keeper, done| keeper.noted(&next, live, failed_before | failed(&done)));
-        let superblocks = if round.superblocks.is_empty() { 0 } else { live };
-        self.each(superblocks, ImageArea::Metadata, |image| forced(0, &round.superblocks[image]), then);
+            Box::new(move |worker, done| worker.noted(&next, live, failed_before | failed(&done)));
+        let superblocks = if update.superblocks.is_empty() { 0 } else { live };
+        self.each(superblocks, ImageArea::Metadata, |image| fua_write(0, &update.superblocks[image]), then);
     }
 
-    fn noted(self: &Rc<Self>, round: &super::log::LogUpdate, went_to: ImageMask, failed: ImageMask) {
-        let away = {
+    fn noted(self: &Rc<Self>, update: &super::log::LogUpdate, targets: ImageMask, failed: ImageMask) {
+        let excluded = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
             if let Some(log) = &mut *log {
-                log.done(&mut state, round, failed);
+                log.done(&mut state, update, failed);
             }
-            !went_to & self.shared.there()
+            !targets & self.shared.there()
         };
         self.is_writing_log.set(false);
         self.shared.change(|_| ((), true));
-        if !round.superblocks.is_empty() {
+        if !update.superblocks.is_empty() {
             // Try to record the failure on a failed image too, because it may be the only image present at the next start.
-            let tell = |image: usize| {
-                Request::write(0, Bufs::from_iter([Buf::copy_of(&round.superblocks[image])]), true)
+            let write_superblock = |image: usize| {
+                Request::write(0, Bufs::from_iter([Buf::copy_of(&update.superblocks[image])]), true)
             };
-            self.each(away, ImageArea::Metadata, tell, Box::new(|_, _| {}));
+            self.each(excluded, ImageArea::Metadata, write_superblock, Box::new(|_, _| {}));
         }
         self.step();
     }
@@ -390,6 +390,6 @@ impl Drop for ResyncWorker {
 
 impl std::fmt::Debug for ResyncWorker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Keeper({} requests)", self.out.get())
+        write!(f, "ResyncWorker({} requests)", self.out.get())
     }
 }

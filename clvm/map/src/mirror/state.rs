@@ -96,9 +96,9 @@ pub(crate) struct MirrorState {
 }
 
 impl MirrorState {
-    pub fn new(standings: Vec<ImageState>, stale: RegionBitmap, regions: u32, has_log: bool) -> MirrorState {
+    pub fn new(image_states: Vec<ImageState>, stale: RegionBitmap, regions: u32, has_log: bool) -> MirrorState {
         MirrorState {
-            standings,
+            standings: image_states,
             regions,
             marked: if has_log { stale.clone() } else { RegionBitmap::new(regions, false) },
             stale,
@@ -119,8 +119,8 @@ impl MirrorState {
         }
     }
 
-    pub fn with(&self, standing: ImageState) -> ImageMask {
-        let all = self.standings.iter().enumerate().filter(|(_, s)| **s == standing);
+    pub fn with(&self, image_state: ImageState) -> ImageMask {
+        let all = self.standings.iter().enumerate().filter(|(_, s)| **s == image_state);
         all.fold(0, |mask, (image, _)| mask | 1 << image)
     }
 
@@ -136,43 +136,43 @@ impl MirrorState {
 
     /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
     pub fn readable_everywhere(&self) -> ImageMask {
-        let counts = self.with(ImageState::Counts);
-        match counts.count_ones() {
+        let in_sync = self.with(ImageState::Counts);
+        match in_sync.count_ones() {
             _ if self.stale.count() == 0 => self.live(),
-            1 => counts,
+            1 => in_sync,
             _ => 0,
         }
     }
 
     /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
     /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
-    pub fn begin_read(&mut self, place: &WriteRange) -> IoAdmission {
+    pub fn begin_read(&mut self, range: &WriteRange) -> IoAdmission {
         if self.with(ImageState::Counts).count_ones() < 2 {
-            return IoAdmission::Go(self.readable(place.regions.clone()));
+            return IoAdmission::Go(self.readable(range.regions.clone()));
         }
         let (mut waits, mut is_new) = (false, false);
-        for region in place.regions.clone().filter(|region| self.stale.get(*region)) {
+        for region in range.regions.clone().filter(|region| self.stale.get(*region)) {
             if !self.unreadable.get(region) {
                 waits = true;
                 is_new |= self.urgent.set(region, true);
             }
         }
         match (waits, is_new) {
-            (false, _) => IoAdmission::Go(self.readable(place.regions.clone())),
+            (false, _) => IoAdmission::Go(self.readable(range.regions.clone())),
             (_, true) => IoAdmission::Mark,
             (_, false) => IoAdmission::Wait,
         }
     }
 
-    pub fn begin(&mut self, place: &WriteRange) -> IoAdmission {
-        let WriteRange { bytes, regions } = place;
+    pub fn begin(&mut self, range: &WriteRange) -> IoAdmission {
+        let WriteRange { bytes, regions } = range;
         if let Some(error) = self.broken {
             return IoAdmission::Refused(error);
         }
         // Serialize overlapping writes, because the images could otherwise apply them in different orders.
-        let meets = |other: &WriteRange| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
+        let overlaps = |other: &WriteRange| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
         if self.regions_being_copied.iter().any(|region| regions.contains(region))
-            || self.under_way.iter().any(meets)
+            || self.under_way.iter().any(overlaps)
         {
             self.is_awaited = true;
             return IoAdmission::Wait;
@@ -189,27 +189,27 @@ impl MirrorState {
             }
         }
         regions.clone().for_each(|region| _ = self.touched.set(region, true));
-        self.under_way.push(place.clone());
+        self.under_way.push(range.clone());
         IoAdmission::Go(self.live())
     }
 
     /// Records that a write or flush has finished, and failed on the images in `failed`.
     pub fn end(
         &mut self,
-        place: &WriteRange,
-        went_to: ImageMask,
+        range: &WriteRange,
+        targets: ImageMask,
         failed: ImageMask,
         error: Option<IoError>,
     ) -> WriteCompletion {
-        let regions = &place.regions;
-        if let Some(at) = self.under_way.iter().position(|other| other == place) {
+        let regions = &range.regions;
+        if let Some(at) = self.under_way.iter().position(|other| other == range) {
             self.under_way.swap_remove(at);
         }
         for region in regions.clone() {
             self.touched.set(region, true);
             self.unreadable.set(region, false);
         }
-        if self.with(ImageState::Counts) & went_to & !failed == 0 {
+        if self.with(ImageState::Counts) & targets & !failed == 0 {
             // It is unknown which images have the write, so the regions must be resynced.
             regions.clone().for_each(|region| _ = self.stale.set(region, true));
             self.unflushed.retain(|region| !regions.contains(region));
@@ -232,8 +232,8 @@ impl MirrorState {
 
     /// Marks an image as failed, unless it is the last one in sync.
     pub fn fail(&mut self, image: usize) {
-        let (counts, one) = (self.with(ImageState::Counts), 1 << image);
-        if self.live() & one == 0 || counts == one {
+        let (in_sync, one) = (self.with(ImageState::Counts), 1 << image);
+        if self.live() & one == 0 || in_sync == one {
             return;
         }
         self.standings[image] = ImageState::Failed;
@@ -263,7 +263,7 @@ impl MirrorState {
 
     /// Whether a region has no writes in flight.
     pub fn is_quiet(&self, region: u32) -> bool {
-        !self.under_way.iter().any(|place| place.regions.contains(&region))
+        !self.under_way.iter().any(|range| range.regions.contains(&region))
     }
 
     /// Records that a region has been copied to all images, or could not be read.
@@ -314,10 +314,10 @@ impl MirrorState {
     /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
     /// because the marks record what an absent image has missed.
     pub fn idle(&mut self) -> Vec<u32> {
-        let is_whole = self.standings.iter().all(|standing| *standing == ImageState::Counts);
+        let all_in_sync = self.standings.iter().all(|image_state| *image_state == ImageState::Counts);
         let is_idle =
             |region: &u32| !self.stale.get(*region) && !self.touched.get(*region) && self.is_quiet(*region);
-        let idle = if is_whole { self.marked.iter().filter(is_idle).collect() } else { Vec::new() };
+        let idle = if all_in_sync { self.marked.iter().filter(is_idle).collect() } else { Vec::new() };
         self.touched = RegionBitmap::new(self.regions, false);
         idle
     }

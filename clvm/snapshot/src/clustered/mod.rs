@@ -4,7 +4,7 @@
 //!   store: │ node 1: records, slots │ node 2: records, slots │ ...      each area has one writer; all nodes read all areas
 //! ```
 //!
-//! The code calls the store `room`. Nodes need no lock or message per chunk, because they all follow two rules:
+//! Nodes need no lock or message per chunk, because they all follow two rules:
 //! 1. A node overwrites a chunk only once it knows that some node's record covers it. A record is written after the data that it
 //!    refers to.
 //! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no
@@ -70,16 +70,16 @@ impl SnapshotLayout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidationCause {
     /// This node's area is full.
-    #[error("more was overwritten than the snapshot has room for; `--room` gives it more")]
+    #[error("the snapshot store is full because too much data was overwritten; use `--room` to make it larger")]
     Full,
     /// The volume cannot be read.
-    #[error("the volume cannot be read: {0}")]
+    #[error("cannot read the volume: {0}")]
     Volume(IoError),
     /// I/O to the store failed.
-    #[error("the snapshot's room: {0}")]
+    #[error("I/O to the snapshot store failed: {0}")]
     Room(IoError),
     /// The saved chunk for this offset of the volume is corrupt.
-    #[error("somebody has written to the snapshot's room: the copy of byte {0} is damaged")]
+    #[error("the saved data for offset {0} is corrupt: something else has written to the snapshot store")]
     Damaged(u64),
 }
 
@@ -102,16 +102,16 @@ impl SavedChunkIndex {
     }
 
     /// Reads the new records of all areas except `own`.
-    fn catch_up(&mut self, own: Option<u32>, room: &mut StoreIoFn<'_>) -> Result<(), InvalidationCause> {
+    fn catch_up(&mut self, own: Option<u32>, store: &mut StoreIoFn<'_>) -> Result<(), InvalidationCause> {
         let layout = self.layout;
         for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != own) {
             'area: while *number < layout.slots() {
                 let len = RECORDS_AHEAD.min(layout.slots() - *number) as usize * RECORD_BYTES;
-                let blocks = room(StoreRequest::Read(layout.record_at(area, *number), len))
+                let blocks = store(StoreRequest::Read(layout.record_at(area, *number), len))
                     .map_err(InvalidationCause::Room)?;
                 for block in blocks.chunks(RECORD_BYTES) {
-                    let name = RecordId { snapshot: layout.snapshot, area, number: *number };
-                    let Some(entries) = record::decode(name, block) else { break 'area };
+                    let id = RecordId { snapshot: layout.snapshot, area, number: *number };
+                    let Some(entries) = record::decode(id, block) else { break 'area };
                     self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
                     *number += 1;
                 }
@@ -130,7 +130,7 @@ impl SavedChunkIndex {
         area: u32,
         chunks: &[u64],
         volume: &mut StoreIoFn<'_>,
-        room: &mut StoreIoFn<'_>,
+        store: &mut StoreIoFn<'_>,
     ) -> Result<(), InvalidationCause> {
         let layout = self.layout;
         let wanted: Vec<u64> =
@@ -146,7 +146,7 @@ impl SavedChunkIndex {
                 volume(StoreRequest::Read(run[0] * CHUNK_BYTES, len)).map_err(InvalidationCause::Volume)?,
             ));
         }
-        self.catch_up(Some(area), room)?;
+        self.catch_up(Some(area), store)?;
         let read = runs.iter().flat_map(|(first, bytes)| (*first..).zip(bytes.chunks(CHUNK_BYTES as usize)));
         let (mut entries, mut content, mut next) = (Vec::new(), Vec::new(), self.slots);
         for (chunk, bytes) in read.filter(|(chunk, _)| !self.chunks.contains_key(chunk)) {
@@ -166,11 +166,11 @@ impl SavedChunkIndex {
             return Err(InvalidationCause::Full);
         }
         if !content.is_empty() {
-            room(StoreRequest::Write(layout.slot_at(area, self.slots), &content))
+            store(StoreRequest::Write(layout.slot_at(area, self.slots), &content))
                 .map_err(InvalidationCause::Room)?;
         }
         let block = record::encode(RecordId { snapshot: layout.snapshot, area, number }, &entries);
-        room(StoreRequest::Write(layout.record_at(area, number), &block)).map_err(InvalidationCause::Room)?;
+        store(StoreRequest::Write(layout.record_at(area, number), &block)).map_err(InvalidationCause::Room)?;
         (self.records[area as usize], self.slots) = (number + 1, next);
         self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
         Ok(())
@@ -190,15 +190,15 @@ impl SavedChunkIndex {
         at: u64,
         len: usize,
         volume: &mut StoreIoFn<'_>,
-        room: &mut StoreIoFn<'_>,
+        store: &mut StoreIoFn<'_>,
     ) -> Result<Buf, InvalidationCause> {
         let mut piece = volume(StoreRequest::Read(at, len)).map_err(InvalidationCause::Volume)?;
-        self.catch_up(None, room)?;
+        self.catch_up(None, store)?;
         for (chunk, bytes) in (at / CHUNK_BYTES..).zip(piece.chunks_mut(CHUNK_BYTES as usize)) {
             let Some(&(area, entry)) = self.chunks.get(&chunk) else { continue };
             match entry.slot {
                 Some(slot) => {
-                    let old = room(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
+                    let old = store(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
                     bytes.copy_from_slice(&old.map_err(InvalidationCause::Room)?[..bytes.len()]);
                 }
                 None => bytes.fill(0),

@@ -32,15 +32,15 @@ pub struct SavedChunk {
     pub crc: u32,
 }
 
-fn head(name: RecordId, count: u32) -> Vec<u8> {
-    let RecordId { snapshot, area, number } = name;
+fn head(id: RecordId, count: u32) -> Vec<u8> {
+    let RecordId { snapshot, area, number } = id;
     let [version, count, area, number] = [VERSION, count, area, number].map(u32::to_le_bytes);
     [&MAGIC[..], &version, &count, &snapshot.to_le_bytes(), &area, &number].concat()
 }
 
 /// Encodes a record with at most [`BATCH_MAX`] entries.
-pub fn encode(name: RecordId, entries: &[SavedChunk]) -> Vec<u8> {
-    let mut block = head(name, entries.len() as u32);
+pub fn encode(id: RecordId, entries: &[SavedChunk]) -> Vec<u8> {
+    let mut block = head(id, entries.len() as u32);
     for entry in entries {
         block.extend(entry.chunk.to_le_bytes());
         block.extend(entry.slot.unwrap_or(NO_SLOT).to_le_bytes());
@@ -52,11 +52,11 @@ pub fn encode(name: RecordId, entries: &[SavedChunk]) -> Vec<u8> {
 }
 
 /// Decodes a record. Returns `None` if it has not been written, or only in part.
-pub fn decode(name: RecordId, block: &[u8]) -> Option<Vec<SavedChunk>> {
+pub fn decode(id: RecordId, block: &[u8]) -> Option<Vec<SavedChunk>> {
     let (body, crc) = block.split_last_chunk()?;
-    let (said, entries) = body.split_at_checked(HEAD_BYTES)?;
-    let count = u32::from_le_bytes(*said[12..].first_chunk()?);
-    if said != head(name, count)
+    let (header, entries) = body.split_at_checked(HEAD_BYTES)?;
+    let count = u32::from_le_bytes(*header[12..].first_chunk()?);
+    if header != head(id, count)
         || count as usize > BATCH_MAX
         || crc32c::crc32c(body) != u32::from_le_bytes(*crc)
     {
@@ -73,12 +73,12 @@ pub fn decode(name: RecordId, block: &[u8]) -> Option<Vec<SavedChunk>> {
 /// Fuzzes the record decoder, both with raw bytes and with a valid ID and checksum.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
-    let name = RecordId { snapshot: 1, area: 2, number: 3 };
-    drop(decode(name, bytes));
+    let id = RecordId { snapshot: 1, area: 2, number: 3 };
+    drop(decode(id, bytes));
     let Some((count, rest)) = bytes.split_first() else { return };
-    let mut block = [&head(name, (*count).into()), rest].concat();
+    let mut block = [&head(id, (*count).into()), rest].concat();
     block.extend(crc32c::crc32c(&block).to_le_bytes());
-    if let Some(entries) = decode(name, &block) {
-        assert_eq!(decode(name, &encode(name, &entries)), Some(entries));
+    if let Some(entries) = decode(id, &block) {
+        assert_eq!(decode(id, &encode(id, &entries)), Some(entries));
     }
 }
