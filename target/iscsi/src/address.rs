@@ -30,24 +30,24 @@ pub struct TargetAddress {
 
 /// Why a string is not a TargetAddress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}: a TargetAddress is host[:port][,portal group tag], with an IPv6 address in brackets")]
+#[error("invalid TargetAddress ({0}): expected host[:port][,portal group tag], with an IPv6 address in brackets")]
 pub struct AddressError(pub &'static str);
 
 impl TargetAddress {
     /// The TargetAddress of a socket address in a portal group.
-    pub fn of(at: SocketAddr, group: Option<u16>) -> Self {
-        TargetAddress { host: Host::Ip(at.ip()), port: at.port(), group }
+    pub fn of(address: SocketAddr, group: Option<u16>) -> Self {
+        TargetAddress { host: Host::Ip(address.ip()), port: address.port(), group }
     }
 
     /// Parses a TargetAddress.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
-        let (place, group) = match text.rsplit_once(',') {
-            Some((place, group)) => (place, Some(number(group, "bad portal group tag")?)),
+        let (portal, group) = match text.rsplit_once(',') {
+            Some((portal, group)) => (portal, Some(number(group, "bad portal group tag")?)),
             None => (text, None),
         };
-        if let Some(inside) = place.strip_prefix('[') {
-            let Some((ip, rest)) = inside.split_once(']') else {
-                return Err(AddressError("no closing bracket"));
+        if let Some(bracketed) = portal.strip_prefix('[') {
+            let Some((ip, rest)) = bracketed.split_once(']') else {
+                return Err(AddressError("missing closing bracket"));
             };
             let ip = ip.parse().map_err(|_| AddressError("bad IPv6 address"))?;
             let port = match rest.strip_prefix(':') {
@@ -57,9 +57,9 @@ impl TargetAddress {
             };
             return Ok(TargetAddress { host: Host::Ip(IpAddr::V6(ip)), port, group });
         }
-        let (host, port) = match place.split_once(':') {
+        let (host, port) = match portal.split_once(':') {
             Some((host, port)) => (host, number(port, "bad port")?),
-            None => (place, PORT),
+            None => (portal, PORT),
         };
         Ok(TargetAddress { host: host_of(host)?, port, group })
     }
@@ -107,8 +107,8 @@ mod tests {
         {
             assert_eq!(TargetAddress::parse(short).unwrap().to_string(), full);
         }
-        let at = "[fe80::1]:3260".parse().unwrap();
-        assert_eq!(TargetAddress::of(at, Some(3)).to_string(), "[fe80::1]:3260,3");
+        let address = "[fe80::1]:3260".parse().unwrap();
+        assert_eq!(TargetAddress::of(address, Some(3)).to_string(), "[fe80::1]:3260,3");
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl fmt::Debug for Account {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// The two sides have no method in common.
-    #[error("AuthMethod={theirs}: {ours} is required here")]
+    #[error("no common authentication method: the peer sent AuthMethod={theirs}, but {ours} is required")]
     NoMethod {
         /// The methods that the peer accepts.
         theirs: String,
@@ -144,7 +144,7 @@ pub enum AuthError {
         ours: &'static str,
     },
     /// The two sides have no algorithm in common.
-    #[error("CHAP_A={theirs}: one of {ours} is required here")]
+    #[error("no common CHAP algorithm: the peer sent CHAP_A={theirs}, but one of {ours} is required")]
     NoAlgorithm {
         /// The algorithms that the peer accepts.
         theirs: String,
@@ -152,25 +152,25 @@ pub enum AuthError {
         ours: String,
     },
     /// The user or the secret is wrong. The error does not reveal which.
-    #[error("user {0:?} or its secret is wrong")]
+    #[error("CHAP authentication failed for user {0:?}: unknown user or wrong secret")]
     Refused(String),
     /// The peer reflected this side's challenge.
-    #[error("the peer's challenge is the one that this side sent (reflection, RFC 7143 9.2.1)")]
+    #[error("the peer reflected the local CHAP challenge (RFC 7143 9.2.1)")]
     Reflected,
     /// Both directions use the same secret.
-    #[error("the same secret serves both directions; RFC 7143 9.2.1 asks for two")]
+    #[error("the same CHAP secret is used in both directions; RFC 7143 9.2.1 requires different secrets")]
     SameSecret,
     /// The initiator asked for mutual authentication, but there is no outgoing account.
-    #[error("the initiator asks the target to authenticate, and there is no outgoing account")]
+    #[error("the initiator requested mutual CHAP, but the target has no outgoing account")]
     NoOutgoingAccount,
     /// A required key is missing.
     #[error("{} is missing", .0.name())]
     Missing(Key),
     /// A key is not allowed in this step.
-    #[error("{} is out of turn", .0.name())]
+    #[error("{} is not allowed in this authentication step", .0.name())]
     Unexpected(Key),
     /// A key has an invalid value.
-    #[error("the value of {} is not {expected}", key.name())]
+    #[error("invalid value for {}: expected {expected}", key.name())]
     BadValue {
         /// The key.
         key: Key,
@@ -178,7 +178,7 @@ pub enum AuthError {
         expected: &'static str,
     },
     /// A step was attempted after authentication had ended.
-    #[error("authentication is over")]
+    #[error("authentication has already ended")]
     Over,
 }
 
@@ -416,8 +416,8 @@ impl TargetAuth {
                 secret = &account.secret;
             }
         }
-        let right = challenge.is_matching_response(secret, response);
-        if bool::from(known & right) { Ok(secret) } else { Err(AuthError::Refused(user.to_owned())) }
+        let is_valid = challenge.is_matching_response(secret, response);
+        if bool::from(known & is_valid) { Ok(secret) } else { Err(AuthError::Refused(user.to_owned())) }
     }
 }
 

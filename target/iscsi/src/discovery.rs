@@ -39,7 +39,7 @@ pub enum InvalidEntry {
         error: AddressError,
     },
     /// An address before any name.
-    #[error("address {0:?} before any target")]
+    #[error("TargetAddress {0:?} precedes the first TargetName")]
     NoName(String),
 }
 
@@ -57,18 +57,18 @@ pub fn write_record<'a>(
 
 /// Parses all records, ignoring other keys.
 pub fn parse_records(text: &Text) -> SendTargetsResponse {
-    let mut answer = SendTargetsResponse::default();
-    let mut at = None;
+    let mut response = SendTargetsResponse::default();
+    let mut record = None;
     for (key, value) in text.iter() {
         match key {
             "TargetName" => {
-                answer.end(at.take());
+                response.end(record.take());
                 match IscsiName::parse(value) {
-                    Ok(name) => at = Some(PartialRecord { name, addresses: Vec::new(), any: false }),
-                    Err(e) => answer.left_out.push(InvalidEntry::Name(value.to_owned(), e)),
+                    Ok(name) => record = Some(PartialRecord { name, addresses: Vec::new(), any: false }),
+                    Err(e) => response.left_out.push(InvalidEntry::Name(value.to_owned(), e)),
                 }
             }
-            "TargetAddress" => match (&mut at, TargetAddress::parse(value)) {
+            "TargetAddress" => match (&mut record, TargetAddress::parse(value)) {
                 (Some(entry), Ok(address)) => {
                     entry.any = true;
                     entry.addresses.push(address);
@@ -76,17 +76,17 @@ pub fn parse_records(text: &Text) -> SendTargetsResponse {
                 (Some(entry), Err(error)) => {
                     entry.any = true;
                     let (name, address) = (entry.name.clone(), value.to_owned());
-                    answer.left_out.push(InvalidEntry::Address { name, address, error });
+                    response.left_out.push(InvalidEntry::Address { name, address, error });
                 }
                 // The addresses of a skipped name are skipped with it.
-                (None, _) if !answer.left_out.is_empty() => {}
-                (None, _) => answer.left_out.push(InvalidEntry::NoName(value.to_owned())),
+                (None, _) if !response.left_out.is_empty() => {}
+                (None, _) => response.left_out.push(InvalidEntry::NoName(value.to_owned())),
             },
             _ => {}
         }
     }
-    answer.end(at);
-    answer
+    response.end(record);
+    response
 }
 
 /// A target whose addresses are being parsed.
@@ -132,22 +132,22 @@ mod tests {
 
     #[test]
     fn malformed_entry_does_not_affect_other_records() {
-        let found = |odd: &str| {
+        let found = |prefix: &str| {
             let bytes = format!(
-                "{odd}\0TargetName=iqn.2001-04.com.example:Good\0TargetAddress=10.0.0.1:3260,1\0\
+                "{prefix}\0TargetName=iqn.2001-04.com.example:Good\0TargetAddress=10.0.0.1:3260,1\0\
                  TargetAddress=[fe80::1%enp0s9]:3260,1\0"
             );
-            let answer = parse_records(&text(bytes.as_bytes()));
-            let names: Vec<String> = answer.records.iter().map(|r| r.name.to_string()).collect();
+            let response = parse_records(&text(bytes.as_bytes()));
+            let names: Vec<String> = response.records.iter().map(|r| r.name.to_string()).collect();
             assert_eq!(names.last().unwrap(), "iqn.2001-04.com.example:Good");
-            assert_eq!(answer.records.last().unwrap().addresses.len(), 1);
-            let why: Vec<String> = answer.left_out.iter().map(InvalidEntry::to_string).collect();
-            assert!(why.last().unwrap().contains("%enp0s9"), "{why:?}");
-            (names.len() - 1, why.len() - 1)
+            assert_eq!(response.records.last().unwrap().addresses.len(), 1);
+            let errors: Vec<String> = response.left_out.iter().map(InvalidEntry::to_string).collect();
+            assert!(errors.last().unwrap().contains("%enp0s9"), "{errors:?}");
+            (names.len() - 1, errors.len() - 1)
         };
         assert_eq!(found("TargetAddress=10.0.0.1:3260,1"), (0, 1), "an address before any name");
-        assert_eq!(found("TargetName=disk 1"), (1, 0), "a name of no form");
-        assert_eq!(found("TargetName=a\nb\0TargetAddress=10.0.0.1:3260,1"), (0, 1), "no name at all");
-        assert_eq!(found("TargetName=a\0TargetAddress=::1"), (0, 1), "nowhere else either");
+        assert_eq!(found("TargetName=disk 1"), (1, 0), "a nonstandard name");
+        assert_eq!(found("TargetName=a\nb\0TargetAddress=10.0.0.1:3260,1"), (0, 1), "an invalid name");
+        assert_eq!(found("TargetName=a\0TargetAddress=::1"), (0, 1), "a target whose only address is invalid");
     }
 }

@@ -18,10 +18,10 @@ pub struct IscsiName(Box<str>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Empty, or too long.
-    #[error("an iSCSI name has 1 to {NAME_BYTES_MAX} bytes, this has {0}")]
+    #[error("an iSCSI name must be 1 to {NAME_BYTES_MAX} bytes long, not {0}")]
     Length(usize),
     /// The name contains an invisible character.
-    #[error("{0:?} must not be in an iSCSI name (RFC 3722)")]
+    #[error("character {0:?} is not allowed in an iSCSI name (RFC 3722)")]
     Character(char),
 }
 
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn nonstandard_real_world_names_are_accepted() {
-        for odd in [
+        for nonstandard in [
             "iqn.2008-11.org.linux-kvm:Windows Server 2019",
             "iqn.2008-11.org.linux-kvm:vm(1)",
             "iqn.localhost.hostid.7f000001",
@@ -128,7 +128,7 @@ mod tests {
             "iqn.2007-10.com.github:sahlberg:my_disk",
             "host1",
         ] {
-            assert_eq!(name(odd).as_str(), odd);
+            assert_eq!(name(nonstandard).as_str(), nonstandard);
         }
         let longest = "a".repeat(NAME_BYTES_MAX);
         assert!(IscsiName::parse(&longest).is_ok());

@@ -298,7 +298,7 @@ impl SessionParams {
             Key::DataSequenceInOrder => self.data_sequence_in_order = v != 0,
             Key::ErrorRecoveryLevel => self.error_recovery_level = v as u8,
             Key::ProtocolLevel => self.protocol_level = v as u8,
-            _ => debug_assert!(false, "{key:?} is not a number of a session"),
+            _ => debug_assert!(false, "{key:?} is not a numeric session parameter"),
         }
     }
 }
@@ -373,7 +373,7 @@ impl Default for NegotiationSettings {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// No such setting.
-    #[error("{0} is not a parameter that can be set")]
+    #[error("{0} is not a configurable parameter")]
     Unknown(String),
     /// A value out of range.
     #[error("{key}={value}: {expected}")]
@@ -390,8 +390,8 @@ pub enum SettingError {
 impl NegotiationSettings {
     /// The keys that [`NegotiationSettings::set`] and [`NegotiationSettings::get`] know.
     pub fn keys() -> impl Iterator<Item = Key> {
-        let some = NegotiationSettings::default();
-        Key::ALL.iter().copied().filter(move |&key| some.get(key).is_some())
+        let defaults = NegotiationSettings::default();
+        Key::ALL.iter().copied().filter(move |&key| defaults.get(key).is_some())
     }
 
     /// The value of `key` that is used in a negotiation, after capping.
@@ -419,20 +419,20 @@ impl NegotiationSettings {
             let number = value::number(text).and_then(|n| u32::try_from(n).ok());
             number
                 .filter(|n| (low..=high).contains(n))
-                .ok_or_else(|| bad(format!("a number from {low} to {high} is right")))
+                .ok_or_else(|| bad(format!("expected a number from {low} to {high}")))
         };
         match (key, key.rule()) {
             (Key::HeaderDigest, _) => self.header_digest = elements(text).ok_or_else(|| bad(digests()))?,
             (Key::DataDigest, _) => self.data_digest = elements(text).ok_or_else(|| bad(digests()))?,
             (Key::TaskReporting, _) => {
-                let expected = || bad("a list of RFC3720, ResponseFence and FastAbort is right".into());
+                let expected = || bad("expected a list of RFC3720, ResponseFence and FastAbort".into());
                 self.task_reporting = elements(text).ok_or_else(expected)?;
             }
             (Key::MaxRecvDataSegmentLength, _) => {
                 self.max_recv_len = in_range(LEN_MIN, LEN_MAX)?;
             }
             (_, NegotiationRule::And | NegotiationRule::Or) => {
-                let on = value::boolean(text).ok_or_else(|| bad("Yes or No is right".into()))?;
+                let on = value::boolean(text).ok_or_else(|| bad("expected Yes or No".into()))?;
                 self.session.set(key, on.into());
             }
             (_, NegotiationRule::Min(low, high) | NegotiationRule::Max(low, high)) => {
@@ -459,7 +459,7 @@ impl NegotiationSettings {
 }
 
 fn digests() -> String {
-    "None, CRC32C, or a list of both is right".into()
+    "expected None, CRC32C, or a list of both".into()
 }
 
 /// Parses a list whose elements must all be known and distinct.
@@ -513,7 +513,7 @@ mod tests {
             assert_eq!(settings.get(Key::parse(key).unwrap()).as_deref(), Some(text));
         }
         assert_eq!(NegotiationSettings::keys().count(), 16);
-        assert_eq!(settings.wanted(Key::MaxConnections), Some(8), "what the daemon's limits allow");
+        assert_eq!(settings.wanted(Key::MaxConnections), Some(8), "capped at the daemon's limit");
         settings.set("MaxRecvDataSegmentLength", "1048576").unwrap();
         assert_eq!(settings.recv_len(), RECV_DATA_SEGMENT_MAX);
         settings.set("FirstBurstLength", "1048576").unwrap();

@@ -75,6 +75,6 @@ mod tests {
         }
         assert!(!Serial(2).within(first, last));
         assert!(!Serial(0xffff_fffd).within(first, last));
-        assert!(!Serial(7).within(Serial(7), Serial(6)), "a closed window takes nothing");
+        assert!(!Serial(7).within(Serial(7), Serial(6)), "a closed window contains no number");
     }
 }

@@ -43,12 +43,12 @@ impl StagingBuffer {
     }
 
     /// Lends out the free space for the next receive. Return it with [`StagingBuffer::give_back`].
-    pub fn room(&mut self, pool: &Pool, beside_direct: bool) -> Buf {
-        let have = self.end - self.start;
-        let want =
-            if self.busy || have > QUIET_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { QUIET_BUFFER_BYTES };
+    pub fn room(&mut self, pool: &Pool, with_direct_buffer: bool) -> Buf {
+        let buffered = self.end - self.start;
+        let capacity =
+            if self.busy || buffered > QUIET_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { QUIET_BUFFER_BYTES };
         let mut buf = match self.buf.take() {
-            Some(mut b) if b.capacity() == want || have > want => {
+            Some(mut b) if b.capacity() == capacity || buffered > capacity => {
                 b.widen();
                 if self.start > 0 {
                     b.copy_within(self.start..self.end, 0);
@@ -56,27 +56,27 @@ impl StagingBuffer {
                 b
             }
             old => {
-                let mut b = pool.get(want);
+                let mut b = pool.get(capacity);
                 b.widen();
                 if let Some(old) = old {
-                    b[..have].copy_from_slice(&old[self.start..self.end]);
+                    b[..buffered].copy_from_slice(&old[self.start..self.end]);
                 }
                 b
             }
         };
-        (self.start, self.end) = (0, have);
-        let end = if beside_direct { buf.len().min(have + QUIET_BUFFER_BYTES) } else { buf.len() };
-        buf.narrow(have..end);
+        (self.start, self.end) = (0, buffered);
+        let end = if with_direct_buffer { buf.len().min(buffered + QUIET_BUFFER_BYTES) } else { buf.len() };
+        buf.narrow(buffered..end);
         buf
     }
 
     /// Takes the buffer back with `n` received bytes. If `alone` is set, the receive used no other buffer, so `n` determines the
     /// next buffer's size.
     pub fn give_back(&mut self, mut buf: Buf, n: usize, alone: bool) {
-        let room = buf.len();
-        let n = n.min(room);
+        let space = buf.len();
+        let n = n.min(space);
         if alone {
-            self.adapt_to_receive_size(n, room);
+            self.adapt_to_receive_size(n, space);
         }
         buf.widen();
         self.end = (self.end + n).min(buf.len());
@@ -86,14 +86,14 @@ impl StagingBuffer {
     /// Appends bytes that were received elsewhere. They must fit into a staging buffer.
     pub fn put(&mut self, pool: &Pool, bytes: &[u8]) {
         for piece in bytes.chunks(QUIET_BUFFER_BYTES / 2) {
-            let mut room = self.room(pool, false);
-            room[..piece.len()].copy_from_slice(piece);
-            self.give_back(room, piece.len(), false);
+            let mut space = self.room(pool, false);
+            space[..piece.len()].copy_from_slice(piece);
+            self.give_back(space, piece.len(), false);
         }
     }
 
-    fn adapt_to_receive_size(&mut self, n: usize, room: usize) {
-        if n == room {
+    fn adapt_to_receive_size(&mut self, n: usize, space: usize) {
+        if n == space {
             (self.busy, self.small) = (true, 0);
         } else if n < QUIET_BUFFER_BYTES / 2 {
             self.small = self.small.saturating_add(1);
@@ -116,17 +116,17 @@ mod tests {
         let mut staging = StagingBuffer::default();
         let (mut next_in, mut next_out) = (0u8, 0u8);
         let mut sizes = std::collections::BTreeSet::new();
-        for turn in 0..400usize {
-            let mut room = staging.room(&pool, turn % 7 == 0);
-            assert!(!room.is_empty());
-            let n = if turn / 50 % 2 == 0 { room.len() } else { room.len().min(turn % 90 + 1) };
-            for b in &mut room[..n] {
+        for round in 0..400usize {
+            let mut space = staging.room(&pool, round % 7 == 0);
+            assert!(!space.is_empty());
+            let n = if round / 50 % 2 == 0 { space.len() } else { space.len().min(round % 90 + 1) };
+            for b in &mut space[..n] {
                 *b = next_in;
                 next_in = next_in.wrapping_add(1);
             }
-            staging.give_back(room, n, turn % 7 != 0);
+            staging.give_back(space, n, round % 7 != 0);
             sizes.insert(staging.held_bytes());
-            let leave = staging.bytes().len().min(turn % 48);
+            let leave = staging.bytes().len().min(round % 48);
             let used = staging.bytes().len() - leave;
             for &b in &staging.bytes()[..used] {
                 assert_eq!(b, next_out);

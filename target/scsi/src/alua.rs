@@ -397,14 +397,14 @@ mod tests {
         let row = |cdb: &[u8]| states.map(|s| s.admit(cdb).is_ok());
         assert_eq!(row(&[0x12, 0]), [true; 5], "INQUIRY");
         assert_eq!(row(&[0xa3, 0x0a]), [true; 5], "REPORT TARGET PORT GROUPS");
-        assert_eq!(row(&[0xa3, 0x2a]), [true; 5], "and with the extended header");
+        assert_eq!(row(&[0xa3, 0x2a]), [true; 5], "REPORT TARGET PORT GROUPS with the extended header");
         assert_eq!(row(&[0xa4, 0x0a]), [true, true, true, true, false], "SET TARGET PORT GROUPS");
         assert_eq!(row(&[0x5f, 0]), [true, true, true, false, false], "PERSISTENT RESERVE OUT");
         for cdb in [[0x00, 0], [0x28, 0], [0x2a, 0], [0x25, 0], [0x9e, 0x10], [0x16, 0]] {
             assert_eq!(row(&cdb), [true, true, false, false, false], "{cdb:02x?}");
         }
-        let why = states.map(|s| s.admit(&[0x00]).err().map(|e| (e.key, e.asc.0)));
+        let senses = states.map(|s| s.admit(&[0x00]).err().map(|e| (e.key, e.asc.0)));
         let not_ready = |asc| Some((SenseKey::NotReady, asc));
-        assert_eq!(why, [None, None, not_ready(0x040b), not_ready(0x040c), not_ready(0x040a)]);
+        assert_eq!(senses, [None, None, not_ready(0x040b), not_ready(0x040c), not_ready(0x040a)]);
     }
 }

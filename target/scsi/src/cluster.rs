@@ -37,7 +37,7 @@ pub trait LunCluster: Send + Sync + std::fmt::Debug {
     /// The current time. Unlike [`StepContext::now`], it includes any time for which the calling thread has just been paused.
     fn now(&self) -> Mono;
     /// Submits a request. Its [`VerdictCallback`] is called once.
-    fn ask(&self, wish: ClusterRequest);
+    fn ask(&self, request: ClusterRequest);
 }
 
 /// The result of a request to the cluster.
@@ -112,15 +112,15 @@ impl ClusterLink {
     pub(crate) fn ask(
         &self,
         wake: Waker,
-        wish: impl FnOnce(VerdictCallback) -> ClusterRequest,
+        request: impl FnOnce(VerdictCallback) -> ClusterRequest,
     ) -> PendingVerdict {
-        let asked = PendingVerdict::default();
-        let told = Arc::clone(&asked.0);
-        self.cluster.ask(wish(Box::new(move |verdict| {
-            told.get_or_init(|| verdict);
+        let pending = PendingVerdict::default();
+        let slot = Arc::clone(&pending.0);
+        self.cluster.ask(request(Box::new(move |verdict| {
+            slot.get_or_init(|| verdict);
             wake();
         })));
-        asked
+        pending
     }
 
     /// Returns an unused number for [`ClusterRequest::Lock`].
@@ -160,36 +160,36 @@ pub(crate) enum ClusterWait {
 impl ClusterWait {
     /// Returns the input to step the task with, or the step to take instead.
     pub(crate) fn before(
-        tether: &mut Option<Box<ClusterWait>>,
-        tie: &ClusterLink,
+        wait: &mut Option<Box<ClusterWait>>,
+        link: &ClusterLink,
         cx: &StepContext<'_>,
         input: TaskInput,
     ) -> Result<TaskInput, TaskStep> {
-        let input = match tether.take().map(|tether| *tether) {
+        let input = match wait.take().map(|wait| *wait) {
             None => input,
             Some(ClusterWait::Parked(input)) => input,
-            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.stay(tether, TaskStep::Wait)),
-            Some(ClusterWait::Kept(None)) => return Err(ClusterWait::keep(tether, tie, cx)),
-            Some(ClusterWait::Kept(Some(asked))) => match asked.verdict() {
-                None => return Err(ClusterWait::Kept(Some(asked)).stay(tether, TaskStep::Wait)),
+            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.stay(wait, TaskStep::Wait)),
+            Some(ClusterWait::Kept(None)) => return Err(ClusterWait::keep(wait, link, cx)),
+            Some(ClusterWait::Kept(Some(pending))) => match pending.verdict() {
+                None => return Err(ClusterWait::Kept(Some(pending)).stay(wait, TaskStep::Wait)),
                 Some(ClusterVerdict::Agreed) => TaskInput::Persisted(Ok(())),
                 Some(ClusterVerdict::Full) => TaskInput::Persisted(Err(IoErrorKind::NoSpace.into())),
-                Some(ClusterVerdict::Again) => return Err(ClusterWait::Kept(None).stay(tether, again(cx))),
+                Some(ClusterVerdict::Again) => return Err(ClusterWait::Kept(None).stay(wait, again(cx))),
             },
         };
-        if !tie.cluster.serves() {
-            return Err(ClusterWait::Parked(input).stay(tether, again(cx)));
+        if !link.cluster.serves() {
+            return Err(ClusterWait::Parked(input).stay(wait, again(cx)));
         }
         match &input {
-            TaskInput::Io { result: Ok(()), .. } => tie.set_usable(true),
+            TaskInput::Io { result: Ok(()), .. } => link.set_usable(true),
             // If another path exists, report the error. Otherwise the LUN is about to fail over, and an error would make the
             // initiator stop using it.
             TaskInput::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
-                if !tie.is_shared {
-                    tie.cluster.ask(ClusterRequest::Cut);
-                    return Err(ClusterWait::Cut.stay(tether, TaskStep::Wait));
+                if !link.is_shared {
+                    link.cluster.ask(ClusterRequest::Cut);
+                    return Err(ClusterWait::Cut.stay(wait, TaskStep::Wait));
                 }
-                tie.set_usable(false);
+                link.set_usable(false);
             }
             _ => {}
         }
@@ -198,15 +198,15 @@ impl ClusterWait {
 
     /// Replaces [`TaskStep::Persist`] for a clustered LUN.
     pub(crate) fn keep(
-        tether: &mut Option<Box<ClusterWait>>,
-        tie: &ClusterLink,
+        wait: &mut Option<Box<ClusterWait>>,
+        link: &ClusterLink,
         cx: &StepContext<'_>,
     ) -> TaskStep {
-        ClusterWait::Kept(Some(tie.ask((cx.waker)(), ClusterRequest::Keep))).stay(tether, TaskStep::Wait)
+        ClusterWait::Kept(Some(link.ask((cx.waker)(), ClusterRequest::Keep))).stay(wait, TaskStep::Wait)
     }
 
-    fn stay(self, tether: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
-        *tether = Some(Box::new(self));
+    fn stay(self, wait: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
+        *wait = Some(Box::new(self));
         step
     }
 }
@@ -227,10 +227,10 @@ pub(crate) struct ClusterRangeLock {
 impl ClusterRangeLock {
     /// Requests the lock, whose verdict calls `wake`. Returns `None` if the LUN is not shared with other nodes.
     pub(crate) fn ask(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>, wake: Waker) -> Option<Self> {
-        let tie = unit.shared_link()?;
-        let number = tie.next_lock();
-        let asked = tie.ask(wake, |answer| ClusterRequest::Lock(number, bytes, answer));
-        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
+        let link = unit.shared_link()?;
+        let number = link.next_lock();
+        let pending = link.ask(wake, |callback| ClusterRequest::Lock(number, bytes, callback));
+        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked: pending })
     }
 
     /// Whether the cluster has refused the lock, which can be requested again.
@@ -280,7 +280,7 @@ impl LogicalUnit {
 
     /// Whether the LUN's commands are currently executed.
     pub fn is_served(&self) -> bool {
-        self.tie.get().is_none_or(|tie| tie.cluster.serves())
+        self.tie.get().is_none_or(|link| link.cluster.serves())
     }
 
     /// Whether the cluster persists the LUN's state.
@@ -296,12 +296,12 @@ impl LogicalUnit {
 
     #[inline]
     pub(crate) fn shared_link(&self) -> Option<&ClusterLink> {
-        self.tie.get().filter(|tie| tie.is_shared)
+        self.tie.get().filter(|link| link.is_shared)
     }
 
     /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.
-    pub fn ask(&self, wish: ClusterRequest) -> bool {
-        self.tie.get().map(|tie| tie.cluster.ask(wish)).is_some()
+    pub fn ask(&self, request: ClusterRequest) -> bool {
+        self.tie.get().map(|link| link.cluster.ask(request)).is_some()
     }
 
     /// The state to persist, apart from reservations.
@@ -317,11 +317,11 @@ impl LogicalUnit {
         }
     }
 
-    /// Adopts the state that another node left, before the first command. `place` is this node's index, which distinguishes its
+    /// Adopts the state that another node left, before the first command. `node_index` is this node's index, which distinguishes its
     /// ports from those of other nodes.
-    pub fn adopt(&self, settings: LunSettings, place: u16) {
+    pub fn adopt(&self, settings: LunSettings, node_index: u16) {
         let mut state = self.lock();
-        state.defaults.place = place;
+        state.defaults.place = node_index;
         let configured = state.defaults.clone();
         state.config = LuConfig {
             write_cache: settings.write_cache.unwrap_or(configured.write_cache),
@@ -332,7 +332,7 @@ impl LogicalUnit {
         self.set_write_through(!state.config.write_cache);
         *state.reservations.activity_lock() =
             settings.interrupted.map_or(SanitizeState::Idle, SanitizeState::from);
-        state.reservations.lock().set_node_index(place);
+        state.reservations.lock().set_node_index(node_index);
         drop(state);
         self.renewed();
         self.moved();
@@ -340,20 +340,20 @@ impl LogicalUnit {
 
     /// Reports that the LUN's device was reopened.
     pub fn renewed(&self) {
-        self.tie.get().into_iter().for_each(|tie| tie.set_usable(true));
+        self.tie.get().into_iter().for_each(|link| link.set_usable(true));
     }
 
     /// This node's path to the LUN.
     pub fn path(&self) -> NodePath {
-        let is_usable = self.tie.get().is_none_or(|tie| tie.is_usable.load(Ordering::Acquire));
+        let is_usable = self.tie.get().is_none_or(|link| link.is_usable.load(Ordering::Acquire));
         let state = self.lock();
         NodePath { groups: state.alua.groups(), is_usable: is_usable && state.loaded().is_ok() }
     }
 
     /// Sets the paths of all nodes, ordered by node index. A change raises a unit attention.
     pub fn set_paths(&self, paths: &[NodePath]) {
-        let numbered = (0..).zip(paths).flat_map(|(place, path)| {
-            path.groups.iter().map(move |&group| (crate::config::port_number(place, group), path.is_usable))
+        let numbered = (0..).zip(paths).flat_map(|(node_index, path)| {
+            path.groups.iter().map(move |&group| (crate::config::port_number(node_index, group), path.is_usable))
         });
         let ports: Vec<(u16, bool)> = numbered.collect();
         let mut state = self.lock();

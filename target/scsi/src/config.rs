@@ -176,7 +176,7 @@ pub struct LuChange {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A text does not fit its field.
-    #[error("{field} has at most {max} characters of printable ASCII, not {got:?}")]
+    #[error("{field} must be at most {max} printable ASCII characters, not {got:?}")]
     Text {
         /// The field's name.
         field: &'static str,
@@ -199,7 +199,7 @@ pub enum ConfigError {
     #[error("{0}")]
     Device(&'static str),
     /// A mode page that cannot be set.
-    #[error("mode page {page:#04x}/{subpage:#04x}: {why}")]
+    #[error("invalid mode page {page:#04x}/{subpage:#04x}: {why}")]
     ModePage {
         /// PAGE CODE.
         page: u8,
@@ -209,7 +209,7 @@ pub enum ConfigError {
         why: &'static str,
     },
     /// The persisted state cannot be parsed.
-    #[error("the unit's persistent state cannot be read: {0}")]
+    #[error("cannot read the LUN's persistent state: {0}")]
     State(String),
 }
 
@@ -221,8 +221,8 @@ fn text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError>
 }
 
 /// Implements [`LuConfig::port_number`] for any node index.
-pub(crate) fn port_number(place: u16, portal_group: u16) -> u16 {
-    portal_group ^ place.reverse_bits()
+pub(crate) fn port_number(node_index: u16, portal_group: u16) -> u16 {
+    portal_group ^ node_index.reverse_bits()
 }
 
 impl LuConfig {

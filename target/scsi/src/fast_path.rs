@@ -51,8 +51,8 @@ impl ItNexusLun {
         }
         let span = LbaRange::of(cdb);
         span.check(unit).ok()?;
-        let has_only_device = span.blocks << unit.shift == u64::from(len);
-        (has_only_device && (1..=FAST_PATH_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
+        let len_matches = span.blocks << unit.shift == u64::from(len);
+        (len_matches && (1..=FAST_PATH_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
     }
 
     /// Tries a READ of `len` bytes from the LUN's `device` on the fast path. `lend` allows a zero-copy loan of pages.
@@ -71,8 +71,8 @@ impl ItNexusLun {
         }
         let seen = unit.atomic_ended();
         let found = device.read_now(range.start, len, lend && unit.lending().can_lend_to(host))?;
-        let may_go = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
-        (may_go && unit.atomic_begun() == seen).then_some(found)
+        let may_send = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
+        (may_send && unit.atomic_begun() == seen).then_some(found)
     }
 
     /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_alone), the

@@ -46,24 +46,24 @@ pub(crate) struct ReportedFlushErrors {
 }
 
 impl ReportedFlushErrors {
-    /// Creates the state for an initiator port that already knows of `heard` failures.
-    pub(crate) fn new(heard: u64) -> Self {
+    /// Creates the state for an initiator port that already knows of `delivered` failures.
+    pub(crate) fn new(delivered: u64) -> Self {
         ReportedFlushErrors {
-            told: AtomicU64::new(heard),
-            heard: AtomicU64::new(heard),
+            told: AtomicU64::new(delivered),
+            heard: AtomicU64::new(delivered),
             flushes: AtomicU32::new(0),
         }
     }
 
     /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
     fn flush(&self) -> u64 {
-        let told = self.told.load(Ordering::Acquire);
-        if self.heard.load(Ordering::Relaxed) != told
+        let reported = self.told.load(Ordering::Acquire);
+        if self.heard.load(Ordering::Relaxed) != reported
             && self.flushes.fetch_add(1, Ordering::Relaxed) >= PIPELINED_FLUSHES_MAX
         {
             self.arrived();
         }
-        told
+        reported
     }
 
     fn tell(&self, count: u64) {
@@ -95,14 +95,14 @@ impl ReportedFlushErrors {
 pub(crate) struct FlushErrorsByPort(HashMap<InitiatorPort, u64>);
 
 impl FlushErrorsByPort {
-    /// Records that a nexus of `port`, which knows of `heard` failures, has disconnected.
-    pub(crate) fn leave(&mut self, port: &InitiatorPort, heard: u64) {
+    /// Records that a nexus of `port`, which knows of `delivered` failures, has disconnected.
+    pub(crate) fn leave(&mut self, port: &InitiatorPort, delivered: u64) {
         if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
             // Evict the port that knows of the most failures, because it has the fewest left to be told.
             let Some(most) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
             self.0.remove(&most);
         }
-        self.0.insert(port.clone(), heard);
+        self.0.insert(port.clone(), delivered);
     }
 
     /// Returns how many of the LUN's failures a new nexus of `port` already knows of.
@@ -151,10 +151,10 @@ impl DurableOperation {
                 at.told.report_newest_failure(failures.add());
                 Err(e)
             }
-            (DurableOperation::Flush { told }, Ok(())) => {
+            (DurableOperation::Flush { told: reported }, Ok(())) => {
                 let count = failures.count();
                 at.told.tell(count);
-                if told == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
+                if reported == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
             }
             (DurableOperation::Write, Ok(())) => Ok(()),
         };

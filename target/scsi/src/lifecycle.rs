@@ -43,11 +43,11 @@ impl LogicalUnit {
         let mut attentions = UnitAttentionQueue::default();
         attentions.raise(Asc::RESET_OCCURRED);
         let mut state = self.lock();
-        let heard = state.heard.enter(&nexus.initiator, self.failures.count());
-        let told = Arc::new(ReportedFlushErrors::new(heard));
+        let delivered = state.heard.enter(&nexus.initiator, self.failures.count());
+        let reported = Arc::new(ReportedFlushErrors::new(delivered));
         let entry = NexusEntry {
             port: Arc::clone(&nexus.initiator),
-            told: Arc::clone(&told),
+            told: Arc::clone(&reported),
             attentions,
             prevents_removal: false,
             only_reads: false,
@@ -59,7 +59,7 @@ impl LogicalUnit {
         drop(state);
         self.moved();
         self.ask(crate::cluster::ClusterRequest::Look);
-        ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), told)) }
+        ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), reported)) }
     }
 
     /// Sets or clears write protection for one nexus.

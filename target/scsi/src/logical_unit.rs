@@ -283,7 +283,7 @@ impl LogicalUnit {
         let before = state.config.clone();
         if let Err(error) = state.config.apply(change) {
             // MODE SELECT changes three flags, which have no invalid values.
-            tracing::error!(%error, "mode parameters that were checked do not apply");
+            tracing::error!(%error, "cannot apply validated mode parameters");
             return;
         }
         if state.config != before {

@@ -77,7 +77,7 @@ fn wanted(state: &LogicalUnitState, page: u8, subpage: u8) -> Result<Vec<PageId>
 /// SPC-4 6.11, 6.12.
 fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    let ten = u8_at(cdb, 0) == 0x5a;
+    let is_ten_byte = u8_at(cdb, 0) == 0x5a;
     let values = match u8_at(cdb, 2) >> 6 {
         0 => PageControl::Current,
         1 => PageControl::Changeable,
@@ -85,8 +85,8 @@ fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
         _ => return Err(Sense::illegal(Asc::SAVING_NOT_SUPPORTED).into()),
     };
     let (page, subpage) = (u8_at(cdb, 2) & 0x3f, u8_at(cdb, 3));
-    let (disable_descriptor, long) = (flag(cdb, 1, 3), ten && flag(cdb, 1, 4));
-    let allocation_len = if ten { u32::from(be16(cdb, 7)) } else { u32::from(u8_at(cdb, 4)) };
+    let (disable_descriptor, long) = (flag(cdb, 1, 3), is_ten_byte && flag(cdb, 1, 4));
+    let allocation_len = if is_ten_byte { u32::from(be16(cdb, 7)) } else { u32::from(u8_at(cdb, 4)) };
     let unit = call.unit();
     let state = unit.lock();
     let ids = wanted(&state, page, subpage)?;
@@ -97,7 +97,7 @@ fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
     };
     let mut b = ParameterDataBuilder::default();
     let device = device_specific(unit, &state, call.at.nexus.id);
-    if ten {
+    if is_ten_byte {
         b.u16(0);
         b.bytes(&[0, device, u8::from(long && !descriptor.is_empty()), 0]);
         b.u16(descriptor.len() as u16);
@@ -108,7 +108,7 @@ fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
     for id in ids {
         b.bytes(&mode_pages::page(&state, id, values).unwrap_or_default());
     }
-    if ten {
+    if is_ten_byte {
         b.patch_len16(0);
     } else {
         b.0[0] = u8::try_from(b.0.len() - 1).unwrap_or(u8::MAX);
@@ -141,7 +141,7 @@ fn block_descriptor(unit: &LogicalUnit, long: bool) -> Vec<u8> {
 /// SPC-4 6.9, 6.10.
 fn select(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    let ten = u8_at(cdb, 0) == 0x55;
+    let is_ten_byte = u8_at(cdb, 0) == 0x55;
     let (page_format, save) = (flag(cdb, 1, 4), flag(cdb, 1, 0));
     if !page_format {
         return Err(Sense::field_bit(1, 4).into());
@@ -149,7 +149,7 @@ fn select(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
     if save {
         return Err(Sense::field_bit(1, 0).into());
     }
-    let declared = if ten { usize::from(be16(cdb, 7)) } else { usize::from(u8_at(cdb, 4)) };
+    let declared = if is_ten_byte { usize::from(be16(cdb, 7)) } else { usize::from(u8_at(cdb, 4)) };
     if declared == 0 {
         return Ok(HandlerOutcome::Good);
     }
@@ -157,7 +157,7 @@ fn select(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
     list.truncate(declared);
     let change = {
         let state = call.unit().lock();
-        parse_list(call.unit(), &state, &list, ten)?
+        parse_list(call.unit(), &state, &list, is_ten_byte)?
     };
     Ok(HandlerOutcome::Job(Box::new(ModeSelectJob { change, stage: ModeSelectStage::Hold })))
 }
@@ -167,19 +167,19 @@ fn parse_list(
     unit: &LogicalUnit,
     state: &LogicalUnitState,
     list: &[u8],
-    ten: bool,
+    is_ten_byte: bool,
 ) -> Result<LuChange, Sense> {
-    let header = if ten { 8 } else { 4 };
+    let header = if is_ten_byte { 8 } else { 4 };
     if list.len() < header {
         return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
     }
     let (descriptors, long) =
-        if ten { (usize::from(be16(list, 6)), flag(list, 4, 0)) } else { (usize::from(list[3]), false) };
+        if is_ten_byte { (usize::from(be16(list, 6)), flag(list, 4, 0)) } else { (usize::from(list[3]), false) };
     let mut at = header + descriptors;
     if at > list.len() {
         return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
     }
-    check_descriptor(unit, &list[header..at], long, header, if ten { 6 } else { 3 })?;
+    check_descriptor(unit, &list[header..at], long, header, if is_ten_byte { 6 } else { 3 })?;
     let mut change = LuChange::default();
     while at < list.len() {
         at = parse_page(state, list, at, &mut change)?;
@@ -246,9 +246,9 @@ enum ModeSelectStage {
 
 impl CommandJob for ModeSelectJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
-        let powers_node_off = self.change.write_cache == Some(false) && !call.unit().write_through();
+        let disables_cache = self.change.write_cache == Some(false) && !call.unit().write_through();
         match (&self.stage, input) {
-            (ModeSelectStage::Hold, TaskInput::Start) if powers_node_off => {
+            (ModeSelectStage::Hold, TaskInput::Start) if disables_cache => {
                 if !call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
                     return Ok(TaskStep::Wait);
                 }

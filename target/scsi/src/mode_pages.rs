@@ -74,8 +74,8 @@ pub(crate) fn list(state: &LogicalUnitState) -> Vec<PageId> {
 
 /// The parameters of a page, without its header.
 pub(crate) fn parameters(state: &LogicalUnitState, id: PageId, values: PageControl) -> Option<Vec<u8>> {
-    let by_hand = state.config.mode_pages.iter().find(|p| (p.page, p.subpage) == id);
-    let mut data = match by_hand {
+    let custom = state.config.mode_pages.iter().find(|p| (p.page, p.subpage) == id);
+    let mut data = match custom {
         Some(page) => page.data.clone(),
         None => built_in(state.config.kind).iter().find(|p| p.0 == id)?.1.to_vec(),
     };
@@ -159,23 +159,23 @@ pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
             Some(hex) => u16::from_str_radix(hex, 16),
             None => part.parse(),
         }
-        .map_err(|_| bad("expected numbers, page:subpage:length:byte:byte..., decimal or 0x hexadecimal"))
+        .map_err(|_| bad("expected page:subpage:length:byte:byte..., with decimal or 0x hexadecimal numbers"))
     };
     let mut parts = text.split(':');
     let mut next = || parts.next().ok_or(bad("expected page:subpage:length:byte:byte...")).and_then(number);
     let (page, subpage, len) = (next()?, next()?, next()?);
     let (Ok(page), Ok(subpage)) = (u8::try_from(page), u8::try_from(subpage)) else {
-        return Err(bad("page and subpage are bytes"));
+        return Err(bad("the page and subpage codes must each fit in one byte"));
     };
     let data = parts
-        .map(|p| number(p).and_then(|n| u8::try_from(n).map_err(|_| bad("parameters are bytes"))))
+        .map(|p| number(p).and_then(|n| u8::try_from(n).map_err(|_| bad("each parameter must be 0 to 255"))))
         .collect::<Result<Vec<u8>, _>>()?;
     let out = ModePage { page, subpage, data };
     if out.data.len() != usize::from(len) {
         return Err(ConfigError::ModePage {
             page,
             subpage,
-            why: "the length does not match the bytes given",
+            why: "the length does not match the number of bytes given",
         });
     }
     check(&out)?;
@@ -193,10 +193,10 @@ pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {
         return refuse("the page code must be 1 to 62 and the subpage code 0 to 254");
     }
     if p.data.len() > 255 {
-        return refuse("at most 255 bytes");
+        return refuse("the page must not exceed 255 bytes");
     }
     match DISK_PAGES.iter().find(|b| b.0 == (page, subpage)) {
-        Some((_, b)) if b.len() != p.data.len() => refuse("the page has another length by its standard"),
+        Some((_, b)) if b.len() != p.data.len() => refuse("the length differs from the standard length of this page"),
         _ => Ok(()),
     }
 }

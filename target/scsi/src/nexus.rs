@@ -37,13 +37,13 @@ impl Drop for AttachedNexus {
 }
 
 impl AttachedNexus {
-    pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, told: Arc<ReportedFlushErrors>) -> Self {
+    pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, reported: Arc<ReportedFlushErrors>) -> Self {
         let clear = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
         let count =
             unit.nexus_count().0.fetch_add(NexusCount::ONE, Ordering::SeqCst).wrapping_add(NexusCount::ONE);
         let alone = (count as u32 == 1).then_some(count);
-        AttachedNexus { unit, nexus, clear, told, host, alone }
+        AttachedNexus { unit, nexus, clear, told: reported, host, alone }
     }
 
     #[inline]

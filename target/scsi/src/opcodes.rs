@@ -132,8 +132,8 @@ static INDEX: LazyLock<Vec<Vec<&'static CommandEntry>>> = LazyLock::new(|| {
     for entry in crate::commands::TABLES.iter().flat_map(|t| t.iter()) {
         index[usize::from(entry.opcode)].push(entry);
     }
-    for from_refusal_code in &mut index {
-        from_refusal_code.sort_by_key(|e| e.service_action);
+    for entries in &mut index {
+        entries.sort_by_key(|e| e.service_action);
     }
     index
 });
@@ -145,8 +145,8 @@ pub(crate) fn table() -> impl Iterator<Item = &'static CommandEntry> {
 
 /// The entry for a CDB.
 pub(crate) fn find(cdb: &[u8]) -> Option<&'static CommandEntry> {
-    let from_refusal_code = &INDEX[usize::from(u8_at(cdb, 0))];
-    match from_refusal_code.as_slice() {
+    let entries = &INDEX[usize::from(u8_at(cdb, 0))];
+    match entries.as_slice() {
         [only] if only.service_action.is_none() => Some(only),
         several => {
             let action = Some(u16::from(u8_at(cdb, 1) & 0x1f));

@@ -263,7 +263,7 @@ fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comma
     let span = LbaRange { lba: be64(call.cdb(), 2), blocks: 0 };
     span.check(call.unit())?;
     let allocation_len = be32(call.cdb(), 10);
-    let room = (allocation_len.saturating_sub(8) / 16).max(1) as usize;
+    let capacity = (allocation_len.saturating_sub(8) / 16).max(1) as usize;
     let unit = call.unit();
     let start = span.lba << unit.shift;
     let end = unit.blocks() << unit.shift;
@@ -271,7 +271,7 @@ fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comma
         at: start,
         end,
         window: INITIAL_MAP_BYTES,
-        max: room.min(LBA_STATUS_DESCRIPTORS_MAX),
+        max: capacity.min(LBA_STATUS_DESCRIPTORS_MAX),
         found: Vec::new(),
         allocation_len,
     };

@@ -279,9 +279,9 @@ mod tests {
         let (a, _) = lock.acquire(range(0, 10), WRITE, &w);
         let (x, _) = lock.acquire(range(0, 10), Exclusive, &w);
         let (b, held) = lock.acquire(range(0, 10), WRITE, &w);
-        assert!(!held, "must not overtake the exclusive one that waits");
+        assert!(!held, "must not overtake the waiting exclusive request");
         lock.release(x);
-        assert!(lock.granted(b), "the one before it left");
+        assert!(lock.granted(b), "the earlier request was cancelled");
         lock.release(a);
         lock.release(b);
         assert_eq!(woken.load(Ordering::SeqCst), 1);

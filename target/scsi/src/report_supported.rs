@@ -36,9 +36,9 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
     let allocation_len = be32(cdb, 6);
     let unit = call.unit();
     let config = unit.lock().config.clone();
-    let here = |e: &&CommandEntry| e.exists(&config);
+    let is_supported = |e: &&CommandEntry| e.exists(&config);
     let bytes = match u8_at(cdb, 2) & 0x07 {
-        0 => all(opcodes::table().filter(here), timeouts),
+        0 => all(opcodes::table().filter(is_supported), timeouts),
         option @ 1..=3 => {
             let with_action = opcodes::table().any(|e| e.opcode == opcode && e.service_action.is_some());
             match option {
@@ -50,7 +50,7 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
             // For a command without service actions, only action 0 exists.
             let exists = with_action || action == 0 || option == 1;
             let found = opcodes::table()
-                .filter(here)
+                .filter(is_supported)
                 .find(|e| exists && e.opcode == opcode && e.service_action == wanted);
             one(found, timeouts)
         }

@@ -99,7 +99,7 @@ pub(crate) enum SanitizeKind {
 pub(crate) enum SanitizeState {
     #[default]
     Idle,
-    /// Waiting for a sign of the initiator. If none comes, the state is again what it was `before`.
+    /// Waiting to confirm that the initiator is running. If that fails, the state reverts to `before`.
     Starting { kind: SanitizeKind, before: Option<InterruptedSanitize> },
     /// In progress. `fraction` is the progress in 65536ths.
     Running { kind: SanitizeKind, fraction: u16, may_exit: bool },
@@ -329,7 +329,7 @@ enum SanitizePass {
 }
 
 enum SanitizeStage {
-    /// Waiting for a sign of the initiator, which may have been fenced while the command was queued.
+    /// Waiting to confirm that the initiator is running. It may have been fenced while the command was queued.
     Confirm,
     /// Persisting the start of the operation.
     Note,
@@ -365,9 +365,9 @@ impl SanitizeGuard {
     /// Sets the activity without advancing the epoch, for updates that do not change which commands are allowed.
     fn tell(&self, activity: SanitizeState) {
         *self.disk.activity_lock() = activity;
-        let now = Arc::clone(&self.unit.lock().reservations);
-        if !Arc::ptr_eq(&now, &self.disk) {
-            *now.activity_lock() = activity;
+        let current = Arc::clone(&self.unit.lock().reservations);
+        if !Arc::ptr_eq(&current, &self.disk) {
+            *current.activity_lock() = activity;
         }
     }
 }
@@ -375,8 +375,8 @@ impl SanitizeGuard {
 impl Drop for SanitizeGuard {
     fn drop(&mut self) {
         if !self.is_started {
-            let now = Arc::clone(&self.unit.lock().reservations);
-            for disk in [&self.disk, &now] {
+            let current = Arc::clone(&self.unit.lock().reservations);
+            for disk in [&self.disk, &current] {
                 let mut activity = disk.activity_lock();
                 if let SanitizeState::Starting { before, .. } = *activity {
                     *activity = before.map_or(SanitizeState::Idle, SanitizeState::from);
@@ -438,13 +438,13 @@ impl CommandJob for SanitizeJob {
             (SanitizeStage::Clear, TaskInput::Persisted(result)) => {
                 // The operation is complete even if that cannot be persisted. At worst, a restart reports it as failed.
                 if result.is_err() {
-                    tracing::error!("the end of a sanitize operation could not be made durable");
+                    tracing::error!("could not write the completion of a sanitize operation to stable storage");
                 }
                 Ok(if self.immediate { TaskStep::Finished } else { TaskStep::Done(call.good()) })
             }
             (_, TaskInput::Io { result: Err(e), .. }) => {
                 let write = !matches!(self.stage, SanitizeStage::Map);
-                tracing::error!(error = %e, "a sanitize or format operation failed");
+                tracing::error!(error = %e, "sanitize or format operation failed");
                 Err(Sense::from_io(&e, write, call.unit().shift).into())
             }
             (SanitizeStage::Map, TaskInput::Io { extents, .. }) => {
@@ -559,8 +559,8 @@ impl SanitizeJob {
     fn write(&mut self, call: &CommandContext<'_>, range: ByteRange, mut bufs: Bufs) -> IoOp {
         self.stage = SanitizeStage::Write;
         let len = range.end - range.start;
-        let takes = Duration::from_nanos(len * 1_000_000_000 / SANITIZE_BYTES_PER_SECOND_MAX);
-        self.due = self.due.max(call.cx.now) + takes;
+        let duration = Duration::from_nanos(len * 1_000_000_000 / SANITIZE_BYTES_PER_SECOND_MAX);
+        self.due = self.due.max(call.cx.now) + duration;
         if crate::read_write::total(&bufs) < len {
             bufs.clear();
             let mut b = call.cx.pool.get(len as usize);

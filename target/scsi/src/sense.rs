@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(s.to_bytes(false), [0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0, 0, 0xcc, 0, 1]);
         assert_eq!(s.to_bytes(true), [0x72, 5, 0x24, 0, 0, 0, 0, 8, 2, 6, 0, 0, 0xcc, 0, 1, 0]);
         let far = Sense::out_of_range(1 << 40);
-        assert_eq!(far.to_bytes(false)[0], 0x70, "does not fit: not valid");
+        assert_eq!(far.to_bytes(false)[0], 0x70, "an LBA that does not fit is marked invalid");
         assert_eq!(far.to_bytes(true)[8..20], [0, 0x0a, 0x80, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
     }
 

@@ -55,12 +55,12 @@ impl WriteTable {
             Some(_) => {}
             None => self.barriers += 1,
         }
-        let ask = |bytes| ClusterRangeLock::ask(unit, bytes, Box::new(|| ())).map(Arc::new);
+        let request_lock = |bytes| ClusterRangeLock::ask(unit, bytes, Box::new(|| ())).map(Arc::new);
         if self.barriers <= BARRIERS_MAX {
-            write.barrier = ask(write.bytes.clone());
+            write.barrier = request_lock(write.bytes.clone());
         } else {
             let shared = self.whole_lun_barrier.upgrade().filter(|barrier| !barrier.is_refused());
-            write.barrier = shared.or_else(|| ask(0..POLL_RANGE.start));
+            write.barrier = shared.or_else(|| request_lock(0..POLL_RANGE.start));
             self.whole_lun_barrier = write.barrier.as_ref().map_or_else(Weak::new, Arc::downgrade);
         }
     }
@@ -109,10 +109,10 @@ impl std::fmt::Debug for PollState {
 impl LogicalUnit {
     /// Records a write that is about to be submitted. Returns `None` if the LUN is not shared.
     ///
-    /// The caller must check *afterwards* that `heard` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
-    pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, heard: Mono) -> Option<SharedWrite> {
+    /// The caller must check *afterwards* that `last_seen` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
+    pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, last_seen: Mono) -> Option<SharedWrite> {
         let key =
-            lock(&self.shared_link()?.writes).writes.insert(WriteInFlight { bytes, heard, barrier: None });
+            lock(&self.shared_link()?.writes).writes.insert(WriteInFlight { bytes, heard: last_seen, barrier: None });
         Some(SharedWrite(Arc::clone(self), key))
     }
 
@@ -161,8 +161,8 @@ impl LogicalUnit {
             (polls.pending, polls.is_void) = (Some(now), false);
             drop(polls);
             let (unit, number) = (Arc::clone(self), link.next_lock());
-            let answer = Box::new(move |verdict| unit.end_poll(number, verdict));
-            link.cluster.ask(ClusterRequest::Lock(number, POLL_RANGE, answer));
+            let callback = Box::new(move |verdict| unit.end_poll(number, verdict));
+            link.cluster.ask(ClusterRequest::Lock(number, POLL_RANGE, callback));
         }
         step
     }

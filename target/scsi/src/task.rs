@@ -243,9 +243,9 @@ impl Task {
         };
         let input = match self.at.unit.tie.get() {
             None => input,
-            Some(tie) => match ClusterWait::before(&mut self.tether, tie, cx, input) {
+            Some(link) => match ClusterWait::before(&mut self.tether, link, cx, input) {
                 Ok(input) => input,
-                Err(instead) => return instead,
+                Err(wait_step) => return wait_step,
             },
         };
         if matches!(self.stage, TaskStage::Start)
@@ -265,8 +265,8 @@ impl Task {
         let result = advance(&mut self.stage, &mut call, input);
         self.transfer_len = call.transfer_len;
         let step = self.settle(result);
-        if let (TaskStep::Persist, Some(tie)) = (&step, self.at.unit.tie.get()) {
-            return ClusterWait::keep(&mut self.tether, tie, cx);
+        if let (TaskStep::Persist, Some(link)) = (&step, self.at.unit.tie.get()) {
+            return ClusterWait::keep(&mut self.tether, link, cx);
         }
         self.durable_operation = DurableOperation::of(&self.at, &step);
         step
@@ -457,8 +457,8 @@ pub(crate) fn check_cdb(entry: &CommandEntry, cdb: &[u8]) -> Result<(), Sense> {
     }
     for (at, (byte, used)) in cdb.iter().zip(entry.usage).enumerate().take(n - 1).skip(1) {
         // Newer commands use some of these bits, and so have no LUN there.
-        let passed_over = if at == 1 && used & LUN_OF_SCSI_2 == 0 { LUN_OF_SCSI_2 } else { 0 };
-        let extra = byte & !used & !passed_over;
+        let ignored = if at == 1 && used & LUN_OF_SCSI_2 == 0 { LUN_OF_SCSI_2 } else { 0 };
+        let extra = byte & !used & !ignored;
         if extra != 0 {
             return Err(Sense::field_bit(at, extra.ilog2() as u8));
         }

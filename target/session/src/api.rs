@@ -69,7 +69,7 @@ const _: () = {
             as usize;
     assert!(
         unsolicited + base::limits::TRANSFER_BYTES_MAX as usize <= base::limits::SESSION_WRITE_BYTES_MAX,
-        "commands that hold unsolicited data could keep each other from ever getting the rest"
+        "unsolicited data could use up the session's write buffers and deadlock its commands"
     );
 };
 
@@ -144,7 +144,7 @@ pub enum ConnectionRefusal {
     #[error("too many connections (limit {0})")]
     TooManyConnections(usize),
     /// Too many connections have not finished their login, and none can be evicted for this one.
-    #[error("too many connections that are not logged in (limit {0})")]
+    #[error("too many unauthenticated connections (limit {0})")]
     TooManyUnauthenticated(usize),
 }
 
@@ -490,14 +490,14 @@ pub enum RegisterOutcome {
 pub trait LoginDirectory {
     /// Authentication of discovery sessions.
     fn discovery_auth(&self) -> AuthPolicy;
-    /// The targets that `who` may see.
-    fn visible_targets(&self, who: &LoginInitiator) -> Vec<TargetListing>;
-    /// Checks whether `who` may log in to `target`, whose name is case-insensitive. Called when a login begins, and again just
+    /// The targets that `initiator` may see.
+    fn visible_targets(&self, initiator: &LoginInitiator) -> Vec<TargetListing>;
+    /// Checks whether `initiator` may log in to `target`, whose name is case-insensitive. Called when a login begins, and again just
     /// before it becomes a session.
-    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal>;
-    /// Checks whether `who` is fenced. Called last, just before the login creates or joins a session, so that a concurrent fence
+    fn login(&self, initiator: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal>;
+    /// Checks whether `initiator` is fenced. Called last, just before the login creates or joins a session, so that a concurrent fence
     /// either finds the session or makes the login fail.
-    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope>;
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope>;
     /// Assigns the session of `key` to `thread`, atomically across all threads.
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome;
     /// Looks up the location of the session of `key`.

@@ -24,19 +24,19 @@ impl SessionMachine {
     /// its queue is sent.
     pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, ending: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let was = conn.phase;
+        let previous_phase = conn.phase;
         conn.phase = ConnectionPhase::Closing;
         match ending {
-            CloseReason::Protocol(why) | CloseReason::Dropped(why) if was != ConnectionPhase::Closing => {
-                tracing::info!(conn = %id, peer = %conn.peer.peer, why, "connection ended");
+            CloseReason::Protocol(reason) | CloseReason::Dropped(reason) if previous_phase != ConnectionPhase::Closing => {
+                tracing::info!(conn = %id, peer = %conn.peer.peer, reason, "connection closed");
             }
             _ => {}
         }
-        if was == ConnectionPhase::Login {
+        if previous_phase == ConnectionPhase::Login {
             self.login_ended(id);
         }
         self.untrack_unauthenticated(id);
-        if was != ConnectionPhase::Closing {
+        if previous_phase != ConnectionPhase::Closing {
             self.detach(cx, id, ending);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
@@ -151,26 +151,26 @@ impl SessionMachine {
         }
         for conn in conns {
             if self.conns.get(conn).is_some_and(|c| c.phase != ConnectionPhase::Closing) {
-                self.end_conn(cx, conn, CloseReason::Protocol("its session is over"));
+                self.end_conn(cx, conn, CloseReason::Protocol("the session has ended"));
             }
         }
         self.free_session_if_drained(cx, id);
     }
 
     /// Takes a session and its connections down immediately, discarding unsent data.
-    pub(crate) fn abort_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, why: &'static str) {
+    pub(crate) fn abort_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, reason: &'static str) {
         for conn in self.sessions.get(id).map(|s| s.conns.clone()).unwrap_or_default() {
-            self.end_conn(cx, conn, CloseReason::Dropped(why));
+            self.end_conn(cx, conn, CloseReason::Dropped(reason));
         }
         self.session_down(cx, id);
     }
 
     /// Frees a session that is down, once it has no tasks or connections left.
     pub(crate) fn free_session_if_drained(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
-        let gone = |s: &&crate::session::Session| {
+        let is_drained = |s: &&crate::session::Session| {
             s.state == TargetSessionState::Ending && s.tasks.is_empty() && s.conns.is_empty()
         };
-        if self.sessions.get(id).filter(gone).is_none() {
+        if self.sessions.get(id).filter(is_drained).is_none() {
             return;
         }
         let Some(s) = self.sessions.remove(id) else { return };
@@ -193,21 +193,21 @@ impl SessionMachine {
     }
 
     /// Closes a session.
-    pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, how: CloseMode) {
-        if how == CloseMode::Cut {
-            return self.abort_session(cx, id, "its session is cut");
+    pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, mode: CloseMode) {
+        if mode == CloseMode::Cut {
+            return self.abort_session(cx, id, "the session was dropped without notice");
         }
         let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
             return;
         };
-        let (code, parameter2, parameter3) = match how {
+        let (code, parameter2, parameter3) = match mode {
             CloseMode::AsyncLogout { seconds } => {
                 s.close_by = s.close_by.min(cx.now + Duration::from_secs(u64::from(seconds)));
                 (AsyncCode::LogoutRequest, 0, seconds)
             }
             CloseMode::DropNow | CloseMode::Cut => (AsyncCode::SessionDrop, s.info.params.time2wait, 0),
         };
-        let drop = how == CloseMode::DropNow;
+        let drop = mode == CloseMode::DropNow;
         let conns = s.conns.clone();
         let live: Vec<ConnId> = conns
             .into_iter()
@@ -307,11 +307,11 @@ impl SessionMachine {
         let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
         let Some(conn) = self.conns.get_mut(id) else { return };
         if conn.tx.since.is_some_and(|since| since + stall <= cx.now) {
-            self.end_conn(cx, id, CloseReason::Dropped("the peer does not read"));
+            self.end_conn(cx, id, CloseReason::Dropped("send timed out: the initiator is not reading"));
             return;
         }
         match conn.phase {
-            ConnectionPhase::Login => self.end_conn(cx, id, CloseReason::Dropped("login took too long")),
+            ConnectionPhase::Login => self.end_conn(cx, id, CloseReason::Dropped("login timed out")),
             ConnectionPhase::Closing => self.close_now(cx, id),
             ConnectionPhase::Full => self.ping(cx, id),
         }
@@ -323,7 +323,7 @@ impl SessionMachine {
         let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
         let count = target.map_or(0, |t| t.nop_count);
         if conn.pings >= count.max(1) {
-            self.end_conn(cx, id, CloseReason::Dropped("no answer to NOP-In"));
+            self.end_conn(cx, id, CloseReason::Dropped("NOP-In timed out"));
             return;
         }
         conn.pings += 1;

@@ -25,7 +25,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
         if s.kind == SessionKind::Discovery {
-            self.protocol_error(cx, id, RejectReason::ProtocolError, "a SCSI command in a discovery session");
+            self.protocol_error(cx, id, RejectReason::ProtocolError, "SCSI command in a discovery session");
             return;
         }
         if s.admit(pdu.cmd_sn, pdu.immediate) == CmdSnVerdict::Ignore {
@@ -40,7 +40,7 @@ impl SessionMachine {
         }
         let Ok(ahs) = Ahs::parse(conn.rx.ahs()) else {
             self.count_format_error(id);
-            self.protocol_error(cx, id, RejectReason::InvalidPduField, "bad additional header segment");
+            self.protocol_error(cx, id, RejectReason::InvalidPduField, "invalid additional header segment");
             return;
         };
         let mut task = new_task(s, id, pdu, &ahs);
@@ -173,8 +173,8 @@ impl SessionMachine {
         if len > 0 {
             let all = len as usize;
             task.since = cx.now;
-            let own = s.waiting.is_empty() && s.write_bytes + all <= self.config.session_write_bytes_max;
-            if own && self.room.is_free(all, &self.config) {
+            let fits_session = s.waiting.is_empty() && s.write_bytes + all <= self.config.session_write_bytes_max;
+            if fits_session && self.room.is_free(all, &self.config) {
                 task.write.granted = len;
                 (task.budget, task.room) = (all, all);
                 self.room.promise(s, all);
@@ -225,14 +225,14 @@ impl SessionMachine {
             return;
         };
         let outstanding = u32::from(p.max_outstanding_r2t).min(OUTSTANDING_R2T_MAX);
-        let mut asked = false;
-        while let Some((ttt, ask)) = task.write.ask(p.max_burst_len, outstanding, |n| transfer_tag(id, n)) {
+        let mut sent = false;
+        while let Some((ttt, range)) = task.write.ask(p.max_burst_len, outstanding, |n| transfer_tag(id, n)) {
             let mut bhs = [0; 48];
-            r2t(task.lun, task.itt, ttt, ask).encode(&mut bhs);
+            r2t(task.lun, task.itt, ttt, range).encode(&mut bhs);
             conn.tx.push(TxItem::whole(bhs, Payload::None, conn.stat_sn));
-            asked = true;
+            sent = true;
         }
-        if asked {
+        if sent {
             let (conn, session) = (task.conn, task.session);
             self.announce(conn);
             self.arm_data_retry_timer(cx, session);
@@ -339,13 +339,13 @@ impl SessionMachine {
         };
         let total = u32::try_from(payload.len()).unwrap_or(u32::MAX).min(task.expected_in);
         // RFC 7143 11.7.3: Data-In carries the status only if it is GOOD or CONDITION MET, without sense data.
-        let alone =
+        let status_in_data =
             total > 0 && reply.sense.is_none() && matches!(reply.status, Status::Good | Status::ConditionMet);
         if total > 0 {
-            let status = alone.then_some((reply.status as u8, residual));
+            let status = status_in_data.then_some((reply.status as u8, residual));
             let max_burst = conn.format.max_burst;
             let plan = DataInPlan { itt: task.itt, total, max_burst, at: 0, end: total, data_sn: 0, status };
-            let stat_sn = if alone { conn.next_stat_sn() } else { conn.stat_sn };
+            let stat_sn = if status_in_data { conn.next_stat_sn() } else { conn.stat_sn };
             conn.tx.push(TxItem {
                 shape: TxItemKind::Data(plan),
                 payload,
@@ -354,7 +354,7 @@ impl SessionMachine {
                 plain: false,
             });
         }
-        if !alone {
+        if !status_in_data {
             let sense = reply.sense.filter(|_| reply.status == Status::CheckCondition);
             let data = sense.map_or(Payload::None, |sense| {
                 let mut data = (sense.len() as u16).to_be_bytes().to_vec();
@@ -382,10 +382,10 @@ impl SessionMachine {
         }
     }
 
-    /// The tasks of a session that satisfy `which`.
-    pub(crate) fn tasks_of(&self, session: SessionId, which: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+    /// The tasks of a session that satisfy `filter`.
+    pub(crate) fn tasks_of(&self, session: SessionId, filter: impl Fn(&Task) -> bool) -> Vec<TaskId> {
         let Some(s) = self.sessions.get(session) else { return Vec::new() };
-        s.tasks.values().copied().filter(|t| self.tasks.get(*t).is_some_and(&which)).collect()
+        s.tasks.values().copied().filter(|t| self.tasks.get(*t).is_some_and(&filter)).collect()
     }
 
     /// Aborts a task. Returns true if it has already ended. Otherwise it ends when the engine reports that.
@@ -471,12 +471,12 @@ impl SessionMachine {
         cx: &mut MachineContext<'_>,
         id: ConnId,
         reason: RejectReason,
-        why: &'static str,
+        detail: &'static str,
     ) {
         let Some(conn) = self.conns.get(id) else { return };
         let bhs = *conn.rx.bhs();
         self.reject(id, &bhs, reason);
-        self.end_conn(cx, id, CloseReason::Protocol(why));
+        self.end_conn(cx, id, CloseReason::Protocol(detail));
     }
 }
 

@@ -67,7 +67,7 @@ impl SessionMachine {
                 cx,
                 id,
                 RejectReason::CommandNotSupported,
-                "a SNACK at error recovery level 0",
+                "SNACK at error recovery level 0",
             );
             return;
         }
@@ -95,16 +95,16 @@ impl SessionMachine {
             return false;
         }
         let format = conn.format;
-        let carries = |o: &TxItem| match &o.shape {
+        let carries_status = |o: &TxItem| match &o.shape {
             TxItemKind::Whole(_) => true,
             TxItemKind::Data(p) => p.status.is_some(),
         };
-        let (again, rest): (Vec<TxItem>, Vec<TxItem>) =
-            conn.unacked.drain(..).partition(|o| o.stat_sn.within(first, last) && carries(o));
+        let (resend, rest): (Vec<TxItem>, Vec<TxItem>) =
+            conn.unacked.drain(..).partition(|o| o.stat_sn.within(first, last) && carries_status(o));
         conn.unacked = rest.into();
         let wanted = last.since(first) + 1;
-        let found = i32::try_from(again.len()).unwrap_or(i32::MAX);
-        for mut out in again {
+        let found = i32::try_from(resend.len()).unwrap_or(i32::MAX);
+        for mut out in resend {
             conn.unacked_bytes -= out.payload.len();
             if let TxItemKind::Data(plan) = &mut out.shape {
                 // Only the last Data-In carries the status.
@@ -150,16 +150,16 @@ impl SessionMachine {
         let wanted = |sn: u32| {
             sn.wrapping_sub(pdu.begin.0) < if pdu.run_len == 0 { u32::MAX / 2 } else { pdu.run_len }
         };
-        let again: Vec<ResponsePdu> = task
+        let resend: Vec<ResponsePdu> = task
             .write
             .outstanding()
-            .filter(|(_, ask)| wanted(ask.r2t_sn))
-            .map(|(ttt, ask)| r2t(task.lun, task.itt, ttt, ask))
+            .filter(|(_, range)| wanted(range.r2t_sn))
+            .map(|(ttt, range)| r2t(task.lun, task.itt, ttt, range))
             .collect();
-        for r2t in &again {
+        for r2t in &resend {
             self.tell(id, r2t, Payload::None);
         }
-        !again.is_empty()
+        !resend.is_empty()
     }
 
     /// TASK REASSIGN (RFC 7143 7.2.2, 11.5.1): continues a lost connection's task on this connection.
@@ -179,10 +179,10 @@ impl SessionMachine {
             let at = s.orphans.iter().position(|o| o.itt() == Some(pdu.ref_itt));
             let orphans: Vec<TxItem> = match at {
                 Some(_) => {
-                    let (mine, rest) =
+                    let (matching, rest) =
                         s.orphans.drain(..).partition(|o: &TxItem| o.itt() == Some(pdu.ref_itt));
                     s.orphans = rest;
-                    mine
+                    matching
                 }
                 None => Vec::new(),
             };
@@ -224,7 +224,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;
         for mut out in orphans {
-            let carries = match &mut out.shape {
+            let carries_status = match &mut out.shape {
                 TxItemKind::Whole(_) => true,
                 TxItemKind::Data(plan) => {
                     let count = segments_of(plan.total, format);
@@ -234,7 +234,7 @@ impl SessionMachine {
                     plan.status.is_some()
                 }
             };
-            out.stat_sn = if carries { conn.next_stat_sn() } else { conn.stat_sn };
+            out.stat_sn = if carries_status { conn.next_stat_sn() } else { conn.stat_sn };
             conn.tx.push(out);
         }
         self.announce(id);
@@ -243,12 +243,12 @@ impl SessionMachine {
     /// Retains a lost connection's responses for a later reassignment.
     pub(crate) fn retain_orphans(&mut self, id: ConnId, session: SessionId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let mut outs: Vec<TxItem> = conn.unacked.drain(..).collect();
+        let mut items: Vec<TxItem> = conn.unacked.drain(..).collect();
         conn.unacked_bytes = 0;
-        outs.extend(conn.tx.take_queue());
-        outs.retain(|o| o.itt().is_some());
+        items.extend(conn.tx.take_queue());
+        items.retain(|o| o.itt().is_some());
         let Some(s) = self.sessions.get_mut(session) else { return };
-        s.orphans.extend(outs);
+        s.orphans.extend(items);
         let mut bytes: usize = s.orphans.iter().map(|o| o.payload.len()).sum();
         while bytes > UNACKED_BYTES_MAX || s.orphans.len() > UNACKED_MAX {
             bytes -= s.orphans.remove(0).payload.len();
@@ -270,14 +270,14 @@ fn aim(plan: &mut DataInPlan, begin: u32, run: u32, format: PduFormat) {
 }
 
 /// An R2T of a command.
-pub(crate) fn r2t(lun: u64, itt: Tag, ttt: Tag, ask: crate::write_data::R2tRange) -> ResponsePdu {
+pub(crate) fn r2t(lun: u64, itt: Tag, ttt: Tag, range: crate::write_data::R2tRange) -> ResponsePdu {
     ResponsePdu::R2t(R2t {
         lun,
         itt,
         ttt,
         sn: Conn::placeholder_numbers(),
-        r2t_sn: Serial(ask.r2t_sn),
-        offset: ask.offset,
-        desired_len: ask.len,
+        r2t_sn: Serial(range.r2t_sn),
+        offset: range.offset,
+        desired_len: range.len,
     })
 }

@@ -178,9 +178,9 @@ fn answer(
     }
     let out = if pdu.write {
         let params = &session.info.params;
-        let most = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
+        let len_max = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
         let is_whole =
-            pdu.final_ && pdu.data_len == len && len <= most && len % 4 == 0 && params.immediate_data;
+            pdu.final_ && pdu.data_len == len && len <= len_max && len % 4 == 0 && params.immediate_data;
         // A write must not overtake earlier tasks.
         if !is_whole || format.data_digest || !session.tasks.is_empty() {
             return defer_write_to_slow_path(conn, &pdu);

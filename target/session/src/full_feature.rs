@@ -34,9 +34,9 @@ impl SessionMachine {
             }
             Err(error) => {
                 // RFC 7143 7.7: a format error ends the connection.
-                tracing::debug!(conn = %id, %error, "format error");
+                tracing::debug!(conn = %id, %error, "malformed PDU");
                 self.count_format_error(id);
-                self.protocol_error(cx, id, error.reject_reason(), "format error");
+                self.protocol_error(cx, id, error.reject_reason(), "malformed PDU");
                 return;
             }
         };
@@ -53,7 +53,7 @@ impl SessionMachine {
                 }
             }
             RequestPdu::Login(_) => {
-                self.protocol_error(cx, id, RejectReason::ProtocolError, "a Login Request after the login");
+                self.protocol_error(cx, id, RejectReason::ProtocolError, "Login Request in the full feature phase");
             }
             RequestPdu::Tmf(_) | RequestPdu::Logout(_) | RequestPdu::Snack(_) => {}
         }
@@ -98,7 +98,7 @@ impl SessionMachine {
                 self.deliver_held(cx, session);
             }
             CmdSnVerdict::Hold if s.held_bytes + data.len() > HELD_BYTES_MAX => {
-                self.protocol_error(cx, id, RejectReason::ProtocolError, "too much data before its CmdSN");
+                self.protocol_error(cx, id, RejectReason::ProtocolError, "too much data received ahead of its CmdSN");
             }
             CmdSnVerdict::Hold => {
                 self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));
@@ -131,14 +131,14 @@ impl SessionMachine {
         let Some(conn) = self.conns.get(id).filter(|_| !pdu.itt.is_reserved()) else { return };
         data.truncate(conn.format.max_segment as usize);
         let data = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
-        let answer = NopIn {
+        let response = NopIn {
             lun: 0,
             itt: pdu.itt,
             ttt: Tag::RESERVED,
             sn: Conn::placeholder_numbers(),
             data_len: data.len() as u32,
         };
-        self.reply(id, &ResponsePdu::NopIn(answer), data);
+        self.reply(id, &ResponsePdu::NopIn(response), data);
     }
 
     /// RFC 7143 11.14.

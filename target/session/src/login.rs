@@ -127,8 +127,8 @@ impl Conn {
 /// A refusal: the status, and the reason to log.
 type LoginRejection = (LoginStatus, String);
 
-fn refusal<T>(status: LoginStatus, why: impl Into<String>) -> Result<T, LoginRejection> {
-    Err((status, why.into()))
+fn refusal<T>(status: LoginStatus, reason: impl Into<String>) -> Result<T, LoginRejection> {
+    Err((status, reason.into()))
 }
 
 impl SessionMachine {
@@ -142,7 +142,7 @@ impl SessionMachine {
                 conn.rx.sink = SegmentSink::Gather;
             }
             Ok(_) | Err(PduError::UnknownOpcode(_) | PduError::WrongDirection(_)) => {
-                self.refuse(cx, id, LoginStatus::InvalidDuringLogin, "not a Login Request");
+                self.refuse(cx, id, LoginStatus::InvalidDuringLogin, "expected a Login Request");
             }
             Err(error @ PduError::Field { opcode: Opcode::LoginRequest, .. }) => {
                 self.refuse(cx, id, LoginStatus::InitiatorError, &error.to_string());
@@ -160,8 +160,8 @@ impl SessionMachine {
         data: &[u8],
     ) {
         let RequestPdu::Login(pdu) = request else { return };
-        if let Err((status, why)) = self.login_request(cx, id, pdu, data) {
-            self.refuse(cx, id, status, &why);
+        if let Err((status, reason)) = self.login_request(cx, id, pdu, data) {
+            self.refuse(cx, id, status, &reason);
         }
     }
 
@@ -183,7 +183,7 @@ impl SessionMachine {
         }
         if let Some(raw) = &mut login.raw {
             if raw.len() + data.len() > 2 * base::limits::TEXT_BYTES_MAX {
-                return refusal(LoginStatus::InitiatorError, "too much text before the names");
+                return refusal(LoginStatus::InitiatorError, "too much login text before the initiator and target names");
             }
             raw.extend_from_slice(&bhs);
             raw.extend_from_slice(data);
@@ -193,7 +193,7 @@ impl SessionMachine {
             if !data.is_empty() || pdu.continues {
                 return refusal(
                     LoginStatus::InitiatorError,
-                    "the answer is not complete: an empty request is right",
+                    "expected an empty Login Request while the response is incomplete",
                 );
             }
             self.login_answer(cx, id, TextWriter::new());
@@ -244,8 +244,8 @@ impl SessionMachine {
             if let Err(error) = auth.step(&received.security, cx.entropy, &mut out) {
                 return refusal(error.login_status(), error.to_string());
             }
-            let silent = received.security.is_empty() && pdu.transit.is_some();
-            if silent && !auth.is_satisfied() {
+            let skips_auth = received.security.is_empty() && pdu.transit.is_some();
+            if skips_auth && !auth.is_satisfied() {
                 return refusal(LoginStatus::AuthenticationFailure, "authentication is required");
             }
         } else {
@@ -263,11 +263,11 @@ impl SessionMachine {
     fn login_answer(&mut self, cx: &mut MachineContext<'_>, id: ConnId, out: TextWriter) {
         let Some(login) = self.conns.get_mut(id).and_then(|c| c.login.as_deref_mut()) else { return };
         let Some(pdu) = login.last else { return };
-        let answer = match &mut login.answer {
-            Some(answer) if !answer.is_done() => answer,
+        let response = match &mut login.answer {
+            Some(response) if !response.is_done() => response,
             slot => slot.insert(out.finish()),
         };
-        let (data, continues) = answer.next_segment(RECV_LEN_DEFAULT);
+        let (data, continues) = response.next_segment(RECV_LEN_DEFAULT);
         let data = data.to_vec();
         let satisfied = login.auth.as_ref().is_some_and(TargetAuth::is_satisfied);
         let transit = pdu
@@ -333,8 +333,8 @@ impl SessionMachine {
     }
 
     /// Ends a login with a status.
-    pub(crate) fn refuse(&mut self, cx: &mut MachineContext<'_>, id: ConnId, status: LoginStatus, why: &str) {
-        self.refuse_with(cx, id, status, why, &TextWriter::new());
+    pub(crate) fn refuse(&mut self, cx: &mut MachineContext<'_>, id: ConnId, status: LoginStatus, reason: &str) {
+        self.refuse_with(cx, id, status, reason, &TextWriter::new());
     }
 
     fn refuse_with(
@@ -342,13 +342,13 @@ impl SessionMachine {
         cx: &mut MachineContext<'_>,
         id: ConnId,
         status: LoginStatus,
-        why: &str,
+        reason: &str,
         text: &TextWriter,
     ) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let peer = conn.peer.peer;
         let initiator = conn.login_mut().who.as_ref().map_or("", |w| w.initiator.as_str());
-        tracing::info!(%peer, initiator, status = status.text(), why, "login refused");
+        tracing::info!(%peer, initiator, status = status.text(), reason, "login refused");
         self.login_response(id, status, None, false, 0, text.as_bytes().to_vec());
         self.end_conn(cx, id, CloseReason::Protocol("login refused"));
     }
@@ -359,10 +359,10 @@ impl SessionMachine {
         match fenced {
             FenceScope::Life => {
                 text.pair(base::INCARNATION_KEY, base::INCARNATION_FENCED);
-                self.refuse_with(cx, id, LoginStatus::AuthorizationFailure, "this life is fenced", &text);
+                self.refuse_with(cx, id, LoginStatus::AuthorizationFailure, "this incarnation of the initiator's node is fenced", &text);
             }
             FenceScope::Initiator => {
-                self.refuse_with(cx, id, LoginStatus::ServiceUnavailable, "its node is fenced", &text);
+                self.refuse_with(cx, id, LoginStatus::ServiceUnavailable, "the initiator's node is fenced", &text);
             }
         }
     }
@@ -400,13 +400,13 @@ impl SessionMachine {
     pub(crate) fn set_identity(
         &mut self,
         id: ConnId,
-        who: LoginInitiator,
+        initiator: LoginInitiator,
         auth: AuthPolicy,
         settings: NegotiationSettings,
     ) {
         if let Some(conn) = self.conns.get_mut(id) {
             let login = conn.login_mut();
-            login.who = Some(who);
+            login.who = Some(initiator);
             login.policy = auth.clone();
             login.auth = Some(TargetAuth::new(auth.incoming, auth.outgoing, &auth.algorithms));
             login.negotiator.set_settings(settings);
@@ -418,13 +418,13 @@ impl LoginState {
     /// Checks the fields that must be the same in every request of a login (RFC 7143 6.3.1, 11.12).
     fn check(&mut self, pdu: &LoginRequest) -> Result<(), LoginRejection> {
         if pdu.version_min > VERSION {
-            return refusal(LoginStatus::UnsupportedVersion, "version 0 is spoken here");
+            return refusal(LoginStatus::UnsupportedVersion, "only iSCSI version 0 is supported");
         }
         let first = *self.first.get_or_insert(*pdu);
         if (first.isid, first.tsih, first.cid, first.itt) != (pdu.isid, pdu.tsih, pdu.cid, pdu.itt) {
             return refusal(
                 LoginStatus::InitiatorError,
-                "ISID, TSIH, CID and tag must not change in a login",
+                "ISID, TSIH, CID and Initiator Task Tag must not change during a login",
             );
         }
         match (self.stage, self.last) {
@@ -432,7 +432,7 @@ impl LoginState {
                 refusal(LoginStatus::InitiatorError, "CSG is not the current stage")
             }
             (None, Some(last)) if last.stage != pdu.stage => {
-                refusal(LoginStatus::InitiatorError, "CSG changes within a text")
+                refusal(LoginStatus::InitiatorError, "CSG changed within a continued text")
             }
             _ => Ok(()),
         }

@@ -42,11 +42,11 @@ impl SessionMachine {
             return Err((LoginStatus::MissingParameter, "InitiatorName is missing".into()));
         };
         let name = IscsiName::parse(name)
-            .map_err(|e| (LoginStatus::InitiatorError, format!("InitiatorName: {e}")))?;
-        let who = LoginInitiator {
+            .map_err(|e| (LoginStatus::InitiatorError, format!("invalid InitiatorName: {e}")))?;
+        let identity = LoginInitiator {
             initiator: name,
             // An invalid value makes the negotiation fail later.
-            life: text.get(INCARNATION_KEY).and_then(|life| life.parse().ok()),
+            life: text.get(INCARNATION_KEY).and_then(|incarnation| incarnation.parse().ok()),
             peer: conn.peer.peer,
             local: conn.peer.local,
             portal_group: conn.peer.portal_group,
@@ -57,11 +57,11 @@ impl SessionMachine {
                 if pdu.tsih != 0 {
                     return Err((
                         LoginStatus::SessionDoesNotExist,
-                        "a discovery session has one connection".into(),
+                        "cannot add a connection to a discovery session".into(),
                     ));
                 }
                 let auth = cx.directory.discovery_auth();
-                self.set_identity(id, who, auth, restrict_settings(NegotiationSettings::default(), 0));
+                self.set_identity(id, identity, auth, restrict_settings(NegotiationSettings::default(), 0));
                 return Ok(());
             }
             Some(other) => {
@@ -71,15 +71,15 @@ impl SessionMachine {
         let Some(target) = text.get("TargetName") else {
             return Err((LoginStatus::MissingParameter, "TargetName is missing".into()));
         };
-        let login = match cx.directory.login(&who, target) {
+        let login = match cx.directory.login(&identity, target) {
             Ok(login) => login,
-            Err(no) => return self.not_there(cx, id, no),
+            Err(refusal) => return self.not_there(cx, id, refusal),
         };
         let key = SessionKey {
-            initiator: who.initiator.clone(),
+            initiator: identity.initiator.clone(),
             isid: pdu.isid,
             target: login.name.clone(),
-            portal_group: login.portal_group.unwrap_or(who.portal_group),
+            portal_group: login.portal_group.unwrap_or(identity.portal_group),
         };
         self.find_session(cx, id, pdu, &key)?;
         out.pair("TargetPortalGroupTag", key.portal_group);
@@ -87,7 +87,7 @@ impl SessionMachine {
             out.pair("TargetAlias", &login.alias);
         }
         let settings = restrict_settings(login.params.clone(), 2);
-        self.set_identity(id, who, login.auth.clone(), settings);
+        self.set_identity(id, identity, login.auth.clone(), settings);
         let joined = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.joins);
         let params = joined.and_then(|s| self.sessions.get(s)).map(|s| s.info.params.clone());
         if let Some(conn) = self.conns.get_mut(id) {
@@ -105,9 +105,9 @@ impl SessionMachine {
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
-        no: LoginRefusal,
+        refusal: LoginRefusal,
     ) -> Result<(), LoginRejection> {
-        let status = match no {
+        let status = match refusal {
             LoginRefusal::NotFound => LoginStatus::NotFound,
             LoginRefusal::Removed => LoginStatus::TargetRemoved,
             LoginRefusal::NotAuthorized => LoginStatus::AuthorizationFailure,
@@ -118,7 +118,7 @@ impl SessionMachine {
                 return Ok(());
             }
         };
-        Err((status, "refused by the directory".into()))
+        Err((status, "the target did not admit the initiator".into()))
     }
 
     /// Finds the session that the login is for. If it runs on another thread, the connection is handed over.
@@ -129,16 +129,16 @@ impl SessionMachine {
         pdu: &LoginRequest,
         key: &SessionKey,
     ) -> Result<(), LoginRejection> {
-        let place = cx.directory.find_session(key);
-        let Some(place) = place.filter(|p| pdu.tsih == 0 || p.tsih == pdu.tsih) else {
+        let location = cx.directory.find_session(key);
+        let Some(location) = location.filter(|p| pdu.tsih == 0 || p.tsih == pdu.tsih) else {
             if pdu.tsih != 0 {
                 return Err((LoginStatus::SessionDoesNotExist, format!("no session with TSIH {}", pdu.tsih)));
             }
             return Ok(());
         };
         // If the session is moving here, it arrives through the message queue, so this login must queue behind it.
-        let Some(&session) = self.by_key.get(key).filter(|_| place.thread == self.config.thread) else {
-            self.hand_over_login(id, place.thread);
+        let Some(&session) = self.by_key.get(key).filter(|_| location.thread == self.config.thread) else {
+            self.hand_over_login(id, location.thread);
             return Ok(());
         };
         if pdu.tsih != 0 {
@@ -153,7 +153,7 @@ impl SessionMachine {
     /// Checks whether a session accepts another connection.
     fn may_join(&self, session: SessionId, pdu: &LoginRequest) -> Result<(), LoginRejection> {
         let Some(s) = self.sessions.get(session).filter(|s| s.state != TargetSessionState::Ending) else {
-            return Err((LoginStatus::SessionDoesNotExist, "the session is going down".into()));
+            return Err((LoginStatus::SessionDoesNotExist, "the session is closing".into()));
         };
         let others = s.info.connections.iter().filter(|c| c.cid != pdu.cid).count();
         if others >= usize::from(s.info.params.max_connections) {
@@ -181,17 +181,17 @@ impl SessionMachine {
         let (kind, joins) = (login.negotiator.session_type(), login.joins);
         // The first request selected the accounts, so a later one must not turn a target's login into a discovery session.
         if kind == SessionType::Discovery && login.target.is_some() {
-            let why = "SessionType=Discovery must be in the first login request";
-            return self.refuse(cx, id, LoginStatus::InitiatorError, why);
+            let reason = "SessionType=Discovery must be in the first login request";
+            return self.refuse(cx, id, LoginStatus::InitiatorError, reason);
         }
-        if let Some(who) = &mut login.who {
-            who.life.clone_from(&login.negotiator.declared().life);
-            if let Err(fenced) = cx.directory.admit(who) {
+        if let Some(identity) = &mut login.who {
+            identity.life.clone_from(&login.negotiator.declared().life);
+            if let Err(fenced) = cx.directory.admit(identity) {
                 return self.refuse_fenced(cx, id, fenced);
             }
         }
-        if let Err((status, why)) = self.recheck_admission(cx, id) {
-            return self.refuse(cx, id, status, &why);
+        if let Err((status, reason)) = self.recheck_admission(cx, id) {
+            return self.refuse(cx, id, status, &reason);
         }
         if self.conns.get(id).is_none_or(|c| c.phase != ConnectionPhase::Login) {
             return;
@@ -205,23 +205,23 @@ impl SessionMachine {
             // The login is waiting, or has already continued because the old session or connection ended immediately.
             Ok(None) => {}
             Ok(Some(session)) => self.enter_full_feature(cx, id, session),
-            Err((status, why)) => self.refuse(cx, id, status, &why),
+            Err((status, reason)) => self.refuse(cx, id, status, &reason),
         }
     }
 
     /// Rechecks the rules that admitted this login. Revoking access ends existing sessions, but does not find logins in progress.
     fn recheck_admission(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
-        let Some(who) = &login.who else { return Ok(()) };
+        let Some(identity) = &login.who else { return Ok(()) };
         let same = match &login.target {
             None => cx.directory.discovery_auth() == login.policy,
-            Some(begun) => match cx.directory.login(who, &begun.name) {
-                Ok(now) => (now.tid, &now.auth) == (begun.tid, &login.policy),
-                Err(no) => return self.not_there(cx, id, no),
+            Some(original) => match cx.directory.login(identity, &original.name) {
+                Ok(current) => (current.tid, &current.auth) == (original.tid, &login.policy),
+                Err(refusal) => return self.not_there(cx, id, refusal),
             },
         };
-        let why = "accounts or the target changed since the login began";
-        if same { Ok(()) } else { Err((LoginStatus::ServiceUnavailable, why.into())) }
+        let reason = "the accounts or the target changed during the login";
+        if same { Ok(()) } else { Err((LoginStatus::ServiceUnavailable, reason.into())) }
     }
 
     fn suspend_login(&mut self, id: ConnId) {
@@ -270,7 +270,7 @@ impl SessionMachine {
                 RegisterOutcome::OnThread(_) => {
                     return Err((
                         LoginStatus::ServiceUnavailable,
-                        "another login of the same name and ISID".into(),
+                        "another login with the same initiator name and ISID is in progress".into(),
                     ));
                 }
                 RegisterOutcome::Full => {
@@ -286,8 +286,8 @@ impl SessionMachine {
         let login = conn.login_mut();
         let key = match (key, &login.who) {
             (Some(key), _) => key,
-            (None, Some(who)) => Arc::new(SessionKey {
-                initiator: who.initiator.clone(),
+            (None, Some(identity)) => Arc::new(SessionKey {
+                initiator: identity.initiator.clone(),
                 isid: login.first.map_or([0; 6], |f| f.isid),
                 target: String::new(),
                 portal_group: peer.portal_group,
@@ -318,7 +318,7 @@ impl SessionMachine {
 
     /// Takes an old session down immediately, because its initiator has reconnected and no longer knows it.
     fn replace_session(&mut self, cx: &mut MachineContext<'_>, old: SessionId) {
-        self.abort_session(cx, old, "its session is replaced");
+        self.abort_session(cx, old, "the session was replaced by a new login");
     }
 
     /// Adds a connection to a session, after any connection with the same CID has ended (RFC 7143 6.3.6).
@@ -331,10 +331,10 @@ impl SessionMachine {
         let Some(first) = self.conns.get_mut(id).and_then(|c| c.login_mut().first) else { return Ok(None) };
         self.may_join(session, &first)?;
         let Some(s) = self.sessions.get(session) else { return Ok(None) };
-        let who = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.who.as_ref());
-        if who.is_none_or(|w| w.life != s.info.life) {
-            let why = "the session belongs to another life of its node".to_owned();
-            return Err((LoginStatus::CannotIncludeInSession, why));
+        let identity = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.who.as_ref());
+        if identity.is_none_or(|w| w.life != s.info.life) {
+            let reason = "the session belongs to another incarnation of the initiator's node".to_owned();
+            return Err((LoginStatus::CannotIncludeInSession, reason));
         }
         let same = |c: &&ConnId| {
             self.conns.get(**c).is_some_and(|c| c.cid == first.cid && c.phase == ConnectionPhase::Full)
@@ -389,7 +389,7 @@ impl SessionMachine {
         let up = kind == SessionKind::Normal && !s.announced;
         s.announced |= up;
         if let Some(target) = s.target.as_ref().filter(|_| up) {
-            tracing::info!(session = %session, initiator = %s.info.key.initiator, target = %target.name, "session up");
+            tracing::info!(%session, initiator = %s.info.key.initiator, target = %target.name, "session established");
             self.actions.push_back(TargetAction::SessionUp { session });
         }
         if kind == SessionKind::Normal {

@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::Ignore, "a duplicate");
         s.exp_cmd_sn = s.exp_cmd_sn.next();
         s.active += 1;
-        assert_eq!(s.max_cmd_sn(), Serial(1), "what arrives does not move MaxCmdSN");
+        assert_eq!(s.max_cmd_sn(), Serial(1), "an arriving command does not move MaxCmdSN");
         assert!(s.next_held().is_none());
         s.exp_cmd_sn = s.exp_cmd_sn.next();
         assert!(matches!(s.next_held(), Some(OutOfOrderItem::Gone)));

@@ -84,8 +84,8 @@ impl SessionMachine {
         cx: &mut MachineContext<'_>,
         peer: PeerInfo,
     ) -> Result<ConnId, ConnectionRefusal> {
-        let by = cx.now + Duration::from_secs(self.config.login_seconds_max);
-        self.add_conn(cx, peer, by)
+        let deadline = cx.now + Duration::from_secs(self.config.login_seconds_max);
+        self.add_conn(cx, peer, deadline)
     }
 
     fn add_conn(
@@ -104,19 +104,19 @@ impl SessionMachine {
         };
         if let Some(refused) = full {
             let Some(other) = self.strangers.gives_way(origin, cx.now) else { return Err(refused) };
-            self.end_conn(cx, other, CloseReason::Dropped("its place goes to a peer that has fewer"));
+            self.end_conn(cx, other, CloseReason::Dropped("evicted at the connection limit to admit a new connection"));
         }
         let id = self.conns.insert_with(|_| Conn::new(peer, cx.now, login_by));
-        let place = self.strangers.add(origin, id, cx.now);
+        let key = self.strangers.add(origin, id, cx.now);
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.stranger = Some(place);
+            conn.stranger = Some(key);
         }
         self.arm_conn(id);
         Ok(id)
     }
 
     /// Adopts a connection that another thread's state machine has handed over.
-    #[allow(clippy::needless_pass_by_value, reason = "a transfer is used up")]
+    #[allow(clippy::needless_pass_by_value, reason = "the handover is consumed")]
     pub fn adopt(
         &mut self,
         cx: &mut MachineContext<'_>,
@@ -130,7 +130,7 @@ impl SessionMachine {
         for piece in from.bytes.chunks(2048) {
             // Input that does not fit was sent without waiting for a Login Response, which no initiator may do.
             let Some(mut batch) = self.take_rx(cx, id).filter(|b| b.staging.len() >= piece.len()) else {
-                self.end_conn(cx, id, CloseReason::Protocol("input beyond an unfinished login"));
+                self.end_conn(cx, id, CloseReason::Protocol("too much data received during the login"));
                 break;
             };
             batch.staging[..piece.len()].copy_from_slice(piece);
@@ -155,8 +155,8 @@ impl SessionMachine {
 
     /// Stops counting a connection as unauthenticated, because it has logged in or ended.
     pub(crate) fn untrack_unauthenticated(&mut self, id: ConnId) {
-        if let Some(place) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
-            self.strangers.remove(place);
+        if let Some(key) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
+            self.strangers.remove(key);
         }
     }
 
@@ -168,7 +168,7 @@ impl SessionMachine {
     /// Drops a connection.
     pub fn drop_connection(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         self.announce_drop(id);
-        self.end_conn(cx, id, CloseReason::Protocol("dropped by management"));
+        self.end_conn(cx, id, CloseReason::Protocol("dropped by a management request"));
     }
 
     /// Takes the replies that are ready, up to about `max_segments` segments (pass 128 or more) and `max_bytes`. Returns `None`

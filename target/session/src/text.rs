@@ -42,7 +42,7 @@ impl SessionMachine {
         }
         let same = |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
         let Some(exchange) = conn.text.as_mut().filter(same) else {
-            self.protocol_error(cx, id, RejectReason::InvalidPduField, "no such text exchange");
+            self.protocol_error(cx, id, RejectReason::InvalidPduField, "Text Request for an unknown exchange");
             return;
         };
         if exchange.answer.is_some() {
@@ -53,12 +53,12 @@ impl SessionMachine {
                     cx,
                     id,
                     RejectReason::ProtocolError,
-                    "text while the answer is not complete",
+                    "expected an empty Text Request while the response is incomplete",
                 );
             }
             return;
         }
-        let answer = match exchange.incoming.push(data, pdu.continues, DuplicateKeyPolicy::Refused) {
+        let response = match exchange.incoming.push(data, pdu.continues, DuplicateKeyPolicy::Refused) {
             Ok(None) => {
                 self.text_response(id, pdu);
                 return;
@@ -66,17 +66,17 @@ impl SessionMachine {
             Ok(Some(text)) => self.build_text_response(cx, id, &text).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        match answer {
-            Ok(answer) => {
+        match response {
+            Ok(response) => {
                 if let Some(exchange) = self.conns.get_mut(id).and_then(|c| c.text.as_mut()) {
-                    exchange.answer = Some(answer.finish());
+                    exchange.answer = Some(response.finish());
                 }
                 self.text_response(id, pdu);
             }
-            Err(why) => {
-                tracing::debug!(conn = %id, why, "bad text");
+            Err(error) => {
+                tracing::debug!(conn = %id, error, "invalid Text Request");
                 self.count_format_error(id);
-                self.protocol_error(cx, id, RejectReason::ProtocolError, "bad text");
+                self.protocol_error(cx, id, RejectReason::ProtocolError, "invalid Text Request");
             }
         }
     }
@@ -87,14 +87,14 @@ impl SessionMachine {
         let max = conn.format.max_segment;
         let Some(exchange) = &mut conn.text else { return };
         let ttt = exchange.ttt;
-        let (data, continues, over) = match &mut exchange.answer {
+        let (data, continues, is_final) = match &mut exchange.answer {
             None => (Vec::new(), false, false),
-            Some(answer) => {
-                let (piece, more) = answer.next_segment(max);
+            Some(outgoing) => {
+                let (piece, more) = outgoing.next_segment(max);
                 (piece.to_vec(), more, !more && pdu.final_)
             }
         };
-        if over {
+        if is_final {
             conn.text = None;
         } else if !continues {
             // The initiator may send further requests in the same exchange.
@@ -102,11 +102,11 @@ impl SessionMachine {
         }
         let data = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
         let response = TextResponse {
-            final_: over,
+            final_: is_final,
             continues,
             lun: pdu.lun,
             itt: pdu.itt,
-            ttt: if over { Tag::RESERVED } else { ttt },
+            ttt: if is_final { Tag::RESERVED } else { ttt },
             sn: Conn::placeholder_numbers(),
             data_len: data.len() as u32,
         };
@@ -125,8 +125,8 @@ impl SessionMachine {
         let mut negotiator =
             Negotiator::joining(Role::Target, NegotiationSettings::default(), s.info.params.clone());
         let received = negotiator.receive(text, LoginStage::FullFeature, &mut out)?;
-        if let Some(what) = received.send_targets {
-            self.send_targets(cx, id, what, &mut out);
+        if let Some(query) = received.send_targets {
+            self.send_targets(cx, id, query, &mut out);
         }
         if text.get("MaxRecvDataSegmentLength").is_some()
             && let Some(conn) = self.conns.get_mut(id)
@@ -137,11 +137,11 @@ impl SessionMachine {
     }
 
     /// RFC 7143 appendix C: `All` is only for discovery sessions. A normal session gets only its own target.
-    fn send_targets(&self, cx: &MachineContext<'_>, id: ConnId, what: &str, out: &mut TextWriter) {
+    fn send_targets(&self, cx: &MachineContext<'_>, id: ConnId, query: &str, out: &mut TextWriter) {
         let Some(conn) = self.conns.get(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
         let own = s.info.key.target.as_str();
-        let wanted = match (s.kind, what) {
+        let wanted = match (s.kind, query) {
             (SessionKind::Discovery, "All") => None,
             (SessionKind::Discovery, "") | (SessionKind::Normal, "All") => {
                 out.pair("SendTargets", "Reject");
@@ -153,14 +153,14 @@ impl SessionMachine {
             // A normal session gets no records of other targets.
             (SessionKind::Normal, _) => return,
         };
-        let who = LoginInitiator {
+        let initiator = LoginInitiator {
             initiator: s.info.key.initiator.clone(),
             life: s.info.life.clone(),
             peer: conn.peer.peer,
             local: conn.peer.local,
             portal_group: conn.peer.portal_group,
         };
-        for target in cx.directory.visible_targets(&who) {
+        for target in cx.directory.visible_targets(&initiator) {
             if wanted.as_ref().is_none_or(|w| same_name(w, &target.name)) {
                 let addresses: Vec<TargetAddress> =
                     target.portals.iter().map(|(at, group)| address(at, *group)).collect();

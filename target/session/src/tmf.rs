@@ -103,8 +103,8 @@ impl SessionMachine {
             return;
         }
         let sn = pdu.ref_cmd_sn;
-        let to_come = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
-        if found.is_none() && to_come {
+        let is_expected = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
+        if found.is_none() && is_expected {
             // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
             self.consume(cx, session, sn, false, OutOfOrderItem::Gone);
             self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::Complete);
@@ -132,18 +132,18 @@ impl SessionMachine {
         self.actions.push_back(TargetAction::Manage { tmf, session, lun, function });
     }
 
-    /// Aborts `victims`. The job completes when they have ended and, if `asked` is set, the engine has replied.
+    /// Aborts `victims`. The job completes when they have ended and, if `awaits_engine` is set, the engine has replied.
     pub(crate) fn start_job(
         &mut self,
         cx: &mut MachineContext<'_>,
         session: SessionId,
         kind: TmfKind,
         victims: Vec<TaskId>,
-        asked: bool,
+        awaits_engine: bool,
     ) -> TmfId {
         let response = pdu::TmfResponse::Complete;
         let job =
-            self.jobs.insert_with(|_| TmfJob { session, kind, waiting: Vec::new(), engine: asked, response });
+            self.jobs.insert_with(|_| TmfJob { session, kind, waiting: Vec::new(), engine: awaits_engine, response });
         let mut waiting = victims;
         // The job is not in the session's list yet, so it cannot complete before it is fully set up.
         waiting.retain(|task| !self.abort_task(cx, *task));
@@ -237,8 +237,8 @@ impl SessionMachine {
             self.tasks_of(session, |t| lun.is_none_or(|l| lun::same(l, t.lun)) && Some(t.id) != except);
         let n = victims.len();
         // With FastAbort, the asynchronous event replaces their responses.
-        let is_told = reporting == TaskReporting::FastAbort && lun.is_some();
-        for &victim in victims.iter().filter(|_| !is_told) {
+        let is_notified = reporting == TaskReporting::FastAbort && lun.is_some();
+        for &victim in victims.iter().filter(|_| !is_notified) {
             if let Some(task) = self.tasks.get_mut(victim).filter(|t| t.state != TaskState::Aborting) {
                 task.owes_status = true;
             }

@@ -243,7 +243,7 @@ impl Tx {
         };
         let mut cursor = ReplyCursor::at(&entry.payload, plan.at as usize);
         let first_lent = self.lent.len();
-        let over = loop {
+        let is_complete = loop {
             let len = segment_len(plan.at, plan.end, format);
             put_data_in(batch, plan, len, TargetSequenceNumbers { stat_sn, ..numbers }, format.header_digest);
             match &mut entry.payload {
@@ -276,13 +276,13 @@ impl Tx {
                 break false;
             }
         };
-        if over && !entry.keep {
+        if is_complete && !entry.keep {
             self.lent.truncate(first_lent);
-        } else if over {
+        } else if is_complete {
             let owner = Some(self.kept.len() as u32);
             self.lent[first_lent..].iter_mut().for_each(|l| l.owner = owner);
         }
-        over
+        is_complete
     }
 
     /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and

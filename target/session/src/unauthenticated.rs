@@ -52,9 +52,9 @@ impl UnauthenticatedConns {
     }
 
     pub fn remove(&mut self, (origin, number): UnauthenticatedKey) {
-        let Some(there) = self.by_origin.get_mut(&origin) else { return };
-        self.count -= usize::from(there.remove(&number).is_some());
-        if there.is_empty() {
+        let Some(conns) = self.by_origin.get_mut(&origin) else { return };
+        self.count -= usize::from(conns.remove(&number).is_some());
+        if conns.is_empty() {
             self.by_origin.remove(&origin);
         }
     }
@@ -66,7 +66,7 @@ impl UnauthenticatedConns {
         let most = self
             .by_origin
             .values()
-            .max_by_key(|there| (there.len(), std::cmp::Reverse(there.keys().next())))?;
+            .max_by_key(|conns| (conns.len(), std::cmp::Reverse(conns.keys().next())))?;
         if most.len() > own + 1 {
             return most.values().next().map(|(id, _)| *id);
         }
@@ -91,14 +91,14 @@ mod tests {
     #[test]
     fn oldest_connection_of_origin_with_most_connections_is_evicted() {
         let mut s = UnauthenticatedConns::default();
-        let places: Vec<UnauthenticatedKey> =
+        let keys: Vec<UnauthenticatedKey> =
             (0..5).map(|n| s.add(from("10.0.0.1"), ConnId(n), at(n))).collect();
         s.add(from("10.0.0.2"), ConnId(7), at(0));
         assert_eq!(s.gives_way(from("10.0.0.3"), at(5)), Some(ConnId(0)));
         assert_eq!(s.gives_way(from("10.0.0.2"), at(5)), Some(ConnId(0)));
-        assert_eq!(s.gives_way(from("10.0.0.1"), at(5)), None, "it has the most itself");
-        s.remove(places[0]);
-        s.remove(places[0]);
+        assert_eq!(s.gives_way(from("10.0.0.1"), at(5)), None, "this origin already has the most connections");
+        s.remove(keys[0]);
+        s.remove(keys[0]);
         assert_eq!((s.len(), s.gives_way(from("::ffff:10.0.0.3"), at(5))), (5, Some(ConnId(1))));
     }
 

@@ -225,8 +225,8 @@ impl WriteData {
             self.received += pdu.data_len;
         }
         let received = self.received;
-        let over = self.find(pdu.ttt).is_some_and(|s| pdu.final_ || received == s.end);
-        if over {
+        let has_ended = self.find(pdu.ttt).is_some_and(|s| pdu.final_ || received == s.end);
+        if has_ended {
             if pdu.ttt.is_reserved() {
                 self.unsolicited = None;
                 self.next = self.next.max(self.received);
@@ -267,18 +267,18 @@ impl WriteData {
         {
             return None;
         }
-        let ask = R2tRange { r2t_sn: self.r2t_sn, offset: self.next, len: (end - self.next).min(max_burst) };
-        let ttt = tag(ask.r2t_sn);
+        let range = R2tRange { r2t_sn: self.r2t_sn, offset: self.next, len: (end - self.next).min(max_burst) };
+        let ttt = tag(range.r2t_sn);
         self.asked.push(DataOutSequence {
             ttt,
-            start: ask.offset,
-            end: ask.offset + ask.len,
-            r2t_sn: ask.r2t_sn,
+            start: range.offset,
+            end: range.offset + range.len,
+            r2t_sn: range.r2t_sn,
             data_sn: Serial(0),
         });
-        self.next += ask.len;
+        self.next += range.len;
         self.r2t_sn = self.r2t_sn.wrapping_add(1);
-        Some((ttt, ask))
+        Some((ttt, range))
     }
 
     /// The outstanding R2Ts.
@@ -379,9 +379,9 @@ mod tests {
     }
 
     fn feed(w: &mut WriteData, p: DataOut) -> DataOutHandling {
-        let take = w.begin(&p, false);
-        w.end(&p, matches!(take, DataOutHandling::Store(_)));
-        take
+        let handling = w.begin(&p, false);
+        w.end(&p, matches!(handling, DataOutHandling::Store(_)));
+        handling
     }
 
     #[test]
@@ -417,7 +417,7 @@ mod tests {
             assert!(w.ask(1000, 1, Tag).is_some());
             assert!(!matches!(feed(&mut w, bad), DataOutHandling::Store(_)));
             if !bad.final_ {
-                assert_eq!(w.failed(), None, "the sequence is not over");
+                assert_eq!(w.failed(), None, "the sequence has not ended");
                 assert_eq!(feed(&mut w, pdu(Tag(0), 0, 0, 1000, true)), DataOutHandling::Discard);
             }
             assert_eq!(w.failed(), Some(fault), "{bad:?}");
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(w.begin(&p, true), DataOutHandling::Store(400));
         w.lost(true);
         w.end(&p, false);
-        assert_eq!(w.ask(1000, 2, Tag), None, "the second sequence is still on its way");
+        assert_eq!(w.ask(1000, 2, Tag), None, "the second sequence is still in flight");
         assert_eq!(feed(&mut w, pdu(Tag(1), 0, 1000, 1000, true)), DataOutHandling::Discard);
         assert_eq!(w.ask(1000, 2, Tag), Some((Tag(2), R2tRange { r2t_sn: 2, offset: 400, len: 1000 })));
     }

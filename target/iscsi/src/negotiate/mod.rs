@@ -57,13 +57,13 @@ enum KeyState {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NegotiationError {
     /// A key was sent a second time (RFC 7143 6.3).
-    #[error("{} was negotiated before", .0.name())]
+    #[error("{} has already been negotiated", .0.name())]
     Repeated(Key),
     /// The peer sent a key that its role must not send.
-    #[error("{} is not for this side to send", .0.name())]
+    #[error("the peer is not allowed to send {}", .0.name())]
     WrongSide(Key),
     /// A key was sent in the wrong stage.
-    #[error("{} does not belong into the {stage:?} stage", key.name())]
+    #[error("{} is not allowed in the {stage:?} stage", key.name())]
     WrongStage {
         /// The key.
         key: Key,
@@ -71,7 +71,7 @@ pub enum NegotiationError {
         stage: LoginStage,
     },
     /// An inadmissible declaration.
-    #[error("{}={value}: {expected}", key.name())]
+    #[error("invalid {}={value}: {expected}", key.name())]
     BadDeclaration {
         /// The key.
         key: Key,
@@ -81,7 +81,7 @@ pub enum NegotiationError {
         expected: &'static str,
     },
     /// An invalid iSCSI name.
-    #[error("{}: {error}", key.name())]
+    #[error("invalid {}: {error}", key.name())]
     BadName {
         /// The key.
         key: Key,
@@ -89,10 +89,10 @@ pub enum NegotiationError {
         error: NameError,
     },
     /// A session type that RFC 7143 13.21 does not define.
-    #[error("SessionType={0}: Normal or Discovery is right")]
+    #[error("invalid SessionType={0}: expected Normal or Discovery")]
     BadSessionType(String),
     /// An answer that does not follow from the proposal.
-    #[error("{}={value} is no answer to {}={proposed}", key.name(), key.name())]
+    #[error("{}={value} is not a valid reply to the proposal {}={proposed}", key.name(), key.name())]
     BadAnswer {
         /// The key.
         key: Key,
@@ -102,7 +102,7 @@ pub enum NegotiationError {
         proposed: String,
     },
     /// An answer to a key that this side did not propose.
-    #[error("{}={value} answers nothing that was proposed", key.name())]
+    #[error("unexpected reply {}={value}: the key was not proposed", key.name())]
     Unasked {
         /// The key.
         key: Key,
@@ -110,7 +110,7 @@ pub enum NegotiationError {
         value: &'static str,
     },
     /// FirstBurstLength exceeds MaxBurstLength (RFC 7143 13.14).
-    #[error("FirstBurstLength was agreed at {first}, above the MaxBurstLength of {max} that came later")]
+    #[error("the negotiated FirstBurstLength ({first}) exceeds the MaxBurstLength ({max}) received later")]
     BurstLengths {
         /// FirstBurstLength.
         first: u32,
@@ -118,7 +118,7 @@ pub enum NegotiationError {
         max: u32,
     },
     /// The two sides have no value in common.
-    #[error("{}: the peer takes {theirs}, this side {ours}", key.name())]
+    #[error("no common value for {}: the peer accepts {theirs}, but this side accepts {ours}", key.name())]
     NoCommonValue {
         /// The key.
         key: Key,
@@ -346,12 +346,12 @@ impl Negotiator {
 
     fn check_side(&self, key: Key) -> Result<(), NegotiationError> {
         let by_initiator = self.role == Role::Target;
-        let right = match key.usage() {
+        let is_allowed = match key.usage() {
             KeyUse::LoginByInitiator | KeyUse::ByInitiator | KeyUse::FullFeatureByInitiator => by_initiator,
             KeyUse::ByTarget => !by_initiator,
             _ => true,
         };
-        if right { Ok(()) } else { Err(NegotiationError::WrongSide(key)) }
+        if is_allowed { Ok(()) } else { Err(NegotiationError::WrongSide(key)) }
     }
 
     fn declare(&mut self, key: Key, value: &str, stage: LoginStage) -> Result<(), NegotiationError> {
@@ -402,21 +402,21 @@ impl Negotiator {
                 self.declared.target_name = Some(value.to_owned());
             }
             Key::Life => {
-                let life = value.parse().map_err(|_| bad("CLUSTER/NODE/INCARNATION/EPOCH is right"))?;
-                self.declared.life = Some(life);
+                let incarnation = value.parse().map_err(|_| bad("expected CLUSTER/NODE/INCARNATION/EPOCH"))?;
+                self.declared.life = Some(incarnation);
             }
             Key::InitiatorAlias => self.declared.initiator_alias = Some(value.to_owned()),
             Key::TargetAlias => self.declared.target_alias = Some(value.to_owned()),
             Key::TargetAddress => self.declared.target_address = Some(value.to_owned()),
             Key::TargetPortalGroupTag => {
                 let tag = value::number(value).and_then(|n| u16::try_from(n).ok());
-                self.declared.target_portal_group_tag = Some(tag.ok_or_else(|| bad("0 to 65535 is right"))?);
+                self.declared.target_portal_group_tag = Some(tag.ok_or_else(|| bad("expected a number from 0 to 65535"))?);
             }
             Key::MaxRecvDataSegmentLength => {
                 let len = value::number(value).and_then(|n| u32::try_from(n).ok());
                 match len {
                     Some(len) if (LEN_MIN..=LEN_MAX).contains(&len) => self.connection.max_send_len = len,
-                    _ => return Err(bad("512 to 16777215 is right")),
+                    _ => return Err(bad("expected a number from 512 to 16777215")),
                 }
             }
             _ => return Err(NegotiationError::WrongStage { key, stage }),

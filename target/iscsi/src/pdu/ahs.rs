@@ -32,22 +32,22 @@ impl<'a> Ahs<'a> {
             let len = usize::from(u16::from_be_bytes([hi, lo]));
             // AHSLength counts from the reserved byte on, and each segment is padded to 4 (RFC 7143 11.2.2.1).
             let Some(body) = rest.get(3..3 + len) else {
-                return bad("AHSLength goes past TotalAHSLength");
+                return bad("AHSLength exceeds TotalAHSLength");
             };
             match (kind, body) {
                 (TYPE_EXTENDED_CDB, [_, cdb @ ..]) if !cdb.is_empty() => {
                     if !ahs.cdb_rest.is_empty() {
-                        return bad("a second extended CDB");
+                        return bad("duplicate extended CDB");
                     }
                     if cdb.len() > CDB_BYTES_MAX - 16 {
                         return bad("the extended CDB is longer than 260 bytes");
                     }
                     ahs.cdb_rest = cdb;
                 }
-                (TYPE_EXTENDED_CDB, _) => return bad("an empty extended CDB"),
+                (TYPE_EXTENDED_CDB, _) => return bad("empty extended CDB"),
                 (TYPE_BIDI_READ_LENGTH, &[_, a, b, c, d]) => {
                     if ahs.bidi_read_len.is_some() {
-                        return bad("a second bidirectional read length");
+                        return bad("duplicate bidirectional read length");
                     }
                     ahs.bidi_read_len = Some(u32::from_be_bytes([a, b, c, d]));
                 }

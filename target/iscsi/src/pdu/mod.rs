@@ -141,10 +141,10 @@ impl Opcode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
     /// No such opcode.
-    #[error("opcode {0:#04x} is not one of RFC 7143 11.2.1.2")]
+    #[error("unknown opcode {0:#04x} (RFC 7143 11.2.1.2)")]
     UnknownOpcode(u8),
     /// An opcode that only the other role may send.
-    #[error("{0:?} came from the wrong end of the connection")]
+    #[error("{0:?} PDU was sent in the wrong direction")]
     WrongDirection(Opcode),
     /// A field has an invalid value.
     #[error("{opcode:?}: {problem}")]

@@ -95,7 +95,7 @@ impl NopOut {
         r.must_be_final()?;
         let itt = r.tag(16);
         if itt.is_reserved() && !r.immediate() {
-            return r.bad("a NOP-Out without Initiator Task Tag must be immediate");
+            return r.bad("a NOP-Out without an Initiator Task Tag must be immediate");
         }
         Ok(NopOut {
             immediate: r.immediate(),
@@ -162,7 +162,7 @@ impl ScsiCommand {
             return r.bad("ATTR must be 0 to 4");
         };
         if !final_ && !write {
-            return r.bad("F and W are both 0: only a write has unsolicited data to follow");
+            return r.bad("F and W must not both be 0: unsolicited data can only follow a write");
         }
         if !write && r.data_len() != 0 {
             return r.bad("immediate data in a command whose W bit is 0");
@@ -360,7 +360,7 @@ impl TextRequest {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
-            return r.bad("F and C are both 1: text that goes on is not final");
+            return r.bad("F and C must not both be 1: continued text cannot be final");
         }
         let itt = r.tag(16);
         if itt.is_reserved() {
@@ -534,8 +534,8 @@ impl Snack {
 }
 
 #[inline]
-pub(super) fn bit(yes: bool, mask: u8) -> u8 {
-    if yes { mask } else { 0 }
+pub(super) fn bit(is_set: bool, mask: u8) -> u8 {
+    if is_set { mask } else { 0 }
 }
 
 pub(super) fn isid(r: &BhsReader<'_>) -> [u8; 6] {
@@ -555,7 +555,7 @@ pub(super) fn read_stages(r: &BhsReader<'_>) -> Result<(LoginStage, Option<Login
         return Ok((stage, None, continues));
     }
     if continues {
-        return r.bad("T and C are both 1: text that goes on does not end a stage");
+        return r.bad("T and C must not both be 1: continued text cannot end a stage");
     }
     match LoginStage::from_code(r.u8(1) & 3) {
         Some(next) if next > stage => Ok((stage, Some(next), false)),

@@ -134,7 +134,7 @@ impl Residual {
             (false, false) => Ok(Residual::None),
             (true, false) => Ok(Residual::Overflow(r.u32(at))),
             (false, true) => Ok(Residual::Underflow(r.u32(at))),
-            (true, true) => r.bad("both residual overflow and underflow"),
+            (true, true) => r.bad("the residual overflow and underflow bits must not both be 1"),
         }
     }
 }
@@ -353,11 +353,11 @@ impl TextResponse {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
-            return r.bad("F and C are both 1: text that goes on is not final");
+            return r.bad("F and C must not both be 1: continued text cannot be final");
         }
         let ttt = r.tag(20);
         if final_ != ttt.is_reserved() {
-            return r.bad("the Target Transfer Tag must be 0xffffffff in the final response, and only there");
+            return r.bad("the Target Transfer Tag must be 0xffffffff if and only if the response is final");
         }
         Ok(TextResponse {
             final_,
@@ -414,11 +414,11 @@ impl DataIn {
         let final_ = r.flag(FINAL);
         let status = r.flag(STATUS).then(|| r.u8(3));
         if status.is_some() && !final_ {
-            return r.bad("F must be 1 where S is");
+            return r.bad("F must be 1 if S is 1");
         }
         let residual = Residual::read(r, OVERFLOW, UNDERFLOW, 44)?;
         if status.is_none() && residual != Residual::None {
-            return r.bad("a residual without status");
+            return r.bad("a residual is not allowed without a status");
         }
         Ok(DataIn {
             final_,

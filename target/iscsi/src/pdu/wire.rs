@@ -126,8 +126,8 @@ impl<'a> BhsWriter<'a> {
         BhsWriter(out)
     }
 
-    pub(super) fn immediate(self, yes: bool) -> Self {
-        if yes {
+    pub(super) fn immediate(self, is_immediate: bool) -> Self {
+        if is_immediate {
             self.0[0] |= 0x40;
         }
         self

@@ -54,24 +54,24 @@ pub enum DuplicateKeyPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// Too many bytes in a sequence.
-    #[error("text of more than {0} bytes")]
+    #[error("the text exceeds {0} bytes")]
     TooLong(usize),
     /// Too many pairs in a sequence.
-    #[error("more than {0} keys in one text")]
+    #[error("the text has more than {0} keys")]
     TooManyKeys(usize),
     /// The last pair is not complete.
     #[error("the text does not end with a zero byte")]
     Unterminated,
     /// Not `key=value`.
-    #[error("{0:?} is not key=value")]
+    #[error("{0:?} is not a key=value pair")]
     NoEqualsSign(String),
     /// An invalid key name.
     #[error(
-        "{0:?} is not a key name: 1 to {KEY_BYTES_MAX} letters, digits and any of . - + @ _ #, first a capital letter"
+        "invalid key name {0:?}: expected 1 to {KEY_BYTES_MAX} letters, digits or any of . - + @ _ #, starting with a letter"
     )]
     BadKey(String),
     /// A value is too long.
-    #[error("the value of {key} has {len} bytes, more than {max}")]
+    #[error("the value of {key} is too long: {len} bytes (limit {max})")]
     ValueTooLong {
         /// The key.
         key: String,
@@ -81,10 +81,10 @@ pub enum TextError {
         max: usize,
     },
     /// Not UTF-8.
-    #[error("the value of {0} is not UTF-8")]
+    #[error("the value of {0} is not valid UTF-8")]
     NotUtf8(String),
     /// A key appears twice.
-    #[error("{0} is there more than once")]
+    #[error("duplicate key {0}")]
     Repeated(String),
 }
 
@@ -184,8 +184,8 @@ fn split_pair(pair: &[u8]) -> Result<(usize, usize), TextError> {
 /// Whether `key` is a valid key name (RFC 7143 6.1). `#` occurs in the X#, Y# and Z# extensions. The RFC requires an initial
 /// capital, but iSCSIProtocolLevel lacks one.
 fn is_key(key: &[u8]) -> bool {
-    let inside = |&b: &u8| b.is_ascii_alphanumeric() || b".-+@_#".contains(&b);
-    key.len() <= KEY_BYTES_MAX && key.first().is_some_and(u8::is_ascii_alphabetic) && key.iter().all(inside)
+    let is_key_byte = |&b: &u8| b.is_ascii_alphanumeric() || b".-+@_#".contains(&b);
+    key.len() <= KEY_BYTES_MAX && key.first().is_some_and(u8::is_ascii_alphabetic) && key.iter().all(is_key_byte)
 }
 
 fn is_large_binary(value: &[u8]) -> bool {

@@ -159,9 +159,9 @@ impl CommandJob for CopyJob {
 }
 
 impl CopyJob {
-    pub(super) fn new(home: &Arc<LogicalUnit>, list: CopyParameterList, record: CopyRecordId) -> CopyJob {
+    pub(super) fn new(unit: &Arc<LogicalUnit>, list: CopyParameterList, record: CopyRecordId) -> CopyJob {
         CopyJob {
-            home: Arc::clone(home),
+            home: Arc::clone(unit),
             list,
             record,
             at: 0,
@@ -278,8 +278,8 @@ impl CopyJob {
     /// Extracts the piece from the whole blocks that were read.
     fn trim(&self, call: &CommandContext<'_>, bufs: Bufs) -> Result<Bufs, Sense> {
         let plan = self.current()?;
-        let (place, len) = self.piece;
-        let skip = (plan.from + place) % (1u64 << plan.source.shift);
+        let (offset, len) = self.piece;
+        let skip = (plan.from + offset) % (1u64 << plan.source.shift);
         let have: u64 = bufs.iter().map(|b| b.len() as u64).sum();
         if have < skip + len {
             return Err(aborted(THIRD_PARTY_DEVICE_FAILURE));

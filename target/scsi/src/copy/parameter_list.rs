@@ -151,9 +151,9 @@ fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
     }
     let mut out = Vec::with_capacity(bytes.len() / CSCD_BYTES);
     for (i, d) in bytes.chunks(CSCD_BYTES).enumerate() {
-        let place = HEADER_BYTES + i * CSCD_BYTES;
+        let offset = HEADER_BYTES + i * CSCD_BYTES;
         if u8_at(d, 0) != IDENTIFICATION {
-            return Err(at(UNSUPPORTED_CSCD, place));
+            return Err(at(UNSUPPORTED_CSCD, offset));
         }
         if d.len() < CSCD_BYTES {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
@@ -161,7 +161,7 @@ fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
         let len = usize::from(d[7]);
         // Only a logical unit's designators are accepted. LU ID TYPE and NUL in byte 1 are obsolete and ignored.
         if len > 20 || d[5] & 0x30 != 0 {
-            return Err(Sense::parameter(place + if len > 20 { 7 } else { 5 }));
+            return Err(Sense::parameter(offset + if len > 20 { 7 } else { 5 }));
         }
         out.push(Cscd {
             designator_type: d[5] & 0x0f,
@@ -176,22 +176,22 @@ fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
 
 fn segments(bytes: &[u8], base: usize) -> Result<Vec<SegmentDescriptor>, Sense> {
     let mut out = Vec::new();
-    let mut place = 0;
-    while place < bytes.len() {
+    let mut offset = 0;
+    while offset < bytes.len() {
         if out.len() == SEGMENTS_MAX {
             return Err(at(TOO_MANY_SEGMENTS, 8));
         }
-        let d = &bytes[place..];
+        let d = &bytes[offset..];
         let expected = match d[0] {
             BLOCK_TO_BLOCK => 0x18,
             BLOCK_TO_BLOCK_OFFSET => 0x1c,
-            _ => return Err(at(UNSUPPORTED_SEGMENT, base + place)),
+            _ => return Err(at(UNSUPPORTED_SEGMENT, base + offset)),
         };
         if d.len() < 4 + expected {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
         }
         if usize::from(be16(d, 2)) != expected {
-            return Err(Sense::parameter(base + place + 2));
+            return Err(Sense::parameter(base + offset + 2));
         }
         let amount = match d[0] {
             BLOCK_TO_BLOCK => SegmentLength::Blocks { count: be16(d, 10), of_destination: flag(d, 1, 1) },
@@ -208,7 +208,7 @@ fn segments(bytes: &[u8], base: usize) -> Result<Vec<SegmentDescriptor>, Sense> 
             destination_lba: be64(d, 20),
             amount,
         });
-        place += 4 + expected;
+        offset += 4 + expected;
     }
     Ok(out)
 }

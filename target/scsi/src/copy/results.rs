@@ -217,7 +217,7 @@ mod tests {
         let b = c.begin(NexusId(2), Some(7), false).unwrap();
         c.end(a, None);
         let again = c.begin(NexusId(1), Some(7), false).unwrap();
-        assert_eq!(c.records.len(), 2, "the old result made room");
+        assert_eq!(c.records.len(), 2, "the new copy replaces the old result");
         c.end(again, Some(Sense::illegal(Asc::NONE)));
         c.forget(b);
         for n in 0..300u64 {

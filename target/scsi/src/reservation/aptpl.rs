@@ -48,22 +48,22 @@ struct ReservationImage {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// Written by another version.
-    #[error("persistent reservations: version {0} is not known (this one writes {VERSION})")]
+    #[error("persistent reservations: unknown format version {0} (this release writes version {VERSION})")]
     Version(u32),
     /// More registrations than fit.
-    #[error("persistent reservations: {0} registrations, at most {1} are possible")]
+    #[error("persistent reservations: {0} registrations exceed the limit of {1}")]
     TooMany(usize, usize),
     /// A registration has an invalid field.
     #[error("persistent reservations: registration {0}: {1}")]
     Registration(usize, InvalidRegistration),
     /// The reservation has an unknown type.
-    #[error("persistent reservations: reservation: unknown type")]
+    #[error("persistent reservations: the reservation has an unknown type")]
     UnknownType,
     /// The reservation's holder has no registration.
-    #[error("persistent reservations: reservation: its holder is not registered")]
+    #[error("persistent reservations: the reservation holder is not registered")]
     UnregisteredHolder,
     /// The LUN already has reservations.
-    #[error("persistent reservations: the unit is in use, an image can only be restored before that")]
+    #[error("persistent reservations: cannot restore an image because the LUN is already in use")]
     InUse,
 }
 
@@ -71,7 +71,7 @@ pub enum ImageError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRegistration {
     /// The initiator name is invalid.
-    #[error("the initiator's name is not an iSCSI name")]
+    #[error("the initiator name is not a valid iSCSI name")]
     InitiatorName,
     /// The ISID is malformed.
     #[error("isid is not 12 hexadecimal digits")]
@@ -83,7 +83,7 @@ pub enum InvalidRegistration {
     #[error("the key is 0")]
     ZeroKey,
     /// An earlier registration has the same I_T nexus.
-    #[error("the same nexus is registered before")]
+    #[error("the same nexus is already registered")]
     DuplicateNexus,
 }
 
@@ -130,7 +130,7 @@ impl Reservations {
         }
         for (i, r) in image.registrations.iter().enumerate() {
             let target = r.target.as_ref().map_or(0, |name| super::learn(&mut targets, name));
-            let r = r.check(target).map_err(|what| ImageError::Registration(i, what))?;
+            let r = r.check(target).map_err(|error| ImageError::Registration(i, error))?;
             if registrants.iter().any(|other| other.is(&r.initiator, r.via)) {
                 return Err(ImageError::Registration(i, InvalidRegistration::DuplicateNexus));
             }

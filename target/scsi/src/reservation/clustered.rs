@@ -131,13 +131,13 @@ impl Reservations {
         (self.tied, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
     }
 
-    pub(crate) fn set_node_index(&mut self, place: u16) {
-        self.tied.iter_mut().for_each(|tied| tied.place = place);
+    pub(crate) fn set_node_index(&mut self, node_index: u16) {
+        self.tied.iter_mut().for_each(|clustered| clustered.place = node_index);
     }
 
     pub(crate) fn set_all_ports(&mut self, ports: Vec<u16>) {
-        if let Some(tied) = &mut self.tied {
-            tied.ports = ports;
+        if let Some(clustered) = &mut self.tied {
+            clustered.ports = ports;
         }
     }
 
@@ -207,13 +207,13 @@ impl Reservations {
         };
         let mut attentions = Vec::new();
         for r in &before {
-            let what = match self.position(&r.initiator, r.via) {
+            let attention = match self.position(&r.initiator, r.via) {
                 None if cause == ChangeCause::Clear => ReservationAttention::ReservationsPreempted,
                 None if preempts => ReservationAttention::RegistrationsPreempted,
                 Some(_) if is_released => ReservationAttention::ReservationsReleased,
                 _ => continue,
             };
-            attentions.extend(self.session_of(r).map(|id| (id, what)));
+            attentions.extend(self.session_of(r).map(|id| (id, attention)));
         }
         attentions
     }
@@ -238,12 +238,12 @@ impl LogicalUnit {
             Some(LegacyHolder::Elsewhere) => Some(REMOTE_NEXUS),
             None => None,
         };
-        r.tied.iter_mut().for_each(|tied| (tied.number, tied.is_unsettled) = (number, true));
+        r.tied.iter_mut().for_each(|clustered| (clustered.number, clustered.is_unsettled) = (number, true));
         drop(r);
         shared.moved();
         shared.tell(&attentions);
-        attentions.retain(|&(_, what)| {
-            cause == ChangeCause::PreemptAndAbort && what == ReservationAttention::RegistrationsPreempted
+        attentions.retain(|&(_, attention)| {
+            cause == ChangeCause::PreemptAndAbort && attention == ReservationAttention::RegistrationsPreempted
         });
         attentions.into_iter().map(|(id, _)| id).collect()
     }
@@ -251,7 +251,7 @@ impl LogicalUnit {
     /// Records that everything installed so far is durable and known to all nodes.
     pub fn settled(&self) {
         let shared = Arc::clone(&self.lock().reservations);
-        shared.lock().tied.iter_mut().for_each(|tied| tied.is_unsettled = false);
+        shared.lock().tied.iter_mut().for_each(|clustered| clustered.is_unsettled = false);
         shared.give_up();
     }
 }
@@ -273,36 +273,36 @@ impl ProposalJob {
 
     fn propose(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, CommandError> {
         let shared = Arc::clone(&call.unit().lock().reservations);
-        let mut now = shared.lock();
-        if now.busy(call.cx.waker) {
+        let mut current = shared.lock();
+        if current.busy(call.cx.waker) {
             return Ok(TaskStep::Wait);
         }
-        let mut next = now.trial();
+        let mut next = current.trial();
         (self.command)(&mut next, call, &self.data)?;
         let registry = next.registry();
-        let changes = next.legacy != now.legacy || registry != now.registry();
-        let (true, Some(tie), Some(tied)) = (changes, call.unit().tie.get(), &mut now.tied) else {
+        let changes = next.legacy != current.legacy || registry != current.registry();
+        let (true, Some(link), Some(clustered)) = (changes, call.unit().tie.get(), &mut current.tied) else {
             return Ok(TaskStep::Done(call.good()));
         };
-        tied.is_unsettled = true;
+        clustered.is_unsettled = true;
         let cause = match call.cdb() {
             [0x5f, action, ..] if action & 0x1f == 0x03 => ChangeCause::Clear,
             [0x5f, action, ..] if action & 0x1f == 0x04 => ChangeCause::Preempt,
             [0x5f, action, ..] if action & 0x1f == 0x05 => ChangeCause::PreemptAndAbort,
             _ => ChangeCause::Other,
         };
-        let (base, by, reserves) = (tied.number, call.at.nexus.id, next.legacy.is_some());
-        drop(now);
+        let (base, by, reserves) = (clustered.number, call.at.nexus.id, next.legacy.is_some());
+        drop(current);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
-        self.asked = Some(tie.ask((call.cx.waker)(), |answer| ClusterRequest::Reserve(proposal, answer)));
+        self.asked = Some(link.ask((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
         Ok(TaskStep::Wait)
     }
 }
 
 impl CommandJob for ProposalJob {
     fn step(&mut self, call: &mut CommandContext<'_>, _: TaskInput) -> Result<TaskStep, CommandError> {
-        let Some(asked) = &self.asked else { return self.propose(call) };
-        match asked.verdict() {
+        let Some(pending) = &self.asked else { return self.propose(call) };
+        match pending.verdict() {
             None => Ok(TaskStep::Wait),
             Some(ClusterVerdict::Agreed) => Ok(TaskStep::Done(call.good())),
             Some(ClusterVerdict::Full) => Err(Refused::NoRegistrationResources.into()),

@@ -152,9 +152,9 @@ fn change_of<T>(
     }
     let before = reservations.epoch();
     let result = f(&mut reservations);
-    let moved = reservations.epoch() != before;
+    let changed = reservations.epoch() != before;
     drop(reservations);
-    if moved {
+    if changed {
         shared.moved();
     }
     Ok(Some(result?))
@@ -222,7 +222,7 @@ impl CommandJob for DeferredReportJob {
 }
 
 fn persist_error(error: IoError) -> CommandError {
-    tracing::error!(%error, "persistent reservations could not be made durable");
+    tracing::error!(%error, "could not write persistent reservations to stable storage");
     Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()
 }
 
@@ -235,9 +235,9 @@ fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
             data,
         ));
     }
-    let (who, cdb) = (&call.at.nexus, call.cdb());
+    let (nexus, cdb) = (&call.at.nexus, call.cdb());
     let shared = reservations(call);
-    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(who, cdb, &data)))? else {
+    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(nexus, cdb, &data)))? else {
         return Ok(HandlerOutcome::Wait);
     };
     let aborts = cdb.get(1).is_some_and(|b| b & 0x1f == PREEMPT_AND_ABORT);
@@ -264,7 +264,7 @@ impl CommitJob {
         &mut self,
         ticket: u64,
         result: Result<(), IoError>,
-        who: NexusId,
+        nexus: NexusId,
     ) -> Result<(), CommandError> {
         if let Err(error) = result {
             self.shared.give_up();
@@ -274,7 +274,7 @@ impl CommitJob {
         let lost = self.shared.commit(ticket);
         self.shared.tell(&self.effect.attentions);
         if self.aborts {
-            self.effect.abort = lost.into_iter().filter(|id| *id != who).collect();
+            self.effect.abort = lost.into_iter().filter(|id| *id != nexus).collect();
         }
         Ok(())
     }
@@ -343,7 +343,7 @@ impl LogicalUnit {
     /// Restores the output of [`LogicalUnit::durable_state`], before the first command.
     pub fn restore(&self, bytes: &[u8]) -> Result<(), ConfigError> {
         let durable: DurableUnitState = serde_json::from_slice(bytes)
-            .map_err(|e| ConfigError::State(format!("not a unit's state: {e}")))?;
+            .map_err(|e| ConfigError::State(format!("invalid LUN state: {e}")))?;
         if let Some(interrupted) = durable.interrupted {
             let shared = Arc::clone(&self.lock().reservations);
             *shared.activity_lock() = interrupted.into();

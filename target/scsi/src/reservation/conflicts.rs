@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(row(&[0x9e, 0x1f]), [true; 3], "unknown service action");
         assert_eq!(row(&[0x7f, 0, 0, 0, 0, 0, 0, 0x18, 0, 9]), [true, false, true], "READ(32)");
         assert_eq!(row(&[0x7f, 0, 0, 0, 0, 0, 0, 0x18, 0, 0xb]), [true; 3], "WRITE(32)");
-        assert_eq!(row(&[0x7f]), [true; 3], "a cut CDB");
+        assert_eq!(row(&[0x7f]), [true; 3], "truncated CDB");
         assert_eq!(row(&[0xff]), [true; 3], "unknown operation code");
         assert_eq!(row(&[]), [true; 3], "no CDB");
         assert!(RULES.iter().all(|r| !conflicts(NexusAccess::Free, &[r.opcode])));

@@ -290,12 +290,12 @@ impl Reservations {
         self.groups = groups;
     }
 
-    fn via(&self, who: &Nexus) -> TargetPortId {
-        let group = who.target.portal_group;
+    fn via(&self, nexus: &Nexus) -> TargetPortId {
+        let group = nexus.target.portal_group;
         match &self.tied {
             // The port number identifies the port, whatever the target is called on this node.
-            Some(tied) => TargetPortId { target: 0, group: crate::config::port_number(tied.place, group) },
-            None => TargetPortId { target: number_of(&self.targets, &who.target.name), group },
+            Some(clustered) => TargetPortId { target: 0, group: crate::config::port_number(clustered.place, group) },
+            None => TargetPortId { target: number_of(&self.targets, &nexus.target.name), group },
         }
     }
 
@@ -327,13 +327,13 @@ impl Reservations {
         self.epoch
     }
 
-    /// What `who` may do.
-    pub fn view(&self, who: &Nexus) -> NexusAccess {
+    /// What `nexus` may do.
+    pub fn view(&self, nexus: &Nexus) -> NexusAccess {
         if let Some(holder) = self.legacy {
-            return if holder == who.id { NexusAccess::Free } else { NexusAccess::Legacy };
+            return if holder == nexus.id { NexusAccess::Free } else { NexusAccess::Legacy };
         }
         let Some(held) = &self.held else { return NexusAccess::Free };
-        if self.holds(who) || (held.kind.registrants_have_access() && self.find(who).is_some()) {
+        if self.holds(nexus) || (held.kind.registrants_have_access() && self.find(nexus).is_some()) {
             NexusAccess::Free
         } else if held.kind.excludes_reads() {
             NexusAccess::ExclusiveAccess
@@ -348,16 +348,16 @@ impl Reservations {
     }
 
     /// RESERVE(6), RESERVE(10) (SPC-2 7.21, 7.22, with the exceptions of SPC-3 5.6.3).
-    pub fn reserve(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
+    pub fn reserve(&mut self, nexus: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_reserve_is_noop(who) { Ok(()) } else { Err(ReservationError::Conflict) };
+            return if self.legacy_reserve_is_noop(nexus) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
         match self.legacy {
-            Some(holder) if holder != who.id => Err(ReservationError::Conflict),
+            Some(holder) if holder != nexus.id => Err(ReservationError::Conflict),
             Some(_) => Ok(()),
             None => {
-                self.legacy = Some(who.id);
+                self.legacy = Some(nexus.id);
                 self.epoch += 1;
                 Ok(())
             }
@@ -365,23 +365,23 @@ impl Reservations {
     }
 
     /// RELEASE(6), RELEASE(10). Does nothing if there is no reservation or another nexus holds it (SPC-2 7.16, 7.17).
-    pub fn release(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
+    pub fn release(&mut self, nexus: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_reserve_is_noop(who) { Ok(()) } else { Err(ReservationError::Conflict) };
+            return if self.legacy_reserve_is_noop(nexus) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
-        if self.legacy == Some(who.id) {
+        if self.legacy == Some(nexus.id) {
             self.legacy = None;
             self.epoch += 1;
         }
         Ok(())
     }
 
-    /// Whether `who` has access through a persistent reservation. Its RESERVE and RELEASE then return GOOD and do nothing (SPC-3
+    /// Whether `nexus` has access through a persistent reservation. Its RESERVE and RELEASE then return GOOD and do nothing (SPC-3
     /// 5.6.3, as CRH=1 declares).
-    fn legacy_reserve_is_noop(&self, who: &Nexus) -> bool {
+    fn legacy_reserve_is_noop(&self, nexus: &Nexus) -> bool {
         self.held.as_ref().is_some_and(|h| {
-            self.holds(who) || (h.kind.registrants_have_access() && self.find(who).is_some())
+            self.holds(nexus) || (h.kind.registrants_have_access() && self.find(nexus).is_some())
         })
     }
 
@@ -434,12 +434,12 @@ impl Reservations {
         self.registrants.iter().position(|r| r.is(initiator, via))
     }
 
-    fn find(&self, who: &Nexus) -> Option<&Registrant> {
-        self.position(&who.initiator, self.via(who)).map(|i| &self.registrants[i])
+    fn find(&self, nexus: &Nexus) -> Option<&Registrant> {
+        self.position(&nexus.initiator, self.via(nexus)).map(|i| &self.registrants[i])
     }
 
-    fn holds(&self, who: &Nexus) -> bool {
-        self.find(who).is_some_and(|r| self.is_holder(r))
+    fn holds(&self, nexus: &Nexus) -> bool {
+        self.find(nexus).is_some_and(|r| self.is_holder(r))
     }
 
     fn is_holder(&self, r: &Registrant) -> bool {

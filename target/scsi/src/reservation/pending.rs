@@ -24,7 +24,7 @@ pub(super) struct PendingReservation {
 
 impl std::fmt::Debug for PendingReservation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Pending({:?}, {} wait)", self.next, self.waiting.len())
+        write!(f, "Pending({:?}, {} waiting)", self.next, self.waiting.len())
     }
 }
 
@@ -45,7 +45,7 @@ impl Reservations {
 
     /// Whether a change is pending. If so, `waker` is called when it finishes.
     pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
-        let busy = self.pending.next.is_some() || self.tied.as_ref().is_some_and(|tied| tied.is_unsettled);
+        let busy = self.pending.next.is_some() || self.tied.as_ref().is_some_and(|clustered| clustered.is_unsettled);
         if busy {
             self.pending.waiting.push(waker());
         }
@@ -73,9 +73,9 @@ impl Reservations {
     /// The state to persist, including the pending change.
     pub(super) fn image_to_persist(&mut self) -> Option<AptplImage> {
         let Some(next) = self.pending.next.take() else { return self.image() };
-        let now = self.exchange(next);
+        let current = self.exchange(next);
         let image = self.image();
-        self.pending.next = Some(self.exchange(now));
+        self.pending.next = Some(self.exchange(current));
         image
     }
 

@@ -20,7 +20,7 @@ impl TruncatedData {
 
 impl Reservations {
     /// PERSISTENT RESERVE IN. Returns the parameter data, truncated to the allocation length.
-    pub fn handle_pr_in(&self, _who: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, ReservationError> {
+    pub fn handle_pr_in(&self, _nexus: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, ReservationError> {
         let Some(cdb) = cdb.first_chunk::<10>() else {
             return Err(ReservationError::InvalidFieldInCdb(0, None));
         };
@@ -79,11 +79,11 @@ impl Reservations {
     /// READ FULL STATUS (6.15.5).
     fn read_full_status(&self, out: &mut TruncatedData) {
         let mut descriptors = TruncatedData { bytes: Vec::new(), room: out.room.saturating_sub(8), total: 0 };
-        let mut one = Vec::new();
+        let mut descriptor = Vec::new();
         for r in &self.registrants {
-            one.clear();
-            self.full_status(r, &mut one);
-            descriptors.put(&one);
+            descriptor.clear();
+            self.full_status(r, &mut descriptor);
+            descriptors.put(&descriptor);
         }
         self.header(descriptors.total, out);
         out.put(&descriptors.bytes);

@@ -57,7 +57,7 @@ impl Reservations {
     /// PERSISTENT RESERVE OUT with its parameter list. A refused command changes nothing.
     pub fn handle_pr_out(
         &mut self,
-        who: &Nexus,
+        nexus: &Nexus,
         cdb: &[u8],
         data: &[u8],
     ) -> Result<ReservationEffect, ReservationError> {
@@ -73,29 +73,29 @@ impl Reservations {
             return Err(ReservationError::Conflict);
         }
         if action == 0x07 {
-            return self.register_and_move(who, data);
+            return self.register_and_move(nexus, data);
         }
         let p = PrOutParameters::parse(data, action)?;
         let (scope, kind) = (cdb[2] >> 4, cdb[2] & 0x0f);
         let kind = if scope == 0 { ReservationType::from_code(kind) } else { None };
         match action {
-            0x00 => self.register(who, &p, false),
-            0x06 => self.register(who, &p, true),
-            0x01 => self.persistent_reserve(who, &p, kind.ok_or(bad_type(scope))?),
-            0x02 => self.persistent_release(who, &p, kind),
-            0x03 => self.clear(who, &p),
-            _ => self.preempt(who, &p, kind.ok_or(bad_type(scope)), action == 0x05),
+            0x00 => self.register(nexus, &p, false),
+            0x06 => self.register(nexus, &p, true),
+            0x01 => self.persistent_reserve(nexus, &p, kind.ok_or(bad_type(scope))?),
+            0x02 => self.persistent_release(nexus, &p, kind),
+            0x03 => self.clear(nexus, &p),
+            _ => self.preempt(nexus, &p, kind.ok_or(bad_type(scope)), action == 0x05),
         }
     }
 
     /// REGISTER and REGISTER AND IGNORE EXISTING KEY (5.12.7, tables 61 and 62).
     fn register(
         &mut self,
-        who: &Nexus,
+        nexus: &Nexus,
         p: &PrOutParameters<'_>,
         ignore: bool,
     ) -> Result<ReservationEffect, ReservationError> {
-        let own = self.find(who).map(|r| r.key);
+        let own = self.find(nexus).map(|r| r.key);
         if !ignore {
             if p.key != own.unwrap_or(0) {
                 return Err(ReservationError::Conflict);
@@ -104,28 +104,28 @@ impl Reservations {
                 return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
             }
         }
-        let vias = if p.has(ALL_TG_PT) { self.known_target_ports() } else { vec![self.via(who)] };
-        let own_ports = vias.iter().map(|&via| (Arc::clone(&who.initiator), via));
+        let target_ports = if p.has(ALL_TG_PT) { self.known_target_ports() } else { vec![self.via(nexus)] };
+        let own_ports = target_ports.iter().map(|&via| (Arc::clone(&nexus.initiator), via));
         if p.action_key == 0 {
-            let gone: Vec<usize> = own_ports.filter_map(|(i, via)| self.position(&i, via)).collect();
-            self.check_all_tg_pt_key(&gone, p, ignore)?;
-            if gone.is_empty() {
+            let removed: Vec<usize> = own_ports.filter_map(|(i, via)| self.position(&i, via)).collect();
+            self.check_all_tg_pt_key(&removed, p, ignore)?;
+            if removed.is_empty() {
                 return Ok(ReservationEffect::default());
             }
-            return Ok(self.unregister(who, &gone, p.has(APTPL)));
+            return Ok(self.unregister(nexus, &removed, p.has(APTPL)));
         }
         let mut ports: Vec<NexusPorts> = own_ports.collect();
         let existing: Vec<usize> = ports.iter().filter_map(|(i, via)| self.position(i, *via)).collect();
         self.check_all_tg_pt_key(&existing, p, ignore)?;
         for initiator in self.named_ports(p.transport_ids, BASIC_LIST_BYTES + 4)? {
-            for &via in &vias {
+            for &via in &target_ports {
                 // An already registered nexus keeps its registration (table 61: "each unregistered I_T nexus").
                 let known = ports.iter().any(|(i, h)| *h == via && super::same_port(i, &initiator));
                 if !known && self.position(&initiator, via).is_none() {
                     ports.push((Arc::clone(&initiator), via));
                 }
             }
-            if ports.len() > self.capacity.saturating_add(vias.len()) {
+            if ports.len() > self.capacity.saturating_add(target_ports.len()) {
                 return Err(ReservationError::NoRegistrationResources);
             }
         }
@@ -192,46 +192,46 @@ impl Reservations {
     }
 
     /// Removes registrations on behalf of their owner (5.12.11.3).
-    fn unregister(&mut self, who: &Nexus, gone: &[usize], aptpl: bool) -> ReservationEffect {
+    fn unregister(&mut self, nexus: &Nexus, removed: &[usize], aptpl: bool) -> ReservationEffect {
         let mut effect = ReservationEffect::default();
-        let ends = self.removal_ends_reservation(gone);
-        self.remove(gone);
+        let ends = self.removal_ends_reservation(removed);
+        self.remove(removed);
         if ends
             && let Some(held) = self.held.take()
             && held.kind.registrants_have_access()
         {
-            self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+            self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
         }
         self.aptpl = aptpl;
         self.changed(effect, true)
     }
 
     /// Whether removing these registrations ends the reservation.
-    fn removal_ends_reservation(&self, gone: &[usize]) -> bool {
+    fn removal_ends_reservation(&self, removed: &[usize]) -> bool {
         self.held.as_ref().is_some_and(|h| match h.kind.all_registrants() {
-            true => gone.len() == self.registrants.len(),
-            false => gone.iter().any(|&i| self.is_holder(&self.registrants[i])),
+            true => removed.len() == self.registrants.len(),
+            false => removed.iter().any(|&i| self.is_holder(&self.registrants[i])),
         })
     }
 
     /// Removes registrations by index.
-    fn remove(&mut self, gone: &[usize]) -> Vec<Registrant> {
-        let mut out = Vec::with_capacity(gone.len());
+    fn remove(&mut self, removed: &[usize]) -> Vec<Registrant> {
+        let mut out = Vec::with_capacity(removed.len());
         let mut i = 0;
         self.registrants.retain(|r| {
-            let goes = gone.contains(&i);
-            if goes {
+            let is_removed = removed.contains(&i);
+            if is_removed {
                 out.push(r.clone());
             }
             i += 1;
-            !goes
+            !is_removed
         });
         out
     }
 
     /// Checks that the nexus is registered with this key. Otherwise the command ends with RESERVATION CONFLICT (5.12.5).
-    fn authorize(&self, who: &Nexus, key: u64) -> Result<(), ReservationError> {
-        match self.find(who) {
+    fn authorize(&self, nexus: &Nexus, key: u64) -> Result<(), ReservationError> {
+        match self.find(nexus) {
             Some(r) if r.key == key => Ok(()),
             _ => Err(ReservationError::Conflict),
         }
@@ -240,17 +240,17 @@ impl Reservations {
     /// RESERVE (5.12.9).
     fn persistent_reserve(
         &mut self,
-        who: &Nexus,
+        nexus: &Nexus,
         p: &PrOutParameters<'_>,
         kind: ReservationType,
     ) -> Result<ReservationEffect, ReservationError> {
-        self.authorize(who, p.key)?;
+        self.authorize(nexus, p.key)?;
         match &self.held {
             // The holder may repeat its reservation. This also writes any state that an earlier failure left unwritten.
-            Some(held) if self.holds(who) && held.kind == kind => Ok(self.unchanged()),
+            Some(held) if self.holds(nexus) && held.kind == kind => Ok(self.unchanged()),
             Some(_) => Err(ReservationError::Conflict),
             None => {
-                self.held = Some(self.held_by(who, kind));
+                self.held = Some(self.held_by(nexus, kind));
                 Ok(self.changed(ReservationEffect::default(), false))
             }
         }
@@ -259,12 +259,12 @@ impl Reservations {
     /// RELEASE (5.12.11.2). `kind` is `None` if the scope or type is invalid.
     fn persistent_release(
         &mut self,
-        who: &Nexus,
+        nexus: &Nexus,
         p: &PrOutParameters<'_>,
         kind: Option<ReservationType>,
     ) -> Result<ReservationEffect, ReservationError> {
-        self.authorize(who, p.key)?;
-        let Some(held) = self.held.as_ref().filter(|_| self.holds(who)) else { return Ok(self.unchanged()) };
+        self.authorize(nexus, p.key)?;
+        let Some(held) = self.held.as_ref().filter(|_| self.holds(nexus)) else { return Ok(self.unchanged()) };
         let held = held.kind;
         if kind != Some(held) {
             return Err(ReservationError::InvalidRelease);
@@ -272,16 +272,16 @@ impl Reservations {
         self.held = None;
         let mut effect = ReservationEffect::default();
         if held.registrants_have_access() {
-            self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+            self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
         }
         Ok(self.changed(effect, false))
     }
 
     /// CLEAR (5.12.11.6).
-    fn clear(&mut self, who: &Nexus, p: &PrOutParameters<'_>) -> Result<ReservationEffect, ReservationError> {
-        self.authorize(who, p.key)?;
+    fn clear(&mut self, nexus: &Nexus, p: &PrOutParameters<'_>) -> Result<ReservationEffect, ReservationError> {
+        self.authorize(nexus, p.key)?;
         let mut effect = ReservationEffect::default();
-        self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsPreempted);
+        self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsPreempted);
         self.held = None;
         self.registrants.clear();
         Ok(self.changed(effect, true))
@@ -290,42 +290,42 @@ impl Reservations {
     /// PREEMPT and PREEMPT AND ABORT (5.12.11.4, 5.12.11.5). `kind` matters only if the reservation is taken over.
     fn preempt(
         &mut self,
-        who: &Nexus,
+        nexus: &Nexus,
         p: &PrOutParameters<'_>,
         kind: Result<ReservationType, ReservationError>,
         abort: bool,
     ) -> Result<ReservationEffect, ReservationError> {
-        self.authorize(who, p.key)?;
-        let own = self.via(who);
-        let is_own = |r: &Registrant| r.is(&who.initiator, own);
+        self.authorize(nexus, p.key)?;
+        let own = self.via(nexus);
+        let is_own = |r: &Registrant| r.is(&nexus.initiator, own);
         let all = self.held.as_ref().is_some_and(|h| h.kind.all_registrants());
-        let takes = match &self.held {
+        let takeover = match &self.held {
             None => false,
             Some(_) if all => p.action_key == 0,
             Some(_) => self.registrants.iter().any(|r| r.key == p.action_key && self.is_holder(r)),
         };
-        if !takes && p.action_key == 0 {
+        if !takeover && p.action_key == 0 {
             return Err(ReservationError::InvalidFieldInParameters(8, None));
         }
-        let takes = if takes { Some(kind?) } else { None };
+        let takeover = if takeover { Some(kind?) } else { None };
         let lost: Vec<usize> = (0..self.registrants.len())
             .filter(|&i| {
                 let r = &self.registrants[i];
-                match takes {
+                match takeover {
                     Some(_) => (all || r.key == p.action_key) && !is_own(r),
                     None => r.key == p.action_key,
                 }
             })
             .collect();
-        if takes.is_none() && lost.is_empty() {
+        if takeover.is_none() && lost.is_empty() {
             return Err(ReservationError::Conflict);
         }
         // Without a takeover, either the holder does not have this key, or all registrants hold and the reservation ends with the
         // last of them.
-        let ends = takes.is_none() && self.removal_ends_reservation(&lost);
+        let ends = takeover.is_none() && self.removal_ends_reservation(&lost);
         let mut effect = ReservationEffect::default();
         for r in self.remove(&lost) {
-            for id in self.session_of(&r).filter(|&id| id != who.id) {
+            for id in self.session_of(&r).filter(|&id| id != nexus.id) {
                 effect.attentions.push((id, ReservationAttention::RegistrationsPreempted));
                 if abort {
                     effect.abort.push(id);
@@ -335,24 +335,24 @@ impl Reservations {
         if ends {
             self.held = None;
         }
-        if let Some(kind) = takes {
-            let held = self.held_by(who, kind);
+        if let Some(kind) = takeover {
+            let held = self.held_by(nexus, kind);
             let before = self.held.replace(held);
             if before.is_some_and(|b| b.kind != kind) {
-                self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+                self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
             }
         }
         Ok(self.changed(effect, true))
     }
 
     /// REGISTER AND MOVE (5.12.8, table 63; parameter list: table 208).
-    fn register_and_move(&mut self, who: &Nexus, data: &[u8]) -> Result<ReservationEffect, ReservationError> {
+    fn register_and_move(&mut self, nexus: &Nexus, data: &[u8]) -> Result<ReservationEffect, ReservationError> {
         if data.len() < BASIC_LIST_BYTES || data.len() - BASIC_LIST_BYTES != be32(data, 20) as usize {
             return Err(ReservationError::ParameterListLength);
         }
         let (key, action_key, flags) = (be64(data, 0), be64(data, 8), data[17]);
-        let Some(own) = self.find(who) else { return Err(ReservationError::Conflict) };
-        let Some(held) = self.held.clone().filter(|_| self.holds(who)) else {
+        let Some(own) = self.find(nexus) else { return Err(ReservationError::Conflict) };
+        let Some(held) = self.held.clone().filter(|_| self.holds(nexus)) else {
             return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
         };
         // An all registrants reservation cannot be moved.
@@ -362,7 +362,7 @@ impl Reservations {
         if action_key == 0 {
             return Err(ReservationError::InvalidFieldInParameters(8, None));
         }
-        let (group, own) = (be16(data, 18), self.via(who));
+        let (group, own) = (be16(data, 18), self.via(nexus));
         // RELATIVE TARGET PORT IDENTIFIER is the portal group. Prefer the group of the same target.
         let named = self.known_target_ports().into_iter().filter(|via| via.group == group);
         let Some(via) = named.min_by_key(|via| via.target != own.target) else {
@@ -372,15 +372,15 @@ impl Reservations {
         let [port] = ports.as_slice() else {
             return Err(ReservationError::InvalidFieldInParameters(24, None));
         };
-        if via == own && super::same_port(port, &who.initiator) {
+        if via == own && super::same_port(port, &nexus.initiator) {
             return Err(ReservationError::InvalidFieldInParameters(24, None));
         }
         let is_new = self.position(port, via).is_none();
-        let leaves = flags & UNREG != 0;
-        if is_new && !leaves && self.registrants.len() >= self.capacity {
+        let unregisters = flags & UNREG != 0;
+        if is_new && !unregisters && self.registrants.len() >= self.capacity {
             return Err(ReservationError::NoRegistrationResources);
         }
-        if leaves && let Some(i) = self.position(&who.initiator, own) {
+        if unregisters && let Some(i) = self.position(&nexus.initiator, own) {
             self.registrants.remove(i);
         }
         self.set_key(Arc::clone(port), via, action_key);
@@ -389,15 +389,15 @@ impl Reservations {
         Ok(self.changed(ReservationEffect::default(), true))
     }
 
-    /// A unit attention for every present registrant but `who`.
-    fn notify_registrants(&self, effect: &mut ReservationEffect, who: &Nexus, what: ReservationAttention) {
+    /// A unit attention for every present registrant but `nexus`.
+    fn notify_registrants(&self, effect: &mut ReservationEffect, nexus: &Nexus, attention: ReservationAttention) {
         for r in &self.registrants {
-            effect.attentions.extend(self.session_of(r).filter(|&id| id != who.id).map(|id| (id, what)));
+            effect.attentions.extend(self.session_of(r).filter(|&id| id != nexus.id).map(|id| (id, attention)));
         }
     }
 
-    fn held_by(&self, who: &Nexus, kind: ReservationType) -> PersistentReservation {
-        PersistentReservation { kind, initiator: Arc::clone(&who.initiator), via: self.via(who) }
+    fn held_by(&self, nexus: &Nexus, kind: ReservationType) -> PersistentReservation {
+        PersistentReservation { kind, initiator: Arc::clone(&nexus.initiator), via: self.via(nexus) }
     }
 
     /// Finishes a command that changed something. RESERVE and RELEASE do not increment the generation (6.15.2).

@@ -66,8 +66,8 @@ impl SharedDiskState {
         }
         for unit in self.units() {
             let mut state = unit.lock();
-            for &(nexus, what) in attentions {
-                let (asc, ascq) = what.code();
+            for &(nexus, attention) in attentions {
+                let (asc, ascq) = attention.code();
                 state.raise_for(nexus, Asc(u16::from_be_bytes([asc, ascq])));
             }
             drop(state);
@@ -89,18 +89,18 @@ impl SharedDiskState {
 
 impl Reservations {
     /// Detaches nexuses that move to another set of reservations. Their SCSI-2 reservation ends.
-    fn part(&mut self, with: &[NexusId]) -> Vec<Nexus> {
-        let gone: Vec<Nexus> = self.present.iter().filter(|n| with.contains(&n.id)).cloned().collect();
-        with.iter().for_each(|id| self.detach(*id));
-        gone
+    fn part(&mut self, ids: &[NexusId]) -> Vec<Nexus> {
+        let detached: Vec<Nexus> = self.present.iter().filter(|n| ids.contains(&n.id)).cloned().collect();
+        ids.iter().for_each(|id| self.detach(*id));
+        detached
     }
 }
 
 impl LogicalUnit {
     /// Makes this LUN and `other` one disk. This LUN takes the reservations of `other`.
     pub fn share_reservations(self: &Arc<Self>, other: &LogicalUnit) {
-        let theirs = Arc::clone(&other.lock().reservations);
-        self.adopt_reservations(&theirs);
+        let other_state = Arc::clone(&other.lock().reservations);
+        self.adopt_reservations(&other_state);
     }
 
     /// Makes this LUN a separate disk without any reservation.
@@ -110,8 +110,8 @@ impl LogicalUnit {
 
     /// Whether both LUNs are the same disk.
     pub fn shares_reservations(&self, other: &LogicalUnit) -> bool {
-        let theirs = Arc::clone(&other.lock().reservations);
-        Arc::ptr_eq(&self.lock().reservations, &theirs)
+        let other_state = Arc::clone(&other.lock().reservations);
+        Arc::ptr_eq(&self.lock().reservations, &other_state)
     }
 
     fn adopt_reservations(self: &Arc<Self>, new: &Arc<SharedDiskState>) {
@@ -124,10 +124,10 @@ impl LogicalUnit {
         let mut before = old.lock();
         let (present, groups) = (before.part(&nexuses), before.groups.clone());
         drop(before);
-        let mut now = new.lock();
-        now.set_ports(groups);
-        present.iter().for_each(|nexus| now.attach(nexus));
-        drop(now);
+        let mut current = new.lock();
+        current.set_ports(groups);
+        present.iter().for_each(|nexus| current.attach(nexus));
+        drop(current);
         // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself, and a
         // starting one does so only later.
         let activity = old.activity();

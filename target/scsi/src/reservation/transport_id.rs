@@ -130,7 +130,7 @@ mod tests {
         let mut odd = wire(0, "iqn.a");
         odd[3] = 21;
         assert_eq!(at(&odd), 2, "not a multiple of 4");
-        assert_eq!(at(&wire(0, "iqn.a")[..20]), 2, "cut off");
+        assert_eq!(at(&wire(0, "iqn.a")[..20]), 2, "truncated");
         let mut open = wire(0, "iqn.a");
         open[4..].fill(b'x');
         assert_eq!(at(&open), 4, "not terminated");
