@@ -27,7 +27,7 @@ impl AccountBindings {
     fn bind(&mut self, user: &str, outgoing: bool) -> Result<(), MgmtError> {
         match (outgoing, &self.outgoing) {
             (true, Some(other)) => {
-                Err(MgmtError::new(TgtError::OutgoingExists, format!("{other} is the outgoing account")))
+                Err(MgmtError::new(TgtError::OutgoingExists, format!("the current outgoing account is {other}")))
             }
             (true, None) => {
                 self.outgoing = Some(user.to_owned());
@@ -72,12 +72,12 @@ impl AccountBindings {
         self.required = match method {
             "None" if !self.incoming.is_empty() => {
                 return Err(MgmtError::invalid(
-                    "the target has accounts; AuthMethod None is for one without",
+                    "cannot set AuthMethod to None: the target has incoming accounts",
                 ));
             }
             "None" => false,
             "CHAP" => self.incoming.is_empty(),
-            _ => return Err(MgmtError::invalid(format!("AuthMethod {method}; there are None and CHAP"))),
+            _ => return Err(MgmtError::invalid(format!("invalid AuthMethod {method}: expected None or CHAP"))),
         };
         Ok(())
     }
@@ -91,7 +91,7 @@ impl ControlState {
     pub(super) fn account_request(&mut self, op: Op, request: &MgmtRequest) -> MgmtResponse {
         let user = || {
             let at =
-                request.payload.find("user=").ok_or_else(|| MgmtError::invalid("no user= in the request"))?;
+                request.payload.find("user=").ok_or_else(|| MgmtError::invalid("missing user= in the request"))?;
             Ok::<_, MgmtError>(request.payload.get(at + 5..).unwrap_or_default())
         };
         match op {
@@ -100,7 +100,7 @@ impl ControlState {
                 let (user, rest) = user()?.split_once(',').ok_or(TgtError::InvalidRequest)?;
                 let password = rest
                     .strip_prefix("password=")
-                    .ok_or_else(|| MgmtError::invalid("no password= after the user"))?;
+                    .ok_or_else(|| MgmtError::invalid("missing password= after the user name"))?;
                 self.new_account(user, password)?;
             }
             Op::Delete => self.delete_account(user()?)?,
@@ -119,12 +119,12 @@ impl ControlState {
     fn new_account(&mut self, user: &str, password: &str) -> Result<(), MgmtError> {
         if user.is_empty() || password.is_empty() || user.contains(char::is_whitespace) {
             return Err(MgmtError::invalid(
-                "user and password must not be empty, and a user has no blanks in it",
+                "the user name and password must not be empty, and the user name must not contain whitespace",
             ));
         }
-        if let Some(there) = self.account(user) {
+        if let Some(existing) = self.account(user) {
             // A batch repeats an account for each target that needs it.
-            let same = self.work.seen.is_some() && there.password.0 == password;
+            let same = self.work.seen.is_some() && existing.password.0 == password;
             return if same { Ok(()) } else { Err(TgtError::UserExists.into()) };
         }
         if self.conf.accounts.len() >= ACCOUNTS_MAX {
@@ -137,10 +137,10 @@ impl ControlState {
 
     /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
     fn republish_for_account(&mut self, user: &str) -> Result<(), MgmtError> {
-        let names = |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
-        let tied = self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(names));
-        let tied: Vec<Tid> = tied.map(|t| t.tid).collect();
-        tied.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
+        let uses_account = |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
+        let dependent = self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(uses_account));
+        let dependent: Vec<Tid> = dependent.map(|t| t.tid).collect();
+        dependent.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
     }
 
     fn delete_account(&mut self, user: &str) -> Result<(), MgmtError> {
@@ -171,7 +171,7 @@ impl ControlState {
         let bindings =
             if tid == TID_ALL { &mut self.conf.discovery } else { &mut self.target_mut(tid)?.bindings };
         if !known {
-            return Err(MgmtError::new(TgtError::NoUser, format!("no account {user}")));
+            return Err(MgmtError::new(TgtError::NoUser, format!("account {user} does not exist")));
         }
         change(bindings, user, outgoing)
     }
@@ -184,12 +184,11 @@ impl ControlState {
             None => &self.conf.discovery,
         };
         let secret = |user: &String| self.account(user).map(|a| &a.password);
-        let Some(ours) = &bindings.outgoing else { return String::new() };
-        let same = bindings.incoming.iter().find(|user| secret(user) == secret(ours));
-        same.map_or(String::new(), |theirs| {
+        let Some(outgoing_user) = &bindings.outgoing else { return String::new() };
+        let same = bindings.incoming.iter().find(|user| secret(user) == secret(outgoing_user));
+        same.map_or(String::new(), |incoming_user| {
             format!(
-                "{theirs} and {ours} have the same password, which CHAP forbids: a login in which both sides prove \
-                 themselves is refused\n"
+                "{incoming_user} and {outgoing_user} have the same password, which CHAP forbids; logins with mutual authentication will be refused\n"
             )
         })
     }

@@ -186,16 +186,16 @@ mod tests {
 
     #[test]
     fn address_rules_match_hosts_and_networks() {
-        let yes = |rule: &str, peer: &str| acl(&[rule], &[]).admits("", ip(peer));
-        assert!(yes("192.168.0.0/16", "192.168.7.9") && !yes("192.168.0.0/16", "192.169.0.1"));
-        assert!(yes("10.1.2.3", "10.1.2.3") && !yes("10.1.2.3", "10.1.2.4"));
-        assert!(yes("10.1.2.3/32", "10.1.2.3") && !yes("10.1.2.3/32", "10.1.2.2"));
-        assert!(yes("0.0.0.0/0", "1.2.3.4") && !yes("0.0.0.0/0", "::1") && yes("::/0", "fe80::1"));
-        assert!(yes("10.0.0.0/8", "::ffff:10.1.1.1"), "an IPv4 peer on a dual socket");
-        assert!(yes("[2001:db8::]/32", "2001:db8:1::2") && yes("2001:db8::/32", "2001:db8:1::2"));
-        assert!(yes("[::1]", "::1") && yes("::1", "::1") && !yes("[::1", "::1"));
-        for nobody in ["", "host", "10.0.0.1/8", "10.0.0.0/33", "10.0.0.0/x", "[::1]x", "10.0.0"] {
-            assert!(!yes(nobody, "10.0.0.1"), "{nobody}");
+        let admits = |rule: &str, peer: &str| acl(&[rule], &[]).admits("", ip(peer));
+        assert!(admits("192.168.0.0/16", "192.168.7.9") && !admits("192.168.0.0/16", "192.169.0.1"));
+        assert!(admits("10.1.2.3", "10.1.2.3") && !admits("10.1.2.3", "10.1.2.4"));
+        assert!(admits("10.1.2.3/32", "10.1.2.3") && !admits("10.1.2.3/32", "10.1.2.2"));
+        assert!(admits("0.0.0.0/0", "1.2.3.4") && !admits("0.0.0.0/0", "::1") && admits("::/0", "fe80::1"));
+        assert!(admits("10.0.0.0/8", "::ffff:10.1.1.1"), "an IPv4 peer on a dual-stack socket must match");
+        assert!(admits("[2001:db8::]/32", "2001:db8:1::2") && admits("2001:db8::/32", "2001:db8:1::2"));
+        assert!(admits("[::1]", "::1") && admits("::1", "::1") && !admits("[::1", "::1"));
+        for invalid in ["", "host", "10.0.0.1/8", "10.0.0.0/33", "10.0.0.0/x", "[::1]x", "10.0.0"] {
+            assert!(!admits(invalid, "10.0.0.1"), "{invalid}");
         }
     }
 

@@ -21,13 +21,13 @@ pub enum FenceTableError {
     #[error("{0:?}: {1}")]
     InitiatorName(String, NameError),
     /// The request names too many initiators.
-    #[error("a node has at most {FENCED_INITIATORS_MAX} initiators")]
+    #[error("too many initiators: the limit is {FENCED_INITIATORS_MAX} per node")]
     TooManyInitiators,
     /// The table cannot hold another node.
-    #[error("{FENCED_NODES_MAX} nodes are fenced already, which is as many as there may be")]
+    #[error("cannot fence another node: the limit of {FENCED_NODES_MAX} fenced nodes is reached")]
     NodeLimit,
     /// The node's entry cannot hold the additional initiators.
-    #[error("{FENCED_INITIATORS_MAX} initiators of the node are shut out already")]
+    #[error("cannot fence more initiators of this node: the limit is {FENCED_INITIATORS_MAX}")]
     InitiatorLimit,
     /// The file is corrupt, or has an unknown version.
     #[error("{0}")]
@@ -68,11 +68,11 @@ impl FencedNode {
         refused.entry(&self.cluster, NodeId(self.node))
     }
 
-    /// This entry after its node has rejoined as `back`; see [`AdmissionTable::open`].
-    pub fn opened(&self, back: &NodeIncarnation) -> FencedNode {
+    /// This entry after its node has rejoined as `rejoined`; see [`AdmissionTable::open`].
+    pub fn opened(&self, rejoined: &NodeIncarnation) -> FencedNode {
         let mut refused = NodeFence::default();
         refused.add(self);
-        refused.open(back);
+        refused.open(rejoined);
         refused.entry(&self.cluster, NodeId(self.node))
     }
 
@@ -83,23 +83,23 @@ impl FencedNode {
     }
 
     /// Whether this entry refuses an incarnation of its node.
-    pub fn refuses(&self, life: &NodeIncarnation) -> bool {
-        self.fence_requests().iter().any(|closing| closing.concerns(Some(life), ""))
+    pub fn refuses(&self, login: &NodeIncarnation) -> bool {
+        self.fence_requests().iter().any(|fence| fence.concerns(Some(login), ""))
     }
 
     /// The fence requests that together match all sessions that this entry refuses.
     pub fn fence_requests(&self) -> Vec<FenceParams> {
         let initiators = names(&self.initiators).unwrap_or_else(|error| {
-            tracing::error!("cannot match the initiators of fenced node {}: {error}", self.node);
+            tracing::error!(node = self.node, %error, "cannot match the initiators of a fenced node");
             Vec::new()
         });
         let known = self.last.iter().map(|&last| (last, false));
-        let closing = |(last, any_start)| FenceParams {
+        let fence = |(last, any_start)| FenceParams {
             last: self.life(last),
             any_start,
             initiators: initiators.clone(),
         };
-        known.chain(self.any_start.map(|epoch| ((0, epoch), true))).map(closing).collect()
+        known.chain(self.any_start.map(|epoch| ((0, epoch), true))).map(fence).collect()
     }
 }
 
@@ -172,12 +172,12 @@ impl FenceParams {
 
     /// Whether the fence applies to a session. A session that names an incarnation is judged only by that, because it may share
     /// its initiator name with a third-party initiator on the same node.
-    pub fn concerns(&self, life: Option<&NodeIncarnation>, initiator: &str) -> bool {
-        match life {
-            Some(life) => {
+    pub fn concerns(&self, login: Option<&NodeIncarnation>, initiator: &str) -> bool {
+        match login {
+            Some(login) => {
                 let any = NodeIncarnation { incarnation: UNKNOWN_INCARNATION, ..self.last.clone() };
-                life.is_covered_by(&self.last)
-                    || (self.any_start && life.epoch.0 > 0 && life.is_covered_by(&any))
+                login.is_covered_by(&self.last)
+                    || (self.any_start && login.epoch.0 > 0 && login.is_covered_by(&any))
             }
             None => self.initiators.iter().any(|name| same_name(name.as_str(), initiator)),
         }
@@ -186,23 +186,23 @@ impl FenceParams {
 
 impl NodeFence {
     /// Also refuses what a valid entry refuses.
-    fn add(&mut self, closed: &FencedNode) {
-        closed
+    fn add(&mut self, fenced: &FencedNode) {
+        fenced
             .last
             .iter()
             .for_each(|&(incarnation, epoch)| self.refuse(Incarnation(incarnation), Epoch(epoch)));
-        self.any_start = self.any_start.max(closed.any_start.map(Epoch));
-        self.initiators.extend(closed.initiators.iter().filter_map(|name| IscsiName::parse(name).ok()));
+        self.any_start = self.any_start.max(fenced.any_start.map(Epoch));
+        self.initiators.extend(fenced.initiators.iter().filter_map(|name| IscsiName::parse(name).ok()));
     }
 
-    fn open(&mut self, back: &NodeIncarnation) {
+    fn open(&mut self, rejoined: &NodeIncarnation) {
         self.initiators.clear();
         for (incarnation, epoch) in std::mem::take(&mut self.last) {
-            let unknown = incarnation == UNKNOWN_INCARNATION && epoch < back.epoch;
-            self.refuse(if unknown { back.incarnation } else { incarnation }, epoch);
+            let unknown = incarnation == UNKNOWN_INCARNATION && epoch < rejoined.epoch;
+            self.refuse(if unknown { rejoined.incarnation } else { incarnation }, epoch);
         }
-        if let Some(epoch) = self.any_start.take_if(|epoch| *epoch < back.epoch) {
-            self.refuse(back.incarnation, epoch);
+        if let Some(epoch) = self.any_start.take_if(|epoch| *epoch < rejoined.epoch) {
+            self.refuse(rejoined.incarnation, epoch);
         }
     }
 
@@ -224,80 +224,80 @@ impl NodeFence {
         self.last.push((incarnation, epoch));
         if self.last.len() > FENCED_INCARNATIONS_MAX {
             // Both numbers increase over time, so there is more than one entry only briefly. Refusing more is safe.
-            let most = self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
-            self.last = vec![most];
+            let latest = self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
+            self.last = vec![latest];
         }
     }
 }
 
 impl AdmissionTable {
-    /// Adds a fence. If `closing` does not know the incarnation, it is updated with the latest one that this target has seen.
-    pub fn close(&mut self, closing: &mut FenceParams) -> Result<(), FenceTableError> {
-        let last = &mut closing.last;
+    /// Adds a fence. If `fence` does not know the incarnation, it is updated with the latest one that this target has seen.
+    pub fn close(&mut self, fence: &mut FenceParams) -> Result<(), FenceTableError> {
+        let last = &mut fence.last;
         let key = (last.cluster.clone(), last.node);
         if last.incarnation == UNKNOWN_INCARNATION
             && let Some(&seen) = self.seen.get(&key)
         {
             last.incarnation = seen;
-            closing.any_start = true;
+            fence.any_start = true;
         }
         if !self.nodes.contains_key(&key) && self.nodes.len() >= FENCED_NODES_MAX {
             return Err(FenceTableError::NodeLimit);
         }
         let node = self.nodes.entry(key).or_default();
-        if node.initiators.union(&closing.initiators.iter().cloned().collect()).count()
+        if node.initiators.union(&fence.initiators.iter().cloned().collect()).count()
             > FENCED_INITIATORS_MAX
         {
             return Err(FenceTableError::InitiatorLimit);
         }
         node.refuse(last.incarnation, last.epoch);
-        if closing.any_start {
+        if fence.any_start {
             node.any_start = node.any_start.max(Some(last.epoch));
         }
-        node.initiators.extend(closing.initiators.iter().cloned());
+        node.initiators.extend(fence.initiators.iter().cloned());
         Ok(())
     }
 
-    /// Records that the node has rejoined its cluster as `back`, so that its third-party initiators may log in again. Fenced
-    /// incarnations stay refused, but a fence that did not know the incarnation covers none after `back`.
-    pub fn open(&mut self, back: &NodeIncarnation) {
-        if let Some(node) = self.nodes.get_mut(&(back.cluster.clone(), back.node)) {
-            node.open(back);
+    /// Records that the node has rejoined its cluster as `rejoined`, so that its third-party initiators may log in again. Fenced
+    /// incarnations stay refused, but a fence that did not know the incarnation covers none after `rejoined`.
+    pub fn open(&mut self, rejoined: &NodeIncarnation) {
+        if let Some(node) = self.nodes.get_mut(&(rejoined.cluster.clone(), rejoined.node)) {
+            node.open(rejoined);
         }
     }
 
     /// Also refuses what a valid entry of another target's table refuses.
-    pub fn add(&mut self, closed: &FencedNode) {
-        self.nodes.entry((closed.cluster.clone(), NodeId(closed.node))).or_default().add(closed);
+    pub fn add(&mut self, fenced: &FencedNode) {
+        self.nodes.entry((fenced.cluster.clone(), NodeId(fenced.node))).or_default().add(fenced);
     }
 
-    /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
-    pub fn refuses(&self, life: &NodeIncarnation) -> Option<NodeIncarnation> {
-        let node = self.nodes.get(&(life.cluster.clone(), life.node))?;
-        let any = node.any_start.filter(|_| life.epoch.0 > 0).map(|epoch| (UNKNOWN_INCARNATION, epoch));
+    /// If `login` is fenced, returns the latest incarnation that the matching fence covers.
+    pub fn refuses(&self, login: &NodeIncarnation) -> Option<NodeIncarnation> {
+        let node = self.nodes.get(&(login.cluster.clone(), login.node))?;
+        let any = node.any_start.filter(|_| login.epoch.0 > 0).map(|epoch| (UNKNOWN_INCARNATION, epoch));
         let lasts = node.last.iter().copied().chain(any);
         let mut lasts =
-            lasts.map(|(incarnation, epoch)| NodeIncarnation { incarnation, epoch, ..life.clone() });
-        lasts.find(|last| life.is_covered_by(last))
+            lasts.map(|(incarnation, epoch)| NodeIncarnation { incarnation, epoch, ..login.clone() });
+        lasts.find(|last| login.is_covered_by(last))
     }
 
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
-    pub fn record_admitted(&mut self, life: &NodeIncarnation) -> bool {
-        let key = (life.cluster.clone(), life.node);
+    pub fn record_admitted(&mut self, login: &NodeIncarnation) -> bool {
+        let key = (login.cluster.clone(), login.node);
         if !self.seen.contains_key(&key) && self.seen.len() >= FENCED_NODES_MAX {
             // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
             return false;
         }
         let seen = self.seen.entry(key).or_insert(Incarnation(0));
-        let news = life.incarnation > *seen;
-        *seen = life.incarnation.max(*seen);
-        news
+        let is_newer = login.incarnation > *seen;
+        *seen = login.incarnation.max(*seen);
+        is_newer
     }
 
     /// Checks whether a login is admitted.
-    pub fn admits(&self, life: Option<&NodeIncarnation>, initiator: &IscsiName) -> Result<(), FencedReason> {
-        match life {
-            Some(life) if self.refuses(life).is_some() => Err(FencedReason::Life),
+    pub fn admits(&self, login: Option<&NodeIncarnation>, initiator: &IscsiName) -> Result<(), FencedReason> {
+        match login {
+            Some(login) if self.refuses(login).is_some() => Err(FencedReason::Life),
             None if self.nodes.values().any(|n| n.initiators.contains(initiator)) => {
                 Err(FencedReason::Initiator)
             }
@@ -315,7 +315,7 @@ impl AdmissionTable {
         let seen = self.seen.iter().map(|((cluster, node), i)| (cluster.clone(), node.0, i.0)).collect();
         stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), seen }).unwrap_or_else(|error| {
             debug_assert!(false, "the table has only strings and numbers: {error}");
-            tracing::error!("cannot serialize the table of fenced nodes: {error}");
+            tracing::error!(%error, "cannot serialize the table of fenced nodes");
             Vec::new()
         })
     }
@@ -323,11 +323,11 @@ impl AdmissionTable {
     /// Parses the output of [`AdmissionTable::to_bytes`] from this release or an earlier one.
     pub fn from_bytes(bytes: &[u8]) -> Result<AdmissionTable, FenceTableError> {
         let saved: SavedAdmissionTable = stored::from_bytes(bytes).map_err(FenceTableError::Decode)?;
-        let node = |closed: FencedNode| {
-            let last = closed.last.into_iter().map(|(i, e)| (Incarnation(i), Epoch(e))).collect();
-            let (initiators, any_start) = (names(&closed.initiators)?, closed.any_start.map(Epoch));
+        let node = |fenced: FencedNode| {
+            let last = fenced.last.into_iter().map(|(i, e)| (Incarnation(i), Epoch(e))).collect();
+            let (initiators, any_start) = (names(&fenced.initiators)?, fenced.any_start.map(Epoch));
             let node = NodeFence { last, any_start, initiators: initiators.into_iter().collect() };
-            Ok::<_, FenceTableError>(((closed.cluster, NodeId(closed.node)), node))
+            Ok::<_, FenceTableError>(((fenced.cluster, NodeId(fenced.node)), node))
         };
         let nodes = saved.fenced.into_iter().map(node).collect::<Result<_, _>>()?;
         let seen = saved.seen.into_iter().map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));
@@ -356,14 +356,14 @@ mod tests {
 
     const FOREIGN: &str = "iqn.2004-10.com.example:web1";
 
-    fn life(text: &str) -> NodeIncarnation {
+    fn incarnation(text: &str) -> NodeIncarnation {
         text.parse().unwrap()
     }
 
-    fn table(lives: &[&str]) -> AdmissionTable {
+    fn table(incarnations: &[&str]) -> AdmissionTable {
         let mut table = AdmissionTable::default();
-        for last in lives {
-            table.close(&mut FenceParams::new(&life(last), &[]).unwrap()).unwrap();
+        for last in incarnations {
+            table.close(&mut FenceParams::new(&incarnation(last), &[]).unwrap()).unwrap();
         }
         table
     }
@@ -378,10 +378,10 @@ mod tests {
         assert_eq!(lasts(&table(&["c/4/11/9", "c/4/12/17"])), [(12, 17)]);
         let both = table(&["c/4/12/17", "c/4/13/0"]);
         assert_eq!(lasts(&both), [(12, 17), (13, 0)]);
-        for (asked, refused) in
+        for (login, refused) in
             [("c/4/12/3", true), ("c/4/13/0", true), ("c/4/13/17", false), ("c/5/1/1", false)]
         {
-            assert_eq!(both.refuses(&life(asked)).is_some(), refused, "{asked}");
+            assert_eq!(both.refuses(&incarnation(login)).is_some(), refused, "{login}");
         }
         let many: Vec<String> =
             (0..=FENCED_INCARNATIONS_MAX as u64).map(|n| format!("c/4/{n}/{}", 99 - n)).collect();
@@ -393,61 +393,61 @@ mod tests {
     fn foreign_initiator_is_rejected_until_its_node_rejoins() {
         let mut t = table(&[]);
         let names = ["IQN.2004-10.com.example:Web1".to_owned()];
-        t.close(&mut FenceParams::new(&life("c/4/12/17"), &names).unwrap()).unwrap();
+        t.close(&mut FenceParams::new(&incarnation("c/4/12/17"), &names).unwrap()).unwrap();
         let [foreign, other] =
             [FOREIGN, "iqn.2004-10.com.example:web2"].map(|n| IscsiName::parse(n).unwrap());
         assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator));
         assert_eq!(t.admits(None, &other), Ok(()));
-        assert_eq!(t.admits(Some(&life("c/4/13/0")), &foreign), Ok(()), "by its life");
-        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(FencedReason::Life));
-        t.open(&life("c/5/1/20"));
-        assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator), "another node");
-        t.open(&life("c/4/13/18"));
+        assert_eq!(t.admits(Some(&incarnation("c/4/13/0")), &foreign), Ok(()), "a login that names an incarnation is judged only by it");
+        assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Life));
+        t.open(&incarnation("c/5/1/20"));
+        assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator), "the rejoin of another node must not lift the fence");
+        t.open(&incarnation("c/4/13/18"));
         assert_eq!(t.admits(None, &foreign), Ok(()));
-        assert_eq!(t.admits(Some(&life("c/4/12/17")), &foreign), Err(FencedReason::Life), "for ever");
-        assert!(FenceParams::new(&life("c/4/12/17"), &["web\n1".to_owned()]).is_err());
+        assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Life), "a fenced incarnation stays refused");
+        assert!(FenceParams::new(&incarnation("c/4/12/17"), &["web\n1".to_owned()]).is_err());
     }
 
     #[test]
     fn fence_of_unknown_incarnation_does_not_cover_starts_after_rejoin() {
         let mut t = table(&["c/4/18446744073709551615/17"]);
-        assert!(t.refuses(&life("c/4/5/0")).is_some());
-        t.open(&life("c/4/5/18"));
+        assert!(t.refuses(&incarnation("c/4/5/0")).is_some());
+        t.open(&incarnation("c/4/5/18"));
         assert_eq!(lasts(&t), [(5, 17)]);
-        assert!(t.refuses(&life("c/4/6/0")).is_none() && t.refuses(&life("c/4/5/17")).is_some());
+        assert!(t.refuses(&incarnation("c/4/6/0")).is_none() && t.refuses(&incarnation("c/4/5/17")).is_some());
     }
 
     #[test]
     fn start_seen_after_wildcard_fence_may_access_quorum_disk() {
         let mut t = AdmissionTable::default();
         assert!(
-            t.record_admitted(&life("c/4/5/0"))
-                && !t.record_admitted(&life("c/4/5/9"))
-                && !t.record_admitted(&life("c/4/4/2"))
+            t.record_admitted(&incarnation("c/4/5/0"))
+                && !t.record_admitted(&incarnation("c/4/5/9"))
+                && !t.record_admitted(&incarnation("c/4/4/2"))
         );
-        let mut closing = FenceParams::new(&life("c/4/18446744073709551615/17"), &[]).unwrap();
-        t.close(&mut closing).unwrap();
-        for (asked, refused) in [
+        let mut fence = FenceParams::new(&incarnation("c/4/18446744073709551615/17"), &[]).unwrap();
+        t.close(&mut fence).unwrap();
+        for (login, refused) in [
             ("c/4/5/0", true),
             ("c/4/5/17", true),
             ("c/4/6/17", true),
             ("c/4/6/0", false),
             ("c/4/5/18", false),
         ] {
-            assert_eq!(t.refuses(&life(asked)).is_some(), refused, "{asked}");
-            assert_eq!(closing.concerns(Some(&life(asked)), FOREIGN), refused, "{asked}");
+            assert_eq!(t.refuses(&incarnation(login)).is_some(), refused, "{login}");
+            assert_eq!(fence.concerns(Some(&incarnation(login)), FOREIGN), refused, "{login}");
         }
-        let again = AdmissionTable::from_bytes(&t.to_bytes()).unwrap();
-        assert_eq!(again, t);
-        t.open(&life("c/4/6/18"));
+        let reloaded = AdmissionTable::from_bytes(&t.to_bytes()).unwrap();
+        assert_eq!(reloaded, t);
+        t.open(&incarnation("c/4/6/18"));
         assert_eq!(lasts(&t), [(6, 17)]);
-        assert!(t.refuses(&life("c/4/7/17")).is_none(), "there is no such life any more");
+        assert!(t.refuses(&incarnation("c/4/7/17")).is_none(), "the fence must not cover incarnations after the rejoin");
     }
 
     #[test]
     fn table_round_trips_and_corruption_is_detected() {
         let mut t = table(&["c/4/12/17", "c/4/13/0", "d/1/18446744073709551615/2"]);
-        t.close(&mut FenceParams::new(&life("c/4/12/17"), &[FOREIGN.to_owned()]).unwrap()).unwrap();
+        t.close(&mut FenceParams::new(&incarnation("c/4/12/17"), &[FOREIGN.to_owned()]).unwrap()).unwrap();
         let bytes = t.to_bytes();
         assert_eq!(AdmissionTable::from_bytes(&bytes).unwrap(), t);
         assert_eq!(
@@ -455,9 +455,9 @@ mod tests {
             AdmissionTable::default()
         );
         for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            assert!(AdmissionTable::from_bytes(&damaged).is_err(), "{}", String::from_utf8_lossy(&damaged));
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1;
+            assert!(AdmissionTable::from_bytes(&corrupted).is_err(), "{}", String::from_utf8_lossy(&corrupted));
         }
         assert!(AdmissionTable::from_bytes(&bytes[..bytes.len() / 2]).is_err());
     }
@@ -478,11 +478,11 @@ mod tests {
     fn fenced_nodes_and_initiators_are_bounded() {
         let mut t = AdmissionTable::default();
         for n in 0..FENCED_NODES_MAX {
-            t.close(&mut FenceParams::new(&life(&format!("c/{n}/1/1")), &[]).unwrap()).unwrap();
+            t.close(&mut FenceParams::new(&incarnation(&format!("c/{n}/1/1")), &[]).unwrap()).unwrap();
         }
-        assert!(t.close(&mut FenceParams::new(&life("d/1/1/1"), &[]).unwrap()).is_err());
-        t.close(&mut FenceParams::new(&life("c/1/2/2"), &[]).unwrap()).unwrap();
+        assert!(t.close(&mut FenceParams::new(&incarnation("d/1/1/1"), &[]).unwrap()).is_err());
+        t.close(&mut FenceParams::new(&incarnation("c/1/2/2"), &[]).unwrap()).unwrap();
         let names: Vec<String> = (0..=FENCED_INITIATORS_MAX).map(|n| format!("{FOREIGN}{n}")).collect();
-        assert!(FenceParams::new(&life("c/1/2/2"), &names).is_err());
+        assert!(FenceParams::new(&incarnation("c/1/2/2"), &names).is_err());
     }
 }

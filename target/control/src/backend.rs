@@ -221,7 +221,7 @@ impl LunSpec {
         let name = format!("rbd:{}", path.strip_prefix("rbd:").unwrap_or(path));
         Some(
             self.options()
-                .filter(|(is_cephs, _)| *is_cephs)
+                .filter(|(is_ceph_option, _)| *is_ceph_option)
                 .fold(name, |name, (_, word)| name + ":" + word)
                 .into(),
         )
@@ -229,7 +229,7 @@ impl LunSpec {
 
     /// The bsopts entries that apply to the LUN itself rather than to Ceph.
     pub fn lun_bsopts(&self) -> impl Iterator<Item = &str> {
-        self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
+        self.options().filter(|(is_ceph_option, _)| !is_ceph_option).map(|(_, word)| word)
     }
 
     /// Warnings about unknown bsopts entries. They are not errors, because tgt accepts anything.
@@ -239,8 +239,8 @@ impl LunSpec {
             WORDS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))
         };
         self.lun_bsopts().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, WORDS) {
-            Some(meant) => format!("bsopts {word:?} is not known; is {meant} meant?"),
-            None => format!("bsopts {word:?} is not known; {}, cluster=NAME and shared=NAME are, with colons between them", WORDS.join(", ")),
+            Some(suggestion) => format!("unknown bsopts entry {word:?}; did you mean {suggestion}?"),
+            None => format!("unknown bsopts entry {word:?}: expected {}, cluster=NAME or shared=NAME, separated by colons", WORDS.join(", ")),
         })
     }
 
@@ -251,9 +251,9 @@ impl LunSpec {
         let words = parts.flat_map(|(at, part)| part.split(';').map(move |word| (at, word.trim())));
         words.filter(|(_, word)| !word.is_empty()).map(|(at, word)| {
             let key = word.split_once('=').map_or(word, |(key, _)| key);
-            let is_own =
+            let is_lun_option =
                 key == crate::config::ALLOW_IN_USE || key == "shared" || (key == "cluster" && at > 0);
-            (self.store == StoreType::Rbd && !is_own, word)
+            (self.store == StoreType::Rbd && !is_lun_option, word)
         })
     }
 }
@@ -473,14 +473,14 @@ impl TargetSnapshot {
     pub fn visible_luns(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, MappedLun)> {
         let (mapped, plain): (Vec<_>, Vec<_>) =
             self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
-        let mut seen = BTreeMap::new();
+        let mut visible = BTreeMap::new();
         for &(lun, handle) in mapped.into_iter().chain(plain) {
             let own = Some(MappedLun { lun, read_only: false });
-            if let Some(sight) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
-                seen.entry(sight.lun).or_insert((handle, sight));
+            if let Some(mapped_lun) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
+                visible.entry(mapped_lun.lun).or_insert((handle, mapped_lun));
             }
         }
-        seen
+        visible
     }
 }
 

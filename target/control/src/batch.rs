@@ -91,12 +91,12 @@ impl ControlState {
         &mut self,
         request: &MgmtRequest,
         backend: &mut dyn Backend,
-        keep: PersistFn<'_>,
+        persist: PersistFn<'_>,
     ) -> MgmtResponse {
         let text = request.payload.strip_prefix(verb::BATCH).unwrap_or_default();
         let batch: Batch =
-            serde_json::from_str(text).map_err(|e| MgmtError::invalid(format!("not a batch: {e}")))?;
-        let done = self.batch(&batch, backend, keep)?;
+            serde_json::from_str(text).map_err(|e| MgmtError::invalid(format!("invalid batch: {e}")))?;
+        let done = self.batch(&batch, backend, persist)?;
         serde_json::to_string(&done).map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
     }
 
@@ -105,18 +105,18 @@ impl ControlState {
         &mut self,
         batch: &Batch,
         backend: &mut dyn Backend,
-        keep: PersistFn<'_>,
+        persist: PersistFn<'_>,
     ) -> Result<BatchResult, MgmtError> {
         let met = self.revision;
         let before = self.published.clone();
         self.work.seen = Some(batch.seen);
-        let done = self.change(backend, keep, |control, backend| {
+        let done = self.change(backend, persist, |control, backend| {
             let done = control.groups(&batch.groups, backend);
             control.list(&batch.listed);
             Ok(done)
         });
         self.work.seen = None;
-        let (failed, remarks) = done?;
+        let (failed, warnings) = done?;
         let sessions = self.excluded(batch, &before, backend);
         let excluded = sessions.iter().map(|(target, session)| ExcludedSession {
             target: target.name.clone(),
@@ -129,7 +129,7 @@ impl ControlState {
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
-        Ok(BatchResult { met, revision: self.revision, failed, excluded, remarks })
+        Ok(BatchResult { met, revision: self.revision, failed, excluded, remarks: warnings })
     }
 
     /// Applies the groups. Returns why each failed group failed, and the warnings of the others.
@@ -139,30 +139,30 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> (Vec<Option<FailedGroup>>, Vec<String>) {
         let mut failed: Vec<Option<FailedGroup>> = vec![None; groups.len()];
-        let mut remarks = Vec::new();
-        let mut open: Vec<(usize, &Vec<MgmtRequest>)> = groups.iter().enumerate().collect();
+        let mut warnings = Vec::new();
+        let mut pending: Vec<(usize, &Vec<MgmtRequest>)> = groups.iter().enumerate().collect();
         for _ in 0..ROUNDS_MAX {
-            let tried = open.len();
-            open.retain(|(at, group)| {
+            let tried = pending.len();
+            pending.retain(|(at, group)| {
                 let result = self.group(group, backend);
                 let failed = failed.get_mut(*at);
                 match result {
                     Ok(texts) => {
-                        remarks.extend(texts);
+                        warnings.extend(texts);
                         failed.into_iter().for_each(|slot| *slot = None);
                         false
                     }
-                    Err(why) => {
-                        failed.into_iter().for_each(|slot| *slot = Some(why.clone()));
+                    Err(failure) => {
+                        failed.into_iter().for_each(|slot| *slot = Some(failure.clone()));
                         true
                     }
                 }
             });
-            if open.is_empty() || open.len() == tried {
+            if pending.is_empty() || pending.len() == tried {
                 break;
             }
         }
-        (failed, remarks)
+        (failed, warnings)
     }
 
     fn group(
@@ -170,15 +170,15 @@ impl ControlState {
         requests: &[MgmtRequest],
         backend: &mut dyn Backend,
     ) -> Result<Vec<String>, FailedGroup> {
-        let (mut reached, mut texts) = (0, Vec::new());
+        let (mut current_index, mut texts) = (0, Vec::new());
         let done = self.part(backend, |control, backend| {
             for (at, request) in requests.iter().enumerate() {
-                reached = at;
+                current_index = at;
                 let mode = Mode::from_wire(request.mode).filter(|m| *m != Mode::Plinth);
                 let op =
                     Op::from_wire(request.op).filter(|o| !matches!(o, Op::Show | Op::Stats | Op::Plinth));
                 let (Some(mode), Some(op)) = (mode, op) else {
-                    return Err(MgmtError::invalid("a batch has requests that change something"));
+                    return Err(MgmtError::invalid("a batch may only contain requests that change the configuration"));
                 };
                 control.check_driver(request, Some(mode))?;
                 texts.push(control.dispatch(mode, op, request, backend)?);
@@ -187,7 +187,7 @@ impl ControlState {
         });
         texts.retain(|text| !text.is_empty());
         let failed = |refusal: MgmtError| FailedGroup {
-            request: reached,
+            request: current_index,
             code: refusal.error.code(),
             detail: refusal.detail,
         };
@@ -226,8 +226,8 @@ impl ControlState {
                     || old.acl != new.acl
                     || old.params.portals() != portals
             });
-            let asked = batch.force && batch.listed.contains(&new.name);
-            if !changed && !asked {
+            let is_forced = batch.force && batch.listed.contains(&new.name);
+            if !changed && !is_forced {
                 continue;
             }
             let may_stay = |s: &SessionView| {
@@ -291,8 +291,8 @@ mod tests {
             let text = self.control.apply(&batch.request().unwrap(), &mut self.backend).response.unwrap();
             // A deleted target is unpublished first, so that its sessions cannot reach a new target with the same ID.
             let deletes = |r: &MgmtRequest| r.mode == Mode::Target.to_wire() && r.op == Op::Delete.to_wire();
-            let most = 1 + usize::from(groups.iter().flatten().any(deletes));
-            assert!(self.backend.published <= before + most, "logins found something in between");
+            let max_snapshots = 1 + usize::from(groups.iter().flatten().any(deletes));
+            assert!(self.backend.published <= before + max_snapshots, "an intermediate state was published to logins");
             serde_json::from_str(&text).unwrap()
         }
 
@@ -327,12 +327,12 @@ mod tests {
         late.push(r(Mode::Target, Op::Update, 3, "zork=1"));
         let text = d.failures(&[make(2, "iqn.b", "/missing"), late, make(4, "iqn.d", "/d")]);
         assert!(text.starts_with("0: /missing: No such file") && text.contains("1: zork=1"), "{text}");
-        let there = [("iqn.a", "/a"), ("iqn.d", "/d")].map(|(a, b)| (a.to_owned(), b.to_owned()));
-        assert_eq!(d.paths(), there);
+        let expected = [("iqn.a", "/a"), ("iqn.d", "/d")].map(|(a, b)| (a.to_owned(), b.to_owned()));
+        assert_eq!(d.paths(), expected);
         assert_eq!(d.backend.units.len(), units + 2);
         // A request for an ID that is in use must not affect the target that has it.
         assert!(d.failures(&[make(1, "iqn.e", "/e")]).contains("tid 1 is taken"));
-        assert_eq!(d.paths(), there);
+        assert_eq!(d.paths(), expected);
     }
 
     #[test]
@@ -348,8 +348,8 @@ mod tests {
         assert_eq!(d.failures(&[group]), "");
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
         // A LUN that was closed early for a group that then failed is reopened.
-        let vain = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b"), unit(Op::Update, 1, "zork=1")];
-        assert!(d.failures(&[vain]).starts_with("0: "));
+        let failing = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b"), unit(Op::Update, 1, "zork=1")];
+        assert!(d.failures(&[failing]).starts_with("0: "));
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
         let handles: Vec<_> = d.snapshot(1).luns.iter().map(|(_, handle)| *handle).collect();
         assert!(handles.iter().all(|h| d.backend.units.contains_key(h)), "{handles:?}");
@@ -376,7 +376,7 @@ mod tests {
         d.control.apply(&change[2], &mut d.backend).response.unwrap();
         assert!(!d.snapshot(1).auth.is_closed() && !d.snapshot(1).auth.is_open());
         d.control.apply(&account(Op::Unbind, "user=joe"), &mut d.backend).response.unwrap();
-        assert!(d.snapshot(1).auth.is_open(), "unbinding the last account is the word for that");
+        assert!(d.snapshot(1).auth.is_open(), "unbinding the last account must disable authentication");
     }
 
     #[test]

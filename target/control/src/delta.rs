@@ -108,14 +108,14 @@ fn accounts(before: &[Arc<Account>], after: &[Arc<Account>]) -> (Vec<String>, Ve
     // New accounts are inserted at the front, and the others keep their order.
     let same = before.iter().rev().zip(after.iter().rev()).take_while(|(a, b)| Arc::ptr_eq(a, b)).count();
     let rest = |all: &[Arc<Account>]| all.len() - same;
-    let gone = before.iter().take(rest(before)).map(|a| a.user.clone()).collect();
-    (gone, after.iter().take(rest(after)).map(|a| Account::clone(a)).collect())
+    let removed = before.iter().take(rest(before)).map(|a| a.user.clone()).collect();
+    (removed, after.iter().take(rest(after)).map(|a| Account::clone(a)).collect())
 }
 
 fn target(before: Option<&Arc<Target>>, after: &Target) -> TargetDelta {
     let old = |lun: &u64| before.and_then(|t| t.luns.get(lun));
     let changed = |(number, lun): &(&u64, &Arc<Lun>)| !old(number).is_some_and(|old| Arc::ptr_eq(old, lun));
     let luns = after.luns.iter().filter(changed).map(|(_, lun)| lun);
-    let gone = before.into_iter().flat_map(|t| t.luns.keys()).filter(|lun| !after.luns.contains_key(lun));
-    TargetDelta { target: after.saved(ReadySelector::NextStart, luns), luns_gone: gone.copied().collect() }
+    let removed = before.into_iter().flat_map(|t| t.luns.keys()).filter(|lun| !after.luns.contains_key(lun));
+    TargetDelta { target: after.saved(ReadySelector::NextStart, luns), luns_gone: removed.copied().collect() }
 }

@@ -84,10 +84,10 @@ pub struct MappedLun {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LunMappingError {
     /// This entry is malformed, or its LUN is out of range.
-    #[error("{0}: NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none is right")]
+    #[error("{0}: expected NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none")]
     Syntax(String),
     /// This initiator has more than one entry.
-    #[error("{0} is among the initiators twice")]
+    #[error("initiator {0} is listed twice")]
     Duplicate(String),
 }
 
@@ -119,7 +119,7 @@ impl LunMapping {
     /// How `initiator` sees the LUN. `None` if it is hidden.
     pub fn sight(&self, initiator: &str) -> Option<MappedLun> {
         let of = |wanted: &str| self.0.iter().find(|(name, _)| same_name(name, wanted));
-        of(initiator).or_else(|| of(OTHER_INITIATORS)).and_then(|(_, sight)| *sight)
+        of(initiator).or_else(|| of(OTHER_INITIATORS)).and_then(|(_, mapped_lun)| *mapped_lun)
     }
 
     /// The initiators that the mapping names.

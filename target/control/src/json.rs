@@ -10,8 +10,8 @@ use super::{AccountBindings, ControlState, Lun, Target};
 use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
 
 impl ControlState {
-    /// `what` is mode and op, as in `target show`.
-    pub(super) fn json(&self, what: &str, request: &MgmtRequest, backend: &dyn Backend) -> MgmtResponse {
+    /// `operation` is mode and op, as in `target show`.
+    pub(super) fn json(&self, operation: &str, request: &MgmtRequest, backend: &dyn Backend) -> MgmtResponse {
         let one = || self.target(request.tid);
         let chosen = || -> Result<Vec<&Target>, MgmtError> {
             if request.tid == TID_ALL {
@@ -20,7 +20,7 @@ impl ControlState {
                 Ok(vec![one()?])
             }
         };
-        let value = match what {
+        let value = match operation {
             "system show" => self.json_system(backend),
             "target show" => chosen()?.into_iter().map(|t| show_target(t, backend)).collect(),
             "system stat" => self.conf.targets.values().flat_map(|t| stat_target(t, backend)).collect(),
@@ -40,7 +40,7 @@ impl ControlState {
                 let found: Vec<_> = all.filter(|s| s.sid == request.sid).map(|s| session(&s)).collect();
                 found.into_iter().next().ok_or(TgtError::NoSession)?
             }
-            _ => return Err(MgmtError::invalid(format!("--json does not go with {what}"))),
+            _ => return Err(MgmtError::invalid(format!("--json is not supported for {operation}"))),
         };
         serde_json::to_string_pretty(&value)
             .map(|text| text + "\n")

@@ -222,12 +222,12 @@ impl ControlState {
         self.apply_and_persist(request, backend, &mut |_| Ok(()))
     }
 
-    /// Applies one request. The change is passed to `keep` before it takes effect, and is rolled back if `keep` fails.
+    /// Applies one request. The change is passed to `persist` before it takes effect, and is rolled back if `persist` fails.
     pub fn apply_and_persist(
         &mut self,
         request: &MgmtRequest,
         backend: &mut dyn Backend,
-        keep: PersistFn<'_>,
+        persist: PersistFn<'_>,
     ) -> RequestOutcome {
         let op = Op::from_wire(request.op);
         let mode = Mode::from_wire(request.mode);
@@ -236,7 +236,7 @@ impl ControlState {
             return refused(refusal);
         }
         let (Some(mode), Some(op)) = (mode, op) else {
-            return refused(MgmtError::invalid(format!("no mode {} with op {}", request.mode, request.op)));
+            return refused(MgmtError::invalid(format!("unknown mode or operation: mode {}, op {}", request.mode, request.op)));
         };
         if matches!(op, Op::Show | Op::Stats) || (op == Op::Plinth && !batch::is_batch(request)) {
             let response = self.dispatch(mode, op, request, backend);
@@ -244,8 +244,8 @@ impl ControlState {
         }
         let revision = self.revision;
         let response = match (mode, op) {
-            (Mode::Plinth, Op::Plinth) => self.batch_request(request, backend, keep),
-            _ => self.change(backend, keep, |control, backend| control.dispatch(mode, op, request, backend)),
+            (Mode::Plinth, Op::Plinth) => self.batch_request(request, backend, persist),
+            _ => self.change(backend, persist, |control, backend| control.dispatch(mode, op, request, backend)),
         };
         let shutdown = response.is_ok() && (mode, op) == (Mode::System, Op::Delete);
         RequestOutcome { response, changed: self.revision != revision, shutdown }
@@ -281,7 +281,7 @@ impl ControlState {
         if named && request.lld != DRIVER {
             return Err(MgmtError::new(
                 TgtError::NoDriver,
-                format!("no driver {}; there is {DRIVER}", request.lld),
+                format!("unknown driver {}: the only driver is {DRIVER}", request.lld),
             ));
         }
         if named && !self.conf.system.driver_ready && mode != Some(Mode::Lld) {
@@ -298,7 +298,7 @@ impl ControlState {
             (verb::INSPECT, name) => self.inspect(name, backend),
             (verb::STAT_TEXT, what) => self.stat_extended(what, request, backend),
             (verb::JSON, what) => self.json(what, request, backend),
-            _ => Err(MgmtError::invalid(format!("no such request: {}", request.payload))),
+            _ => Err(MgmtError::invalid(format!("unknown request: {}", request.payload))),
         }
     }
 

@@ -69,7 +69,7 @@ impl ParameterValue for bool {
         match base::switch(value) {
             Some(on) => Ok(on),
             None if value.starts_with(|c: char| c.is_ascii_digit()) => Ok(atoi(value) != 0),
-            None => Err(MgmtError::invalid(format!("{word}: 1 or 0, yes or no, is right"))),
+            None => Err(MgmtError::invalid(format!("{word}: expected 1, 0, yes or no"))),
         }
     }
 }
@@ -81,7 +81,7 @@ macro_rules! numbers {
                 let max = if let ParameterKind::Number(max) = kind { *max } else { u32::MAX };
                 let read = u32::try_from(atoi(value)).ok().filter(|n| *n <= max);
                 read.and_then(|n| <$type>::try_from(n).ok())
-                    .ok_or_else(|| MgmtError::invalid(format!("{word}: a number from 0 to {max} is right")))
+                    .ok_or_else(|| MgmtError::invalid(format!("{word}: expected a number from 0 to {max}")))
             }
         }
     )* };
@@ -91,7 +91,7 @@ numbers!(u8 u16 u32);
 
 impl ParameterValue for u64 {
     fn read(_: &ParameterKind, word: &str, value: &str) -> Result<Self, MgmtError> {
-        value.parse().map_err(|_| MgmtError::invalid(format!("{word}: a number is right, 0 for no limit")))
+        value.parse().map_err(|_| MgmtError::invalid(format!("{word}: expected a number, or 0 for no limit")))
     }
 }
 
@@ -100,7 +100,7 @@ impl ParameterValue for String {
         match kind {
             ParameterKind::Text(max) => Ok(cut(value, *max)),
             ParameterKind::Name(max) if value.len() > *max => {
-                Err(MgmtError::invalid(format!("{value}: at most {max} characters identify a unit")))
+                Err(MgmtError::invalid(format!("{value}: too long; the limit is {max} characters")))
             }
             _ => Ok(value.to_owned()),
         }
@@ -205,7 +205,7 @@ macro_rules! parameters {
 use ParameterOrigin::Tgt;
 
 const RATE_LIMIT_ORIGIN: ParameterOrigin =
-    ParameterOrigin::Plinth { title: None, help: "limit the unit (0: no limit)" };
+    ParameterOrigin::Plinth { title: None, help: "limit its I/O rate (0: no limit)" };
 
 parameters! {
     /// T10 vendor identification designator.
@@ -237,10 +237,10 @@ parameters! {
     /// Medium rotation rate.
     RotationRate(u16) "rotation_rate" ParameterKind::Number(0xffff), rotation_rate, Tgt(None);
     /// NAA designator.
-    Naa(String) "naa" ParameterKind::Name(32), naa, ParameterOrigin::Plinth { title: None, help: "its NAA id, in hexadecimal digits" };
+    Naa(String) "naa" ParameterKind::Name(32), naa, ParameterOrigin::Plinth { title: None, help: "set the LUN's NAA ID (hexadecimal)" };
     /// The initiators that see the LUN, and how they see it.
     Initiators(String) "initiators" ParameterKind::Name(crate::initiator_access::VALUE_BYTES_MAX), initiators,
-        ParameterOrigin::Plinth { title: None, help: "who sees it: NAME[/LUN][/ro] ..." };
+        ParameterOrigin::Plinth { title: None, help: "select its initiators (NAME[/LUN][/ro] ...)" };
     /// IOPS limit, or 0 for none.
     IopsLimit(u64) "iops_limit" ParameterKind::Rate, limits.iops, RATE_LIMIT_ORIGIN;
     /// Bandwidth limit in bytes per second, or 0 for none.
@@ -272,8 +272,8 @@ const TGT_ADMIN_DIRECTIVES: [&str; 14] = [
 pub static LUN_DIRECTIVES: LazyLock<Vec<&'static str>> = LazyLock::new(|| directives(LUN_PARAMETERS));
 
 fn directives(parameters: &[LunParameter]) -> Vec<&'static str> {
-    let ours = parameters.iter().map(|p| p.name).filter(|name| !TGT_ADMIN_DIRECTIVES.contains(name));
-    TGT_ADMIN_DIRECTIVES.into_iter().chain(ours).collect()
+    let extensions = parameters.iter().map(|p| p.name).filter(|name| !TGT_ADMIN_DIRECTIVES.contains(name));
+    TGT_ADMIN_DIRECTIVES.into_iter().chain(extensions).collect()
 }
 
 impl LunParameter {
@@ -388,7 +388,7 @@ mod tests {
             "mode_pages",
         ];
         let plain = LunSpec::new(1, DeviceType::Disk);
-        let Ok(Json::Object(mut fields)) = serde_json::to_value(&plain) else { panic!("no fields") };
+        let Ok(Json::Object(mut fields)) = serde_json::to_value(&plain) else { panic!("a LunSpec must serialize as an object") };
         fields.retain(|name, _| !others.contains(&name.as_str()));
         for parameter in LUN_PARAMETERS {
             let mut spec = plain.clone();
@@ -397,12 +397,12 @@ mod tests {
             let changed = serde_json::to_value(&spec).unwrap();
             fields.retain(|name, value| changed[name] == *value);
         }
-        assert!(fields.is_empty(), "the table of parameters lacks {fields:?}");
+        assert!(fields.is_empty(), "the parameter table lacks {fields:?}");
     }
 
     #[test]
     fn values_out_of_their_range_are_refused() {
-        for (name, value, why) in [
+        for (name, value, expected) in [
             ("lbppbe", "16", "lbppbe=16: a number from 0 to 15 is right"),
             ("la_lba", "-1", "la_lba=-1: a number from 0 to 16383 is right"),
             ("rotation_rate", "65536", "rotation_rate=65536: a number from 0 to 65535 is right"),
@@ -410,7 +410,7 @@ mod tests {
             ("readonly", "maybe", "readonly=maybe: 1 or 0, yes or no, is right"),
         ] {
             let refusal = LunParameter::find(name).unwrap().change(&format!("{name}={value}"), value);
-            assert_eq!(refusal.unwrap_err().detail, why);
+            assert_eq!(refusal.unwrap_err().detail, expected);
         }
         let vendor = LunParameter::find("vendor_id").unwrap().change("", "MUCH TOO LONG").unwrap();
         assert_eq!(vendor, LunChange::VendorId("MUCH TOO".into()));
@@ -428,7 +428,7 @@ mod tests {
 
     #[test]
     fn tgt_admin_directives_come_first_in_stock_order() {
-        let ours = [
+        let extensions = [
             "thin_provisioning",
             "rotation_rate",
             "naa",
@@ -437,6 +437,6 @@ mod tests {
             "bps_limit",
             "one_more",
         ];
-        assert_eq!(directives(&table_with_one_more()), [&TGT_ADMIN_DIRECTIVES[..], &ours].concat());
+        assert_eq!(directives(&table_with_one_more()), [&TGT_ADMIN_DIRECTIVES[..], &extensions].concat());
     }
 }

@@ -40,11 +40,11 @@ impl ControlState {
         }
         if request.device_type != device_type::DISK {
             let name = device_type::name(request.device_type);
-            let why = format!("device type {name} does not exist here; a logical unit is a disk");
-            return Err(MgmtError::new(TgtError::Unsupported, why));
+            let reason = format!("unsupported device type {name}: only disk is supported");
+            return Err(MgmtError::new(TgtError::Unsupported, reason));
         }
         if number >= LUNS_PER_TARGET_MAX as u64 {
-            return Err(MgmtError::invalid(format!("lun {number}; a number is below {LUNS_PER_TARGET_MAX}")));
+            return Err(MgmtError::invalid(format!("invalid LUN {number}: must be less than {LUNS_PER_TARGET_MAX}")));
         }
         let mut spec = parse_new(number, &request.payload)?;
         let name = target.name.clone();
@@ -72,7 +72,7 @@ impl ControlState {
 
     fn delete_lun(&mut self, tid: i32, number: u64, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         if number == 0 {
-            return Err(MgmtError::invalid("LUN 0 is the controller; it goes with its target"));
+            return Err(MgmtError::invalid("cannot delete LUN 0: the controller is deleted with its target"));
         }
         // Like tgt, report a missing target as a missing LUN.
         let no_lun = || MgmtError::new(TgtError::NoLun, format!("target {tid} has no LUN {number}"));
@@ -92,7 +92,7 @@ impl ControlState {
         super::service_targets::reject_service_target(target)?;
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
-        let lun = lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("no LUN {number}")))?;
+        let lun = lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))?;
         // Parse and validate all changes before applying any.
         let mut steps = Vec::new();
         let mut spec = lun.spec.clone();
@@ -160,18 +160,18 @@ pub fn check_lun_parameter(word: &str) -> Result<(), MgmtError> {
 pub(super) fn check_spec(spec: &LunSpec) -> Result<(), MgmtError> {
     let controller = spec.device_type == DeviceType::Controller;
     let block = spec.block_size;
-    let block_is_right = block.is_power_of_two() && (512..=65536).contains(&block);
-    if !controller && !block_is_right {
-        return Err(MgmtError::invalid(format!("block size {block}")));
+    let is_valid_block_size = block.is_power_of_two() && (512..=65536).contains(&block);
+    if !controller && !is_valid_block_size {
+        return Err(MgmtError::invalid(format!("invalid block size {block}")));
     }
     if spec.lun >= LUNS_PER_TARGET_MAX as u64 {
-        return Err(MgmtError::invalid("its number is too high"));
+        return Err(MgmtError::invalid("the LUN number is too high"));
     }
     if let Some(parameter) = LUN_PARAMETERS.iter().find(|p| !p.fits(spec)) {
-        return Err(MgmtError::invalid(format!("{} is out of its range", parameter.name)));
+        return Err(MgmtError::invalid(format!("{} is out of range", parameter.name)));
     }
     if spec.mode_pages.len() > MODE_PAGES_MAX || !spec.mode_pages.iter().all(ModePage::fits) {
-        return Err(MgmtError::invalid("a mode page is out of its range"));
+        return Err(MgmtError::invalid("a mode page is out of range"));
     }
     Ok(())
 }
@@ -191,7 +191,7 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, MgmtError> {
             "blocksize" => spec.block_size = parse_block_size(value)?,
             _ => {
                 return Err(MgmtError::invalid(format!(
-                    "{word}: not an option of a new unit (a path has no comma)"
+                    "{word}: unknown option for a new LUN (a path must not contain a comma)"
                 )));
             }
         }
@@ -199,8 +199,8 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, MgmtError> {
     if let Some(text) = flags {
         spec.flags = parse_flags(text)?;
         if spec.flags != OpenFlags::default() && spec.store != StoreType::Rdwr {
-            let why = format!("bstype {} takes no bsoflags; rdwr does", spec.store.name());
-            return Err(MgmtError::invalid(why));
+            let reason = format!("bstype {} does not support bsoflags; only rdwr does", spec.store.name());
+            return Err(MgmtError::invalid(reason));
         }
     }
     if spec.path.is_none() {
@@ -212,12 +212,12 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, MgmtError> {
 
 fn parse_store(name: &str) -> Result<StoreType, MgmtError> {
     let [null, others @ ..] = StoreType::ALL.map(StoreType::name);
-    let known = format!("there are {} and {null}", others.join(", "));
+    let expected = format!("expected {} or {null}", others.join(", "));
     StoreType::from_tgtadm_name(name).ok_or_else(|| match name {
         "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "glfs" => {
-            MgmtError::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
+            MgmtError::new(TgtError::Unsupported, format!("unsupported bstype {name}: {expected}"))
         }
-        _ => MgmtError::invalid(format!("bstype {name}; {known}")),
+        _ => MgmtError::invalid(format!("unknown bstype {name}: {expected}")),
     })
 }
 
@@ -231,7 +231,7 @@ fn parse_flags(text: &str) -> Result<OpenFlags, MgmtError> {
             flags.direct = true;
         } else {
             return Err(MgmtError::invalid(format!(
-                "bsoflags {word}; there are sync and direct, joined by ':'"
+                "invalid bsoflags {word}: expected sync or direct, separated by ':'"
             )));
         }
     }
@@ -242,7 +242,7 @@ fn parse_block_size(text: &str) -> Result<u32, MgmtError> {
     let (base, digits) = radix(text);
     let size = u32::from_str_radix(digits, base).ok();
     size.filter(|s| s.is_power_of_two() && (512..=65536).contains(s)).ok_or_else(|| {
-        MgmtError::invalid(format!("block size {text}; a power of two from 512 to 65536 is right"))
+        MgmtError::invalid(format!("invalid block size {text}: expected a power of two from 512 to 65536"))
     })
 }
 
@@ -252,7 +252,7 @@ fn parameters(payload: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, MgmtError> {
-    let unknown = || MgmtError::invalid(format!("{word}: no such parameter of a unit"));
+    let unknown = || MgmtError::invalid(format!("{word}: unknown LUN parameter or missing value"));
     let (key, value) = word.split_once('=').filter(|(_, v)| !v.is_empty()).ok_or_else(unknown)?;
     Ok(match key {
         "path" => LunChange::Path(value.to_owned()),
@@ -266,22 +266,22 @@ pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Mgm
     let disk = spec.device_type == DeviceType::Disk;
     match change {
         LunChange::Path(_) if spec.path.is_some() && spec.online => {
-            Err(MgmtError::invalid("the unit is online; say online=0 before path="))
+            Err(MgmtError::invalid("cannot change the path of an online LUN; set online=0 before path="))
         }
         LunChange::Online(true) if disk && spec.path.is_none() => {
-            Err(MgmtError::invalid("the unit has no medium; path= gives it one and puts it online"))
+            Err(MgmtError::invalid("the LUN has no backing store; set path= to add one and bring the LUN online"))
         }
         LunChange::Path(_) | LunChange::Online(_) | LunChange::Removable(_) if !disk => {
-            Err(MgmtError::invalid("a controller has no medium"))
+            Err(MgmtError::invalid("a controller has no backing store"))
         }
         LunChange::Naa(text) if initiator_access::naa(text).is_none() => Err(MgmtError::invalid(format!(
-            "naa={text}: 32 hexadecimal digits that begin with 6, or 16 that begin with 2, 3 or 5, are right"
+            "naa={text}: expected 32 hexadecimal digits starting with 6, or 16 starting with 2, 3 or 5"
         ))),
         LunChange::Initiators(text) => initiator_access::LunMapping::parse(text, spec.lun)
             .map(drop)
             .map_err(|e| MgmtError::invalid(e.to_string())),
         LunChange::ModePage(_) if spec.mode_pages.len() >= MODE_PAGES_MAX => {
-            Err(MgmtError::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))
+            Err(MgmtError::invalid(format!("too many mode pages: the limit is {MODE_PAGES_MAX}")))
         }
         _ => Ok(()),
     }
@@ -301,10 +301,10 @@ mod tests {
         assert!(spec.online && !spec.removable);
         let none = parse_new(3, "").unwrap();
         assert!(!none.online && none.removable);
-        for wrong in
+        for invalid in
             ["path=/a,b", "bstype=zork", "bstype=aio,bsoflags=sync", "bsoflags=fast", "blocksize=1000"]
         {
-            assert_eq!(parse_new(1, wrong).unwrap_err().error, TgtError::InvalidRequest, "{wrong}");
+            assert_eq!(parse_new(1, invalid).unwrap_err().error, TgtError::InvalidRequest, "{invalid}");
         }
         assert_eq!(parse_new(1, "bstype=sheepdog").unwrap_err().error, TgtError::Unsupported);
     }
@@ -322,14 +322,14 @@ mod tests {
 
     #[test]
     fn unknown_bsopts_are_reported() {
-        let said = |options: &str| {
+        let warnings = |options: &str| {
             parse_new(1, &format!("path=/a,bsopts={options}")).unwrap().idle_options().collect::<Vec<_>>()
         };
-        assert!(said("zero-copy:allow-in-use;shared=x:cluster=y").is_empty());
-        for wrong in ["zerocopy", "Zero_Copy", "zero-copy=1"] {
-            assert_eq!(said(wrong), [format!("bsopts {wrong:?} is not known; is zero-copy meant?")]);
+        assert!(warnings("zero-copy:allow-in-use;shared=x:cluster=y").is_empty());
+        for invalid in ["zerocopy", "Zero_Copy", "zero-copy=1"] {
+            assert_eq!(warnings(invalid), [format!("bsopts {invalid:?} is not known; is zero-copy meant?")]);
         }
-        assert!(said("allow-in-use zero-copy")[0].ends_with("with colons between them"));
+        assert!(warnings("allow-in-use zero-copy")[0].ends_with("with colons between them"));
     }
 
     proptest! {

@@ -18,21 +18,21 @@ const WCE: u8 = 0x04;
 impl ModePage {
     /// Parses `page:subpage:length:byte:byte...`. Omitted bytes are 0.
     pub(super) fn parse(text: &str) -> Result<ModePage, MgmtError> {
-        let wrong = |why: &str| MgmtError::invalid(format!("mode_page={text}: {why}"));
+        let invalid = |reason: &str| MgmtError::invalid(format!("mode_page={text}: {reason}"));
         let mut numbers = text.split(':').map(strtol);
-        let mut next = |max: i64, what: &str| {
-            let n = numbers.next().ok_or_else(|| wrong("page:subpage:length:bytes is right"))?;
-            (0..=max).contains(&n).then_some(n).ok_or_else(|| wrong(what))
+        let mut next = |max: i64, range_error: &str| {
+            let n = numbers.next().ok_or_else(|| invalid("expected page:subpage:length:bytes"))?;
+            (0..=max).contains(&n).then_some(n).ok_or_else(|| invalid(range_error))
         };
-        let page = next(i64::from(PAGE_MAX), "a page is below 0x40")? as u8;
-        let subpage = next(0xff, "a subpage is a byte")? as u8;
+        let page = next(i64::from(PAGE_MAX), "the page code must be less than 0x40")? as u8;
+        let subpage = next(0xff, "the subpage code must be from 0 to 255")? as u8;
         let length = next(BYTES_MAX as i64, "the page is too long")? as usize;
         let mut data = Vec::with_capacity(length);
         for n in numbers {
-            data.push(u8::try_from(n).map_err(|_| wrong("a byte is from 0 to 255"))?);
+            data.push(u8::try_from(n).map_err(|_| invalid("each byte must be from 0 to 255"))?);
         }
         if data.len() > length {
-            return Err(wrong("more bytes than the length says"));
+            return Err(invalid("more bytes than the specified length"));
         }
         data.resize(length, 0);
         Ok(ModePage { page, subpage, data })
@@ -50,7 +50,7 @@ impl ModePage {
 
     /// The caching page from `given`, or the default one, with the write cache set according to `on`.
     pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, MgmtError> {
-        let on = base::switch(on).ok_or_else(|| MgmtError::invalid("write-cache is on or off"))?;
+        let on = base::switch(on).ok_or_else(|| MgmtError::invalid("write-cache must be on or off"))?;
         let mut page =
             given.iter().find(|p| p.code() == (CACHING_PAGE, 0)).cloned().unwrap_or_else(Self::caching);
         if let Some(first) = page.data.first_mut() {
@@ -90,8 +90,8 @@ mod tests {
         let page = ModePage::parse("8:0:3:0x10:1").unwrap();
         assert_eq!(page, ModePage { page: 8, subpage: 0, data: vec![0x10, 1, 0] });
         assert_eq!(page.to_string(), "8:0:3:0x10:0x1:0x0");
-        for wrong in ["8:0", "8:0:1:1:1", "8:0:1:256", "64:0:0", "8:0:70000"] {
-            assert!(ModePage::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["8:0", "8:0:1:1:1", "8:0:1:256", "64:0:0", "8:0:70000"] {
+            assert!(ModePage::parse(invalid).is_err(), "{invalid}");
         }
     }
 

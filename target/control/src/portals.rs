@@ -54,8 +54,8 @@ impl ControlState {
     }
 
     fn apply_portal_text(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), MgmtError> {
-        let words = parse(text)?;
-        for word in words {
+        let options = parse(text)?;
+        for word in options {
             match word {
                 PortalOption::NopInterval(n) => self.conf.system.nop_interval = n,
                 PortalOption::NopCount(n) => self.conf.system.nop_count = n,
@@ -75,7 +75,7 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
         if self.conf.portals.len() >= PORTALS_MAX {
-            return Err(MgmtError::invalid(format!("there are {PORTALS_MAX} portals already")));
+            return Err(MgmtError::invalid(format!("too many portals: the limit is {PORTALS_MAX}")));
         }
         let opened = self.listen(host, port, tag, backend)?;
         for closed in [&mut self.conf.stopped_portals, &mut self.conf.absent_portals] {
@@ -109,7 +109,7 @@ impl ControlState {
                 .portals
                 .iter()
                 .position(same)
-                .ok_or_else(|| MgmtError::invalid(format!("no portal {host}:{port}")))?;
+                .ok_or_else(|| MgmtError::invalid(format!("portal {host}:{port} does not exist")))?;
             let portal = self.conf.portals.remove(at);
             self.defer_close_portal(portal);
         }
@@ -121,45 +121,45 @@ fn portal_text(request: &MgmtRequest) -> Result<&str, MgmtError> {
     let at = request
         .payload
         .find("portal=")
-        .ok_or_else(|| MgmtError::invalid("no portal= in the request; say portal=address:port"))?;
+        .ok_or_else(|| MgmtError::invalid("missing portal= in the request: expected portal=address:port"))?;
     Ok(request.payload.get(at..).unwrap_or_default())
 }
 
 fn parse(text: &str) -> Result<Vec<PortalOption>, MgmtError> {
-    let mut words = Vec::new();
+    let mut options = Vec::new();
     for word in text.split(',').filter(|w| !w.is_empty()) {
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
-        if let Some(PortalOption::Portal { tag, .. }) = words.last_mut()
+        if let Some(PortalOption::Portal { tag, .. }) = options.last_mut()
             && word.bytes().all(|b| b.is_ascii_digit())
         {
-            let wrong = || MgmtError::invalid(format!("portal group tag {word}: 1 to {TAG_MAX} is right"));
-            *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(wrong)?;
+            let invalid = || MgmtError::invalid(format!("invalid portal group tag {word}: expected 1 to {TAG_MAX}"));
+            *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(invalid)?;
             continue;
         }
         let number = || value.parse().map_err(|_| MgmtError::invalid(format!("{word}: expected a number")));
         match key {
-            "portal" => words.push(portal(value)?),
-            "nop_interval" => words.push(PortalOption::NopInterval(number()?)),
-            "nop_count" => words.push(PortalOption::NopCount(number()?)),
+            "portal" => options.push(portal(value)?),
+            "nop_interval" => options.push(PortalOption::NopInterval(number()?)),
+            "nop_count" => options.push(PortalOption::NopCount(number()?)),
             _ => {
                 return Err(MgmtError::invalid(format!(
-                    "{word}: known are portal=, nop_interval= and nop_count="
+                    "{word}: expected portal=, nop_interval= or nop_count="
                 )));
             }
         }
     }
-    Ok(words)
+    Ok(options)
 }
 
 /// `address`, `address:port`, `[address]`, `[address]:port`, or an IPv6 address without port or brackets.
 fn portal(text: &str) -> Result<PortalOption, MgmtError> {
-    let wrong = |why: &str| MgmtError::invalid(format!("portal={text}: {why}"));
+    let invalid = |reason: &str| MgmtError::invalid(format!("portal={text}: {reason}"));
     let (host, port) = if let Some(inner) = text.strip_prefix('[') {
-        let (host, rest) = inner.split_once(']').ok_or_else(|| wrong("no ] for the ["))?;
+        let (host, rest) = inner.split_once(']').ok_or_else(|| invalid("missing ] after ["))?;
         let port = match rest.strip_prefix(':') {
             Some(port) => Some(port),
             None if rest.is_empty() => None,
-            None => return Err(wrong("after ] comes : and a port")),
+            None => return Err(invalid("expected : and a port after ]")),
         };
         (host, port)
     } else if text.parse::<std::net::Ipv6Addr>().is_ok() {
@@ -169,10 +169,10 @@ fn portal(text: &str) -> Result<PortalOption, MgmtError> {
     };
     let port = match port {
         None => PORT_DEFAULT,
-        Some(port) => port.parse().map_err(|_| wrong("a port is a number from 0 to 65535"))?,
+        Some(port) => port.parse().map_err(|_| invalid("the port must be a number from 0 to 65535"))?,
     };
     if host.is_empty() {
-        return Err(wrong("no address"));
+        return Err(invalid("missing address"));
     }
     Ok(PortalOption::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT })
 }
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(one("portal=[::1]:99"), is("::1", 99));
         assert_eq!(one("portal=[::1]"), is("::1", 3260));
         assert_eq!(one("portal=::1"), is("::1", 3260));
-        for wrong in [
+        for invalid in [
             "portal=",
             "portal=:3",
             "portal=[::1",
@@ -203,7 +203,7 @@ mod tests {
             "zork=1",
             "nop_count=x",
         ] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
         let tags = |text| {
             parse(text).map(|all| {
@@ -211,7 +211,7 @@ mod tests {
             })
         };
         assert_eq!(tags("portal=a:1,2,portal=b"), Ok(vec![true, false]));
-        assert!(["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|wrong| tags(wrong).is_err()));
+        assert!(["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|invalid| tags(invalid).is_err()));
         let all = parse("portal=a:1,nop_interval=5,nop_count=3,").unwrap();
         assert_eq!(all.get(1..), Some(&[PortalOption::NopInterval(5), PortalOption::NopCount(3)][..]));
     }

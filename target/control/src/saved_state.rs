@@ -133,7 +133,7 @@ impl Stored for SavedState {
         if version == FIRST_VERSION {
             Ok(fields)
         } else {
-            Err(format!("version {version} was never written"))
+            Err(format!("unknown format version {version}"))
         }
     }
 }
@@ -208,7 +208,7 @@ impl ControlState {
         let mut users = BTreeSet::new();
         for account in &saved.accounts {
             if !users.insert(account.user.as_str()) {
-                return Err(RestoreError::Content(format!("account {} is there twice", account.user)));
+                return Err(RestoreError::Content(format!("duplicate account {}", account.user)));
             }
             self.conf.accounts.push(Arc::new(account.clone()));
         }
@@ -229,7 +229,7 @@ impl ControlState {
         let mut names = BTreeSet::new();
         for target in &saved.targets {
             if !names.insert(target.name.as_str()) {
-                return Err(RestoreError::Content(format!("target {} is there twice", target.name)));
+                return Err(RestoreError::Content(format!("duplicate target {}", target.name)));
             }
             self.restore_target(target, backend, &mut warnings)?;
         }
@@ -244,11 +244,11 @@ impl ControlState {
         backend: &mut dyn Backend,
         warnings: &mut Vec<String>,
     ) -> Result<(), RestoreError> {
-        let wrong =
-            |why: &str| RestoreError::Content(format!("target {} ({}): {why}", saved.tid, saved.name));
-        targets::check_target_name(&saved.name).map_err(|e| wrong(&e.detail))?;
+        let invalid =
+            |reason: &str| RestoreError::Content(format!("target {} ({}): {reason}", saved.tid, saved.name));
+        targets::check_target_name(&saved.name).map_err(|e| invalid(&e.detail))?;
         if saved.tid <= 0 || self.conf.targets.contains_key(&saved.tid) {
-            return Err(wrong("its tid is there twice, or not above 0"));
+            return Err(invalid("the tid is a duplicate or not greater than 0"));
         }
         let mut target = self.empty_target(saved.tid, &saved.name);
         (target.ready, target.ready_after_restart) = (saved.ready, saved.ready);
@@ -257,26 +257,26 @@ impl ControlState {
         target.params.nop_count = saved.nop_count;
         for (key, value) in &saved.params {
             if !target.params.set(key, value) {
-                return Err(wrong(&format!("{key}={value} is no parameter")));
+                return Err(invalid(&format!("invalid parameter {key}={value}")));
             }
         }
         target.bindings = self.load_bindings(&saved.name, &saved.bindings)?;
         let rules = saved.acl.addresses.iter().try_for_each(|a| target.acl.add_address(a));
         let rules = rules.and_then(|()| saved.acl.names.iter().try_for_each(|n| target.acl.add_name(n)));
-        rules.map_err(|_| wrong("an access rule is there twice"))?;
+        rules.map_err(|_| invalid("duplicate access rule"))?;
         target.redirect = saved.redirect.clone();
         for SavedLun(spec) in &saved.luns {
             let controller = spec.device_type == DeviceType::Controller;
             if controller != (spec.lun == 0) || target.luns.contains_key(&spec.lun) {
-                return Err(wrong(&format!("LUN {} is there twice, or of the wrong type", spec.lun)));
+                return Err(invalid(&format!("LUN {} is a duplicate or has the wrong device type", spec.lun)));
             }
-            luns::check_spec(spec).map_err(|e| wrong(&format!("LUN {}: {}", spec.lun, e.detail)))?;
+            luns::check_spec(spec).map_err(|e| invalid(&format!("LUN {}: {}", spec.lun, e.detail)))?;
             let lun = self.restore_lun(&target.name, target.tid, spec, backend, warnings)?;
             target.luns.insert(spec.lun, Arc::new(lun));
         }
         if !target.luns.contains_key(&0) {
-            let made = self.add_controller(&mut target, backend);
-            made.map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
+            let result = self.add_controller(&mut target, backend);
+            result.map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
         }
         self.conf.targets.insert(saved.tid, Arc::new(target));
         Ok(())
@@ -297,9 +297,9 @@ impl ControlState {
             Err(refusal) => refusal,
         };
         let path = spec.path.as_deref().unwrap_or("no path");
-        warnings.push(format!("{target} LUN {} ({path}): {refusal}; it stays offline", spec.lun));
-        let without = LunSpec { path: None, online: false, ..spec.clone() };
-        let handle = backend.open_lun(tid, target, &without).map_err(|refusal| RestoreError::Engine {
+        warnings.push(format!("cannot open {target} LUN {} ({path}): {refusal}; the LUN stays offline", spec.lun));
+        let offline_spec = LunSpec { path: None, online: false, ..spec.clone() };
+        let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| RestoreError::Engine {
             what: format!("{target} LUN {}", spec.lun),
             refusal,
         })?;
@@ -310,8 +310,8 @@ impl ControlState {
         let users = saved.incoming.iter().chain(&saved.outgoing);
         for user in users {
             if !self.conf.accounts.iter().any(|a| a.user == *user) {
-                let why = TgtError::NoUser;
-                return Err(RestoreError::Content(format!("{what}: {why} {user}")));
+                let reason = TgtError::NoUser;
+                return Err(RestoreError::Content(format!("{what}: {reason} {user}")));
             }
         }
         let required = saved.required && saved.incoming.is_empty();
@@ -329,19 +329,19 @@ pub(super) enum ReadySelector {
 }
 
 impl ControlConfig {
-    pub(super) fn saved(&self, moment: ReadySelector) -> SavedState {
-        self.saved_state_with_luns(moment, |_| true)
+    pub(super) fn saved(&self, selector: ReadySelector) -> SavedState {
+        self.saved_state_with_luns(selector, |_| true)
     }
 
-    /// The saved state, with LUNs only for the targets that `of` selects.
+    /// The saved state, with LUNs only for the targets that `include_luns` selects.
     pub(super) fn saved_state_with_luns(
         &self,
-        moment: ReadySelector,
-        of: impl Fn(&Target) -> bool,
+        selector: ReadySelector,
+        include_luns: impl Fn(&Target) -> bool,
     ) -> SavedState {
         let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
         targets.sort_by_key(|t| t.created);
-        let all = |t: &&Arc<Target>| t.saved(moment, t.luns.values().filter(|_| of(t)));
+        let all = |t: &&Arc<Target>| t.saved(selector, t.luns.values().filter(|_| include_luns(t)));
         SavedState {
             system: self.system.saved(),
             accounts: self.accounts.iter().map(|a| Account::clone(a)).collect(),
@@ -371,14 +371,14 @@ impl Target {
     /// The saved target, with only the given LUNs.
     pub(super) fn saved<'a>(
         &self,
-        moment: ReadySelector,
+        selector: ReadySelector,
         luns: impl Iterator<Item = &'a Arc<Lun>>,
     ) -> SavedTarget {
         SavedTarget {
             tid: self.tid,
             name: self.name.clone(),
             from_file: self.from_file,
-            ready: if moment == ReadySelector::Now { self.ready } else { self.ready_after_restart },
+            ready: if selector == ReadySelector::Now { self.ready } else { self.ready_after_restart },
             params: self.params.given().map(|(k, v)| (k.to_owned(), v)).collect(),
             nop_interval: self.params.nop_interval,
             nop_count: self.params.nop_count,

@@ -44,7 +44,7 @@ impl ServiceTarget {
     pub fn check(&self) -> Result<(), MgmtError> {
         targets::check_target_name(&self.name)?;
         if let Some(tid) = self.tid.filter(|tid| *tid <= 0) {
-            return Err(MgmtError::invalid(format!("tid {tid}; a target id is greater than 0")));
+            return Err(MgmtError::invalid(format!("invalid tid {tid}: must be greater than 0")));
         }
         self.shape(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
     }
@@ -60,9 +60,9 @@ impl ServiceTarget {
     }
 
     fn shape(&self, target: &mut Target) -> Result<(), MgmtError> {
-        let twice = |rule: &str| MgmtError::invalid(format!("the access rule {rule} is there twice"));
-        self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| twice(rule)))?;
-        self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| twice(rule)))?;
+        let duplicate = |rule: &str| MgmtError::invalid(format!("duplicate access rule {rule}"));
+        self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| duplicate(rule)))?;
+        self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| duplicate(rule)))?;
         for (name, value) in &self.parameters {
             if matches!(
                 name.as_str(),
@@ -72,7 +72,7 @@ impl ServiceTarget {
                     | initiator_access::ACCOUNTS_PARAMETER
             ) {
                 return Err(MgmtError::invalid(format!(
-                    "{name} follows from the service, and cannot be set"
+                    "cannot set {name}: the cluster service determines it"
                 )));
             }
             targets::set_parameter(target, name, value)?;
@@ -87,9 +87,9 @@ impl ServiceTarget {
 
 /// Whether a listener on `portal` receives connections to `address`.
 pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
-    let (own, asked) = (portal.ip(), address.ip().to_canonical());
+    let (listener, destination) = (portal.ip(), address.ip().to_canonical());
     portal.port() == address.port()
-        && (own == asked || own.is_unspecified() && own.is_ipv4() == asked.is_ipv4())
+        && (listener == destination || listener.is_unspecified() && listener.is_ipv4() == destination.is_ipv4())
 }
 
 /// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
@@ -100,8 +100,8 @@ pub fn service_lun_spec(
     parameters: &[String],
 ) -> Result<LunSpec, MgmtError> {
     if lun == 0 || lun >= LUNS_PER_TARGET_MAX as u64 {
-        let why = format!("lun {lun}; 0 is the controller, and a disk has 1 to {}", LUNS_PER_TARGET_MAX - 1);
-        return Err(MgmtError::invalid(why));
+        let reason = format!("invalid LUN {lun}: expected 1 to {} (0 is the controller)", LUNS_PER_TARGET_MAX - 1);
+        return Err(MgmtError::invalid(reason));
     }
     let mut spec = luns::parse_new(lun, options)?;
     for word in parameters {
@@ -155,7 +155,7 @@ pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
         return Ok(());
     }
     Err(MgmtError::invalid(format!(
-        "{} is a service of the cluster: it is changed in cluster.conf",
+        "{} is a cluster service; change it in cluster.conf",
         target.name
     )))
 }
@@ -178,27 +178,27 @@ impl ControlState {
     pub fn serve(
         &mut self,
         name: &str,
-        what: &ServiceTargetOp,
+        op: &ServiceTargetOp,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        let is_it = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
-        let there = self.conf.targets.values().find(is_it).cloned();
-        self.change(backend, &mut |_| Ok(()), |control, backend| match (what, there.as_deref()) {
-            (ServiceTargetOp::Target(wanted), Some(target))
-                if target.served.as_deref() == Some(&**wanted) =>
+        let is_match = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
+        let existing = self.conf.targets.values().find(is_match).cloned();
+        self.change(backend, &mut |_| Ok(()), |control, backend| match (op, existing.as_deref()) {
+            (ServiceTargetOp::Target(desired), Some(target))
+                if target.served.as_deref() == Some(&**desired) =>
             {
                 Ok(())
             }
-            (ServiceTargetOp::Target(wanted), before) => {
+            (ServiceTargetOp::Target(desired), before) => {
                 before.into_iter().for_each(|target| control.remove_service_target(target));
-                control.create_service_target(wanted, backend)
+                control.create_service_target(desired, backend)
             }
             (ServiceTargetOp::NoTarget | ServiceTargetOp::NoUnit(_) | ServiceTargetOp::Closed, None) => {
                 Ok(())
             }
             (ServiceTargetOp::Unit(_) | ServiceTargetOp::Open, None) => Err(MgmtError::new(
                 TgtError::NoTarget,
-                format!("the target {name} does not run on this node"),
+                format!("target {name} is not running on this node"),
             )),
             (ServiceTargetOp::NoTarget, Some(target)) => {
                 control.remove_service_target(target);
@@ -213,7 +213,7 @@ impl ControlState {
                 Ok(())
             }
             (ServiceTargetOp::Open | ServiceTargetOp::Closed, Some(target)) => {
-                let ready = matches!(what, ServiceTargetOp::Open);
+                let ready = matches!(op, ServiceTargetOp::Open);
                 if target.ready != ready {
                     control.update_service_target(target.tid, |t| {
                         (t.ready, t.ready_after_restart) = (ready, ready);
@@ -222,7 +222,7 @@ impl ControlState {
                 Ok(())
             }
         })?;
-        if let (ServiceTargetOp::Closed, Some(target)) = (what, there) {
+        if let (ServiceTargetOp::Closed, Some(target)) = (op, existing) {
             backend.drop_sessions(target.tid, None);
         }
         Ok(())
@@ -239,26 +239,26 @@ impl ControlState {
 
     fn create_service_target(
         &mut self,
-        wanted: &ServiceTarget,
+        desired: &ServiceTarget,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        wanted.check()?;
-        let (name, all) = (&wanted.name, &self.conf.targets);
-        let blocking_entries = |t: &&Arc<Target>| same_name(&t.name, name) || wanted.tid == Some(t.tid);
-        if let Some(other) = all.values().find(blocking_entries) {
-            let why =
-                format!("{name}: target {} of this node, {}, has that name or id", other.tid, other.name);
-            return Err(MgmtError::new(TgtError::TargetExists, why));
+        desired.check()?;
+        let (name, all) = (&desired.name, &self.conf.targets);
+        let conflicts = |t: &&Arc<Target>| same_name(&t.name, name) || desired.tid == Some(t.tid);
+        if let Some(other) = all.values().find(conflicts) {
+            let reason =
+                format!("cannot create {name}: target {} ({}) on this node has the same name or tid", other.tid, other.name);
+            return Err(MgmtError::new(TgtError::TargetExists, reason));
         }
-        let tid = wanted.tid.or_else(|| (FIRST_TID..).find(|tid| !all.contains_key(tid)));
+        let tid = desired.tid.or_else(|| (FIRST_TID..).find(|tid| !all.contains_key(tid)));
         let Some(tid) = tid.filter(|_| all.len() < TARGETS_MAX) else {
             return Err(MgmtError::new(
                 TgtError::NoMemory,
-                format!("there are {TARGETS_MAX} targets already"),
+                format!("too many targets: the limit is {TARGETS_MAX}"),
             ));
         };
         let mut target = self.empty_target(tid, name);
-        wanted.shape(&mut target)?;
+        desired.shape(&mut target)?;
         let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
         let handle = self.open_logical_unit(tid, name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
@@ -276,8 +276,8 @@ impl ControlState {
             Some(lun) if lun.spec == *spec => return Ok(()),
             Some(lun) => {
                 let path = lun.spec.path.as_deref().unwrap_or("nothing");
-                let why = format!("{} has another LUN {} already, on {path}", target.name, spec.lun);
-                return Err(MgmtError::new(TgtError::LunExists, why));
+                let reason = format!("{} already has a different LUN {}, backed by {path}", target.name, spec.lun);
+                return Err(MgmtError::new(TgtError::LunExists, reason));
             }
             None => {}
         }
@@ -324,7 +324,7 @@ mod tests {
         let other = ids(node(2, &[target(), unit(3, "/z"), unit(1, "/x"), unit(2, "/y")]));
         assert_eq!(one, other);
         let serials: std::collections::BTreeSet<_> = one.values().map(|(serial, ..)| serial).collect();
-        assert_eq!(serials.len(), 4, "the controller and three disks");
+        assert_eq!(serials.len(), 4, "expected the controller and three disks");
     }
 
     #[test]
@@ -334,8 +334,8 @@ mod tests {
         let published = backend.published;
         up.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
         assert_eq!((backend.published, backend.units.len()), (published, 2));
-        for wrong in [unit(1, "/b"), unit(2, "/missing")] {
-            assert!(control.serve(NAME, &wrong, &mut backend).is_err());
+        for invalid in [unit(1, "/b"), unit(2, "/missing")] {
+            assert!(control.serve(NAME, &invalid, &mut backend).is_err());
         }
         assert!(control.served()[0].is_open && control.served()[0].units.len() == 1);
         for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget]
@@ -353,7 +353,7 @@ mod tests {
     fn service_target_is_not_persisted_or_modifiable_by_tgtadm() {
         let (mut control, mut backend) = node(1, &[target(), unit(1, "/a")]);
         assert_eq!(control.saved_for_next_start(), ControlState::new([1; 16]).saved());
-        let mut ask = |mode, op, payload: &str| {
+        let mut send = |mode, op, payload: &str| {
             let request =
                 MgmtRequest { tid: FIRST_TID, lun: 1, payload: payload.into(), ..MgmtRequest::new(mode, op) };
             control.apply(&request, &mut backend).response
@@ -364,11 +364,11 @@ mod tests {
             (Mode::Device, Op::Delete, ""),
             (Mode::Device, Op::Update, "readonly=1"),
         ] {
-            assert!(ask(mode, op, payload).unwrap_err().detail.contains("cluster.conf"), "{mode:?} {op:?}");
+            assert!(send(mode, op, payload).unwrap_err().detail.contains("cluster.conf"), "{mode:?} {op:?}");
         }
         // The node's account with the same name is a separate account.
-        ask(Mode::Account, Op::New, "user=joe,password=that of the node").unwrap();
-        ask(Mode::Account, Op::Delete, "user=joe").unwrap();
+        send(Mode::Account, Op::New, "user=joe,password=that of the node").unwrap();
+        send(Mode::Account, Op::Delete, "user=joe").unwrap();
         let snapshot = backend.snapshot.unwrap();
         assert_eq!(snapshot.targets[0].auth.incoming[0].password.0, "a secret of the service");
         assert!(!snapshot.targets[0].ready);

@@ -34,15 +34,15 @@ impl ControlState {
 
     pub(super) fn lun_handle(&self, tid: Tid, number: u64) -> Result<LunHandle, MgmtError> {
         let lun = self.target(tid)?.luns.get(&number);
-        lun.map(|l| l.handle).ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("no LUN {number}")))
+        lun.map(|l| l.handle).ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))
     }
 
     pub(super) fn stat_session(&self, sid: u64, backend: &dyn Backend) -> MgmtResponse {
         let (target, session) = self.find_session(sid, backend)?;
         let mut out = HEADER.to_owned();
         for (number, lun) in &target.luns {
-            let mine = |n: &NexusStats| n.sid == sid;
-            let stats = backend.lun_stats(lun.handle).into_iter().find(mine).unwrap_or_default();
+            let is_session = |n: &NexusStats| n.sid == sid;
+            let stats = backend.lun_stats(lun.handle).into_iter().find(is_session).unwrap_or_default();
             nexus_line(&mut out, target.tid, *number, sid, &stats);
         }
         if !session.connections.is_empty() {
@@ -68,18 +68,18 @@ impl ControlState {
             .targets
             .values()
             .find_map(|t| backend.sessions(t.tid).into_iter().find(|s| s.sid == sid).map(|s| (&**t, s)))
-            .ok_or_else(|| MgmtError::new(TgtError::NoSession, format!("no session {sid}")))
+            .ok_or_else(|| MgmtError::new(TgtError::NoSession, format!("session {sid} does not exist")))
     }
 
-    /// Rates, latencies and limits of the objects that `what` and the request's fields select.
+    /// Rates, latencies and limits of the objects that `mode` and the request's fields select.
     pub(super) fn stat_extended(
         &self,
-        what: &str,
+        mode: &str,
         request: &MgmtRequest,
         backend: &dyn Backend,
     ) -> MgmtResponse {
         let mut out = String::new();
-        match what {
+        match mode {
             "lu" => {
                 self.lun_handle(request.tid, request.lun)?;
                 extended_lun(&mut out, self.target(request.tid)?, request.lun, backend);
@@ -90,7 +90,7 @@ impl ControlState {
             "target" | "system" => {
                 self.conf.targets.values().for_each(|t| extended_target(&mut out, t, backend));
             }
-            _ => return Err(MgmtError::invalid("extended statistics are of system, target or logicalunit")),
+            _ => return Err(MgmtError::invalid("extended statistics are only available in system, target and logicalunit mode")),
         }
         Ok(out)
     }
@@ -172,9 +172,9 @@ fn extended_nexus(out: &mut String, n: &NexusStats) {
         if io.latency.count() == 0 {
             continue;
         }
-        let [half, most, worst] = [0.5, 0.99, 0.999].map(|q| bound(io.latency.quantile_us(q)));
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|q| bound(io.latency.quantile_us(q)));
         let mean = io.latency.sum_ns() / io.latency.count() / 1000;
-        let _ = writeln!(out, "            Latency: mean {mean} us, 50% {half}, 99% {most}, 99.9% {worst}");
+        let _ = writeln!(out, "            Latency: mean {mean} us, 50% {p50}, 99% {p99}, 99.9% {p999}");
         for (upper, count) in io.latency.buckets().filter(|(_, n)| *n > 0) {
             let _ = writeln!(out, "                {:>12}: {count}", bound(upper));
         }

@@ -22,7 +22,7 @@ impl ControlState {
             Op::Delete if self.persistent && !self.conf.system.online => Ok(String::new()),
             Op::Delete if self.conf.targets.is_empty() => Ok(String::new()),
             Op::Delete => Err(MgmtError::invalid(format!(
-                "{} targets exist; delete them first",
+                "cannot stop the daemon while it has targets ({}); delete them first",
                 self.conf.targets.len()
             ))),
             _ => Err(TgtError::InvalidRequest.into()),
@@ -34,7 +34,7 @@ impl ControlState {
             self.debug = match value {
                 _ if value.starts_with("on") => true,
                 _ if value.starts_with("off") => false,
-                _ => return Err(MgmtError::invalid("debug is on or off")),
+                _ => return Err(MgmtError::invalid("debug must be on or off")),
             };
             backend.set_debug(self.debug);
             return Ok(String::new());
@@ -44,20 +44,20 @@ impl ControlState {
             "State" => match value {
                 "ready" => self.go_online(),
                 "offline" => self.conf.system.online = false,
-                _ => return Err(MgmtError::invalid("State is ready or offline")),
+                _ => return Err(MgmtError::invalid("State must be ready or offline")),
             },
             "iSNS" if value == "Off" => {}
             "iSNS" if value == "On" => {
-                let why = "there is no iSNS client; let initiators discover with SendTargets";
-                return Err(MgmtError::new(TgtError::Unsupported, why));
+                let reason = "iSNS is not supported; use SendTargets discovery instead";
+                return Err(MgmtError::new(TgtError::Unsupported, reason));
             }
             "iSNSServerIP" if !value.is_empty() => self.conf.system.isns_server = value.to_owned(),
             "iSNSServerPort" => {
-                let port = value.parse().map_err(|_| MgmtError::invalid("iSNSServerPort is a number"))?;
+                let port = value.parse().map_err(|_| MgmtError::invalid("iSNSServerPort must be a number"))?;
                 self.conf.system.isns_port = port;
             }
             "iSNSAccessControl" if !value.is_empty() => self.conf.system.isns_access_control = value == "On",
-            _ => return Err(MgmtError::invalid(format!("no system parameter {name}"))),
+            _ => return Err(MgmtError::invalid(format!("unknown system parameter {name}"))),
         }
         Ok(String::new())
     }
@@ -73,8 +73,8 @@ impl ControlState {
             Op::Start => self.start_driver(backend)?,
             Op::Stop => self.stop_driver()?,
             _ => {
-                let why = format!("driver {DRIVER} cannot do op {}", request.op);
-                return Err(MgmtError::invalid(why));
+                let reason = format!("driver {DRIVER} does not support op {}", request.op);
+                return Err(MgmtError::invalid(reason));
             }
         }
         Ok(String::new())

@@ -55,22 +55,22 @@ impl ControlState {
             .split(',')
             .filter_map(|option| option.strip_prefix("targetname="))
             .next_back()
-            .ok_or_else(|| MgmtError::invalid("no targetname= in the request"))?;
+            .ok_or_else(|| MgmtError::invalid("missing targetname= in the request"))?;
         let tid = request.tid;
         check_target_name(name)?;
         if tid <= 0 {
-            return Err(MgmtError::invalid(format!("tid {tid}; a target id is greater than 0")));
+            return Err(MgmtError::invalid(format!("invalid tid {tid}: must be greater than 0")));
         }
         if self.conf.targets.contains_key(&tid) {
-            return Err(MgmtError::new(TgtError::TargetExists, format!("tid {tid} is taken")));
+            return Err(MgmtError::new(TgtError::TargetExists, format!("tid {tid} is already in use")));
         }
         if let Some(other) = self.conf.targets.values().find(|t| t.name == name) {
-            return Err(MgmtError::new(TgtError::TargetExists, format!("{name} is target {}", other.tid)));
+            return Err(MgmtError::new(TgtError::TargetExists, format!("{name} already exists as target {}", other.tid)));
         }
         if self.conf.targets.len() >= TARGETS_MAX {
             return Err(MgmtError::new(
                 TgtError::NoMemory,
-                format!("there are {TARGETS_MAX} targets already"),
+                format!("too many targets: the limit is {TARGETS_MAX}"),
             ));
         }
         let mut target = self.empty_target(tid, name);
@@ -95,7 +95,7 @@ impl ControlState {
         if sessions > 0 && !force {
             return Err(MgmtError::new(
                 TgtError::TargetActive,
-                format!("{sessions} sessions; --force drops them"),
+                format!("the target has active sessions ({sessions}); use --force to drop them"),
             ));
         }
         let target = self.conf.targets.remove(&tid).ok_or(TgtError::NoTarget)?;
@@ -184,7 +184,7 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
             target.ready = match value {
                 "ready" => true,
                 "offline" => false,
-                _ => return Err(MgmtError::invalid(format!("state {value}; there are ready and offline"))),
+                _ => return Err(MgmtError::invalid(format!("invalid state {value}: expected ready or offline"))),
             }
         }
         "AuthMethod" => target.bindings.require(value)?,
@@ -194,23 +194,23 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
             target.redirect.permanent = Some(match value {
                 _ if value.starts_with("Temporary") => false,
                 _ if value.starts_with("Permanent") => true,
-                _ => return Err(MgmtError::invalid("RedirectReason is Temporary or Permanent")),
+                _ => return Err(MgmtError::invalid("RedirectReason must be Temporary or Permanent")),
             });
         }
         "RedirectCallback" => {
-            let why = "RedirectCallback runs a program at every login; set RedirectAddress instead";
-            return Err(MgmtError::new(TgtError::Unsupported, why));
+            let reason = "RedirectCallback is not supported because it runs a program at every login; set RedirectAddress instead";
+            return Err(MgmtError::new(TgtError::Unsupported, reason));
         }
         initiator_access::PORTALS_PARAMETER | initiator_access::ACCOUNTS_PARAMETER
             if !target.params.set(name, value) =>
         {
-            let word = if name == initiator_access::PORTALS_PARAMETER {
+            let syntax = if name == initiator_access::PORTALS_PARAMETER {
                 "ADDRESS:PORT[/GROUP]"
             } else {
                 "INITIATOR/USER[/OUTGOING]"
             };
             return Err(MgmtError::invalid(format!(
-                "{name}: ALL, or {word} with blanks between them, is right"
+                "{name}: expected ALL, or a space-separated list of {syntax}"
             )));
         }
         "nop_count" => target.params.nop_count = atoi(value),
@@ -218,7 +218,7 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
         _ => {
             if !target.params.set(name, value) {
                 return Err(MgmtError::invalid(format!(
-                    "{name}={value}: no such parameter, or out of its range"
+                    "{name}={value}: unknown parameter, or value out of range"
                 )));
             }
         }
@@ -238,14 +238,14 @@ pub fn check_target_parameter(name: &str, value: &str) -> Result<(), MgmtError> 
 
 /// Checks that a target name has a valid length and only the characters that tgt accepts.
 pub fn check_target_name(name: &str) -> Result<(), MgmtError> {
-    let strange = |c: &char| !(c.is_ascii_alphanumeric() || matches!(c, ':' | '.' | '-'));
-    if let Some(c) = name.chars().find(strange) {
+    let is_invalid = |c: &char| !(c.is_ascii_alphanumeric() || matches!(c, ':' | '.' | '-'));
+    if let Some(c) = name.chars().find(is_invalid) {
         return Err(MgmtError::invalid(format!(
-            "{c:?} in a target name; letters, digits, ':', '.' and '-' are allowed"
+            "invalid character {c:?} in the target name; only letters, digits, ':', '.' and '-' are allowed"
         )));
     }
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(MgmtError::invalid(format!("a target name has 1 to {NAME_MAX} characters")));
+        return Err(MgmtError::invalid(format!("a target name must have 1 to {NAME_MAX} characters")));
     }
     Ok(())
 }
@@ -288,10 +288,10 @@ impl<'a> AclRules<'a> {
             None => address,
         };
         if address.is_none() && name.is_none() {
-            return Err(MgmtError::invalid("neither initiator-address= nor initiator-name= in the request"));
+            return Err(MgmtError::invalid("missing initiator-address= or initiator-name= in the request"));
         }
         if address == Some("") || name == Some("") {
-            return Err(MgmtError::invalid("an empty access rule"));
+            return Err(MgmtError::invalid("the access rule is empty"));
         }
         Ok(AclRules { address, name })
     }
@@ -299,13 +299,13 @@ impl<'a> AclRules<'a> {
     /// Refuses a rule that no initiator can match. Stored rules are not checked, so that they can be loaded and unbound.
     fn check_can_match(&self) -> Result<(), MgmtError> {
         // tgtadm prints the reason only with this code.
-        let refuse = |why: String| Err(MgmtError::new(TgtError::Unknown, why));
+        let refuse = |reason: String| Err(MgmtError::new(TgtError::Unknown, reason));
         match (self.address, self.name) {
             (Some(rule), _) if !is_address_rule(rule) => refuse(format!(
                 "initiator-address {rule} matches no initiator: expected one address, a network such as 10.0.0.0/8, or ALL"
             )),
             (_, Some(rule)) if is_address_rule(rule) => refuse(format!(
-                "initiator-name {rule} matches no initiator: use --initiator-address for that"
+                "initiator-name {rule} matches no initiator: use --initiator-address for an address rule"
             )),
             (_, Some(rule)) if rule.contains(['*', '?', ',']) => refuse(format!(
                 "initiator-name {rule} matches no initiator: expected one complete name, without wildcards"

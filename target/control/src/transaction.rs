@@ -82,7 +82,7 @@ impl ConfigTransaction {
     pub fn check_revision(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
         match self.seen {
             Some(seen) if target.changed > seen && target.changed <= revision => {
-                Err(MgmtError::invalid(format!("somebody changed target {} meanwhile", target.tid)))
+                Err(MgmtError::invalid(format!("target {} was changed by another request in the meantime", target.tid)))
             }
             _ => Ok(()),
         }
@@ -112,14 +112,14 @@ impl ControlState {
     pub(super) fn change<T>(
         &mut self,
         backend: &mut dyn Backend,
-        keep: PersistFn<'_>,
+        persist: PersistFn<'_>,
         work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
     ) -> Result<T, MgmtError> {
-        let mark = self.mark();
+        let savepoint = self.mark();
         let done = work(self, backend).and_then(|done| {
-            let changed = !self.conf.is(&mark.conf);
+            let changed = !self.conf.is(&savepoint.conf);
             if changed {
-                keep(&PendingChange { control: self, before: &mark.conf })?;
+                persist(&PendingChange { control: self, before: &savepoint.conf })?;
             }
             Ok((done, changed))
         });
@@ -129,7 +129,7 @@ impl ControlState {
                 Ok(done)
             }
             Err(refusal) => {
-                let reopened = self.roll_back_to(mark, backend);
+                let reopened = self.roll_back_to(savepoint, backend);
                 // This was the outermost rollback, so nothing is left to undo.
                 self.work.done.clear();
                 self.work.later.clear();
@@ -147,10 +147,10 @@ impl ControlState {
         backend: &mut dyn Backend,
         work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
     ) -> Result<T, MgmtError> {
-        let mark = self.mark();
+        let savepoint = self.mark();
         let done = work(self, backend);
         if done.is_err() {
-            self.roll_back_to(mark, backend);
+            self.roll_back_to(savepoint, backend);
         }
         done
     }
@@ -163,8 +163,8 @@ impl ControlState {
     fn settle(&mut self, changed: bool, backend: &mut dyn Backend) {
         self.work.done.clear();
         let mut ended = Vec::new();
-        for later in std::mem::take(&mut self.work.later).into_iter().flatten() {
-            match later {
+        for step in std::mem::take(&mut self.work.later).into_iter().flatten() {
+            match step {
                 DeferredStep::CloseUnit(unit) => close_unit(unit, backend),
                 DeferredStep::ClosePortal(portal) => close_portal(portal.address, backend),
                 DeferredStep::AcceptLoss(unit) => backend.accept_loss(unit),
@@ -187,11 +187,11 @@ impl ControlState {
         }
     }
 
-    /// Rolls back to `mark`. Returns true if LUNs were reopened, which requires a new snapshot.
-    fn roll_back_to(&mut self, mark: Savepoint, backend: &mut dyn Backend) -> bool {
-        let undo = self.work.done.split_off(mark.done);
-        self.work.later.truncate(mark.later);
-        self.conf = mark.conf;
+    /// Rolls back to `savepoint`. Returns true if LUNs were reopened, which requires a new snapshot.
+    fn roll_back_to(&mut self, savepoint: Savepoint, backend: &mut dyn Backend) -> bool {
+        let undo = self.work.done.split_off(savepoint.done);
+        self.work.later.truncate(savepoint.later);
+        self.conf = savepoint.conf;
         let mut reopened = false;
         for done in undo.into_iter().rev() {
             match done {
@@ -200,19 +200,16 @@ impl ControlState {
                 UndoStep::UpdatedUnit(unit, changes, spec) => {
                     for change in changes {
                         if let Err(refusal) = backend.update_lun(unit, &change, &spec) {
-                            tracing::error!(
-                                "lun {}: {change:?} could not be taken back: {refusal}",
-                                spec.lun
-                            );
+                            tracing::error!(lun = spec.lun, ?change, error = %refusal, "could not roll back a LUN change");
                         }
                     }
                 }
                 UndoStep::ClosedUnit(unit) => match self.owner(unit) {
                     Some((tid, lun)) => {
-                        let again = self.reopen_unit(tid, lun, backend);
-                        // A rollback to an earlier mark must also see that the LUN was closed.
+                        let restored = self.reopen_unit(tid, lun, backend);
+                        // A rollback to an earlier savepoint must also see that the LUN was closed.
                         self.work.done.push(UndoStep::ClosedUnit(unit));
-                        self.work.done.extend(again.map(UndoStep::OpenedUnit));
+                        self.work.done.extend(restored.map(UndoStep::OpenedUnit));
                         reopened = true;
                     }
                     // An earlier, successful part of the change deleted the LUN.
@@ -222,7 +219,7 @@ impl ControlState {
                     let host = portal.address.ip().to_string();
                     if let Err(refusal) = backend.open_portal(Some(&host), portal.address.port(), portal.tag)
                     {
-                        tracing::error!("portal {} could not be opened again: {refusal}", portal.address);
+                        tracing::error!(portal = %portal.address, error = %refusal, "could not reopen the portal");
                     }
                 }
                 UndoStep::ClosedPortal(portal) => self.work.done.push(UndoStep::ClosedPortal(portal)),
@@ -240,11 +237,11 @@ impl ControlState {
         let target = self.conf.targets.get(&tid).cloned()?;
         let unit = target.luns.get(&lun)?;
         let mut warnings = Vec::new();
-        let again = self.restore_lun(&target.name, tid, &unit.spec, backend, &mut warnings);
+        let restored = self.restore_lun(&target.name, tid, &unit.spec, backend, &mut warnings);
         warnings.into_iter().for_each(|text| tracing::error!("{text}"));
-        let again = again.inspect_err(|e| tracing::error!("{e}")).ok()?;
-        let handle = again.handle;
-        Arc::make_mut(self.conf.targets.get_mut(&tid)?).luns.insert(lun, Arc::new(again));
+        let restored = restored.inspect_err(|e| tracing::error!(tid, lun, error = %e, "cannot reopen the LUN")).ok()?;
+        let handle = restored.handle;
+        Arc::make_mut(self.conf.targets.get_mut(&tid)?).luns.insert(lun, Arc::new(restored));
         Some(handle)
     }
 
@@ -257,10 +254,10 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<LunHandle, MgmtError> {
         let opened = backend.open_lun(tid, target, spec).or_else(|refusal| {
-            let room = self.let_go(backend);
-            if room { backend.open_lun(tid, target, spec) } else { Err(refusal) }
+            let released = self.let_go(backend);
+            if released { backend.open_lun(tid, target, spec) } else { Err(refusal) }
         });
-        let opened = opened.inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
+        let opened = opened.inspect_err(|failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"))?;
         self.work.done.push(UndoStep::OpenedUnit(opened));
         Ok(opened)
     }
@@ -274,8 +271,8 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<Vec<SocketAddr>, MgmtError> {
         let opened = backend.open_portal(host, port, tag).or_else(|refusal| {
-            let room = self.let_go(backend);
-            if room { backend.open_portal(host, port, tag) } else { Err(refusal) }
+            let released = self.let_go(backend);
+            if released { backend.open_portal(host, port, tag) } else { Err(refusal) }
         })?;
         self.work.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
         Ok(opened)
@@ -290,8 +287,8 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
         backend.update_lun(unit, change, after)?;
-        let back = change.inverse(before);
-        self.work.done.push(UndoStep::UpdatedUnit(unit, back, Box::new(before.clone())));
+        let inverse = change.inverse(before);
+        self.work.done.push(UndoStep::UpdatedUnit(unit, inverse, Box::new(before.clone())));
         Ok(())
     }
 
@@ -344,12 +341,12 @@ impl ControlState {
 fn close_unit(unit: LunHandle, backend: &mut dyn Backend) {
     match backend.close_lun(unit) {
         Ok(()) | Err(MgmtError { error: TgtError::NoLun, .. }) => {}
-        Err(refusal) => tracing::error!("a unit could not be closed: {refusal}"),
+        Err(refusal) => tracing::error!(error = %refusal, "could not close a LUN"),
     }
 }
 
 fn close_portal(address: SocketAddr, backend: &mut dyn Backend) {
     if let Err(refusal) = backend.close_portal(address) {
-        tracing::error!("portal {address} could not be closed: {refusal}");
+        tracing::error!(portal = %address, error = %refusal, "could not close the portal");
     }
 }

@@ -141,7 +141,7 @@ fn execute(options: &TgtimgOptions) -> Result<String, EarlyExit> {
     let op = options.op.ok_or_else(|| EarlyExit::misuse("specify the operation type"))?;
     let file = options.file.as_deref().ok_or_else(|| EarlyExit::misuse("specify a newly created file"))?;
     if options.device_type != "disk" {
-        let text = format!("there are no {} images here; say --device-type disk", options.device_type);
+        let text = format!("{} images are not supported; use --device-type disk", options.device_type);
         return Err(EarlyExit::misuse(text));
     }
     if op == ImageOperation::Show {
@@ -158,7 +158,7 @@ fn execute(options: &TgtimgOptions) -> Result<String, EarlyExit> {
     let bytes = match size.parse::<u64>().ok().map(|m| m.checked_mul(MEGABYTE)) {
         Some(Some(0)) => return Err(EarlyExit("Capacity must be > 0".to_owned(), false, EXIT_SIZE_ERROR)),
         Some(Some(bytes)) if bytes <= i64::MAX as u64 => bytes,
-        _ => return Err(EarlyExit::misuse(format!("size {size}: a number of megabytes is right"))),
+        _ => return Err(EarlyExit::misuse(format!("invalid size {size}: expected a number of megabytes"))),
     };
     if op == ImageOperation::New {
         create(file, bytes, options.thin)
@@ -174,10 +174,10 @@ fn create(path: &str, bytes: u64, thin: bool) -> Result<String, EarlyExit> {
         .mode(0o660)
         .open(path)
         .map_err(|e| EarlyExit::failure("Failed creating file", &e, 2))?;
-    if let Err(stop) = grow(&file, 0, bytes, thin) {
+    if let Err(exit) = grow(&file, 0, bytes, thin) {
         // Only this command has seen the file so far.
         let _ = std::fs::remove_file(path);
-        return Err(stop);
+        return Err(exit);
     }
     Ok(format!("Created blank DISK image file : {path}\n"))
 }
@@ -190,7 +190,7 @@ fn resize(path: &str, bytes: u64, thin: bool) -> Result<String, EarlyExit> {
     let meta = file.metadata().map_err(|e| EarlyExit::failure("Failed to get file size", &e, 6))?;
     let old = meta.len();
     if bytes < old {
-        let text = format!("{path} has {} megabytes; a disk only grows", old.div_ceil(MEGABYTE));
+        let text = format!("cannot shrink {path}: its current size is {} megabytes", old.div_ceil(MEGABYTE));
         return Err(EarlyExit::misuse(text));
     }
     // A file with holes was created thin, and stays thin.
@@ -213,7 +213,7 @@ fn show(path: &str) -> Result<String, EarlyExit> {
     let meta =
         std::fs::metadata(path).map_err(|e| EarlyExit::failure(&format!("can't open {path}"), &e, 1))?;
     if !meta.is_file() {
-        return Err(EarlyExit::misuse(format!("{path} is no file")));
+        return Err(EarlyExit::misuse(format!("{path} is not a regular file")));
     }
     Ok(format!(
         "Media     : DISK\n size     : {} MB ({} bytes)\n allocated: {} bytes\n",
@@ -229,13 +229,13 @@ fn help() -> String {
 Disk image file utility, version {}
 
   --op new --device-type disk --type disk --size=[size] --file=[path] [--thin-provisioning]
-			create a new image file; an existing file is not touched.
+			create a new image file; an existing file is never overwritten.
 			[size] is the size in megabytes (2^20 bytes).
   --op resize --device-type disk --size=[size] --file=[path] [--thin-provisioning]
-			make an image file larger. Its unit notices. A sparse file stays
-			sparse.
+			grow an image file. Its LUN detects the new size. A sparse file
+			stays sparse.
   --op show --device-type disk --file=[path]
-			show its size and the space that it takes.
+			show an image file's size and allocated space.
   --thin-provisioning   create a sparse file for the media
   --help                display this help and exit
 ",

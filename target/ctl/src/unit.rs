@@ -9,26 +9,27 @@ use target_cluster::LedgerReport;
 use target_daemon::operations::{AcceptUnitState, ForgetUnit, ListUnits};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, arguments, request};
 
-/// Logical units whose reservations the cluster remembers: LUNs with the bsopts cluster=NAME or shared=NAME.
+/// Manage clustered LUNs, whose reservations the cluster stores (LUNs with the bsopts cluster=NAME or shared=NAME)
 #[derive(Debug, Parser)]
 #[command(name = "plinth unit", version)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// who serves each, its reservations, and what it waits for
+    /// List each LUN's serving nodes, its reservations, and what it is waiting for
     List,
-    /// continue without a missing node; discards the reservations and fences that only it has stored, so a fenced initiator may get access again
+    /// Continue without a missing node; this discards the reservations and fences that only that node has stored, so a fenced
+    /// initiator may regain access
     Accept,
-    /// drop all that is remembered of a unit that no node serves
+    /// Delete the stored state of a LUN that no node serves
     Forget {
-        /// as in cluster=NAME
+        /// Name of the LUN, as in cluster=NAME
         name: String,
     },
 }
@@ -76,14 +77,14 @@ fn text(report: &LedgerReport) -> String {
         let generation = unit.generation.to_string();
         table.row([unit.name.clone(), list(nodes), generation, reservation, list(unit.keys.clone())]);
         notes.extend(unit.unstored.iter().map(|node| {
-            format!("{} waits until node {node} has stored its last change; `plinth status` there says why it has not\n", unit.name)
+            format!("{} is waiting for node {node} to store its latest change; run `plinth status` on that node for the cause\n", unit.name)
         }));
-        notes.extend(unit.waits.iter().map(|why| format!("{} is not served here: {why}\n", unit.name)));
+        notes.extend(unit.waits.iter().map(|reason| format!("{} is not served on this node: {reason}\n", unit.name)));
         notes.extend(unit.delay().map(|delay| delay + "\n"));
     }
-    notes.extend(report.trouble.iter().map(|trouble| format!("{trouble}\n")));
+    notes.extend(report.trouble.iter().map(|error| format!("{error}\n")));
     match &report.unknown {
-        Some(why) => format!("What the cluster remembers is not known here: {why}\n"),
+        Some(reason) => format!("The cluster's stored LUN state is not available on this node: {reason}\n"),
         None => format!("{table}{notes}"),
     }
 }

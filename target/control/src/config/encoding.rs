@@ -6,9 +6,9 @@ const INVALID_UTF8_MARKER: char = char::REPLACEMENT_CHARACTER;
 /// Why a file is not text. The message says how to save it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EncodingError {
-    #[error("it begins as UTF-16 and goes on otherwise; save it as UTF-8")]
+    #[error("the file has a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8")]
     InvalidUtf16,
-    #[error("it has zero bytes in it; it is no text, or UTF-16 without a mark: save it as UTF-8")]
+    #[error("the file contains NUL bytes, so it is binary or UTF-16 without a byte order mark; save it as UTF-8")]
     NulByte,
 }
 

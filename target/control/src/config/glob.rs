@@ -12,11 +12,11 @@ const MATCHES_MAX: usize = 4096;
 /// Why a pattern cannot be expanded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PatternError {
-    #[error("the pattern is not UTF-8 text")]
+    #[error("the pattern is not valid UTF-8")]
     NotUtf8,
-    #[error("it finds more than {MATCHES_MAX} files")]
+    #[error("the pattern matches more than {MATCHES_MAX} files")]
     TooManyMatches,
-    #[error("its braces mean more than {ALTERNATIVES_MAX} names")]
+    #[error("the braces in the pattern expand to more than {ALTERNATIVES_MAX} names")]
     TooManyAlternatives,
 }
 
@@ -31,59 +31,59 @@ pub(super) fn expand(pattern: &Path, files: &dyn ConfigFileSource) -> Result<Vec
     let text = pattern.to_str().ok_or(PatternError::NotUtf8)?;
     let mut found = Vec::new();
     for alternative in expand_braces(text)? {
-        let mut places = vec![PathBuf::new()];
+        let mut paths = vec![PathBuf::new()];
         for component in Path::new(&alternative).components() {
             let Component::Normal(name) = component else {
-                places.iter_mut().for_each(|p| p.push(component));
+                paths.iter_mut().for_each(|p| p.push(component));
                 continue;
             };
             let name = name.to_str().unwrap_or_default();
-            places = step(places, name, files);
-            if places.len() > MATCHES_MAX {
+            paths = step(paths, name, files);
+            if paths.len() > MATCHES_MAX {
                 return Err(PatternError::TooManyMatches);
             }
         }
-        places.retain(|p| !files.is_dir(p));
-        places.sort_unstable();
-        for place in places {
-            if !found.contains(&place) {
-                found.push(place);
+        paths.retain(|p| !files.is_dir(p));
+        paths.sort_unstable();
+        for path in paths {
+            if !found.contains(&path) {
+                found.push(path);
             }
         }
     }
     Ok(found)
 }
 
-fn step(places: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<PathBuf> {
+fn step(paths: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<PathBuf> {
     if !is_pattern(name) {
-        let joined = places.into_iter().map(|p| p.join(name));
+        let joined = paths.into_iter().map(|p| p.join(name));
         // No existence check: a later pattern lists the directory, or the read reports that the file is missing.
         return joined.collect();
     }
     let mut next = Vec::new();
-    for place in places {
-        let dir = if place.as_os_str().is_empty() { Path::new(".") } else { place.as_path() };
+    for path in paths {
+        let dir = if path.as_os_str().is_empty() { Path::new(".") } else { path.as_path() };
         let Ok(names) = files.list(dir) else { continue };
-        next.extend(names.iter().filter(|entry| matches(name, entry)).map(|entry| place.join(entry)));
+        next.extend(names.iter().filter(|entry| matches(name, entry)).map(|entry| path.join(entry)));
     }
     next
 }
 
 /// Expands the braces in `text` into all alternatives.
 fn expand_braces(text: &str) -> Result<Vec<String>, PatternError> {
-    let mut done = Vec::new();
-    let mut left = vec![text.to_owned()];
-    while let Some(text) = left.pop() {
-        if done.len() + left.len() > ALTERNATIVES_MAX {
+    let mut expanded = Vec::new();
+    let mut pending = vec![text.to_owned()];
+    while let Some(text) = pending.pop() {
+        if expanded.len() + pending.len() > ALTERNATIVES_MAX {
             return Err(PatternError::TooManyAlternatives);
         }
         let Some((before, choices, after)) = first_brace(&text) else {
-            done.push(text);
+            expanded.push(text);
             continue;
         };
-        left.extend(choices.iter().rev().map(|c| format!("{before}{c}{after}")));
+        pending.extend(choices.iter().rev().map(|c| format!("{before}{c}{after}")));
     }
-    Ok(done)
+    Ok(expanded)
 }
 
 fn first_brace(text: &str) -> Option<(&str, Vec<&str>, &str)> {

@@ -28,15 +28,15 @@ pub(super) enum SyntaxError {
     /// This rule does not match, but another one may.
     #[error("")]
     Mismatch,
-    #[error("{0} has no > at its end; the end of a block is like </target>")]
+    #[error("missing > at the end of {0}: expected a closing tag such as </target>")]
     UnterminatedEnd(String),
-    #[error("{0} has no > at its end; a block begins as in <target iqn.2001-04.com.example:a>")]
+    #[error("missing > at the end of {0}: expected an opening tag such as <target iqn.2001-04.com.example:a>")]
     UnterminatedBegin(String),
-    #[error("a block has a kind: <target iqn.2001-04.com.example:a>")]
+    #[error("missing block type: expected an opening tag such as <target iqn.2001-04.com.example:a>")]
     MissingKind,
-    #[error("{0}: values of several lines (<<) are not read here")]
+    #[error("{0}: multi-line values (<<) are not supported")]
     HereDocument(String),
-    #[error("the line is not whole")]
+    #[error("incomplete line")]
     Incomplete,
 }
 
@@ -52,15 +52,15 @@ impl<I> ParseError<I> for SyntaxError {
 
 type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
-/// Runs `rule`, and turns a mismatch into the fatal error `what`.
+/// Runs `rule`, and turns a mismatch into the fatal error that `make_error` returns.
 fn or_fatal<'t, T>(
     mut rule: impl Parser<&'t str, Output = T, Error = SyntaxError>,
-    what: impl Fn() -> SyntaxError,
+    make_error: impl Fn() -> SyntaxError,
 ) -> impl FnMut(&'t str) -> ParseResult<'t, T> {
     move |text| {
         rule.parse(text).map_err(|e| match e {
-            Err::Error(_) => Err::Failure(what()),
-            certain => certain,
+            Err::Error(_) => Err::Failure(make_error()),
+            fatal => fatal,
         })
     }
 }
@@ -80,20 +80,20 @@ pub(super) enum Statement<'t> {
 pub(super) fn statement(line: &str) -> Result<Statement<'_>, SyntaxError> {
     match alt((end, begin, option)).parse(line) {
         Ok((_, statement)) => Ok(statement),
-        Err(Err::Error(wrong) | Err::Failure(wrong)) => Err(wrong),
+        Err(Err::Error(error) | Err::Failure(error)) => Err(error),
         Err(Err::Incomplete(_)) => Err(SyntaxError::Incomplete),
     }
 }
 
 fn end(line: &str) -> ParseResult<'_, Statement<'_>> {
-    let what = || SyntaxError::UnterminatedEnd(line.to_owned());
-    let (after, kind) = preceded(tag("</"), or_fatal(up_to_bracket, what)).parse(line)?;
+    let make_error = || SyntaxError::UnterminatedEnd(line.to_owned());
+    let (after, kind) = preceded(tag("</"), or_fatal(up_to_bracket, make_error)).parse(line)?;
     Ok((after, Statement::End(kind.trim())))
 }
 
 fn begin(line: &str) -> ParseResult<'_, Statement<'_>> {
-    let what = || SyntaxError::UnterminatedBegin(line.to_owned());
-    let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, what)).parse(line)?;
+    let make_error = || SyntaxError::UnterminatedBegin(line.to_owned());
+    let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, make_error)).parse(line)?;
     let (inside, whole) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
     let kind = preceded(blanks, take_till(char::is_whitespace));
     let (_, (kind, name)) = pair(kind, preceded(blanks, rest)).parse(inside)?;
@@ -109,8 +109,8 @@ fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
     let equals = (blanks, opt(char('=')), blanks);
     let (value, name) = terminated(name, equals).parse(line)?;
     let one_line = preceded(not(tag("<<")), rest);
-    let what = || SyntaxError::HereDocument(name.to_owned());
-    let (after, value) = or_fatal(one_line, what).parse(value)?;
+    let make_error = || SyntaxError::HereDocument(name.to_owned());
+    let (after, value) = or_fatal(one_line, make_error).parse(value)?;
     Ok((after, Statement::Option { name, value }))
 }
 
@@ -135,8 +135,8 @@ pub(super) fn included(line: &str) -> Option<&str> {
 
 /// The text before the first unescaped `#`.
 pub(super) fn without_comment(line: &str) -> &str {
-    let letter = alt((preceded(char('\\'), char('#')), satisfy(|c| c != '#')));
-    let text: ParseResult<'_, &str> = recognize(many0_count(letter)).parse(line);
+    let character = alt((preceded(char('\\'), char('#')), satisfy(|c| c != '#')));
+    let text: ParseResult<'_, &str> = recognize(many0_count(character)).parse(line);
     text.map_or(line, |(_, text)| text)
 }
 
@@ -146,14 +146,14 @@ pub(super) fn unquote(text: &str) -> &str {
 }
 
 fn quoted<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
-    let letter = alt((preceded(char('\\'), anychar), satisfy(move |c| c != quote && c != '\\')));
-    delimited(char(quote), recognize(many0_count(letter)), char(quote))
+    let character = alt((preceded(char('\\'), anychar), satisfy(move |c| c != quote && c != '\\')));
+    delimited(char(quote), recognize(many0_count(character)), char(quote))
 }
 
 /// Removes the backslash before `$`, `\`, `"` and `#`.
 pub(super) fn unescape(text: &str) -> String {
-    let letter = alt((preceded(char('\\'), one_of("$\\\"#")), anychar));
-    let whole: ParseResult<'_, String> = fold_many0(letter, String::new, |mut out: String, c| {
+    let character = alt((preceded(char('\\'), one_of("$\\\"#")), anychar));
+    let whole: ParseResult<'_, String> = fold_many0(character, String::new, |mut out: String, c| {
         out.push(c);
         out
     })
@@ -194,13 +194,13 @@ mod tests {
         ] {
             assert_eq!(statement(line), read, "{line}");
         }
-        for (line, why) in [
+        for (line, expected) in [
             ("</target", "</target has no > at its end; the end of a block is like </target>"),
             ("<target a> x", "<target a> x has no > at its end; a block begins as in"),
             ("< >", "a block has a kind"),
             ("x = <<EOF", "x: values of several lines"),
         ] {
-            assert!(statement(line).unwrap_err().to_string().starts_with(why), "{line}");
+            assert!(statement(line).unwrap_err().to_string().starts_with(expected), "{line}");
         }
     }
 

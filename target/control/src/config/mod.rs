@@ -73,8 +73,8 @@ pub struct LoadedConfig {
 /// Reads `path` and everything that it includes.
 pub fn load(path: &Path, files: &dyn ConfigFileSource) -> Result<LoadedConfig, ConfigError> {
     let (lines, mut warnings) = source::read(path, files)?;
-    let (conf, remarks) = model::build(&tree::parse(&lines)?)?;
-    warnings.extend(remarks);
+    let (conf, model_warnings) = model::build(&tree::parse(&lines)?)?;
+    warnings.extend(model_warnings);
     Ok(LoadedConfig { conf, warnings })
 }
 

@@ -168,21 +168,21 @@ pub const ALLOW_IN_USE: &str = "allow-in-use";
 pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>), ConfigError> {
     let mut conf = TargetsConf::default();
     let mut blocks: BTreeMap<&str, Vec<&ConfigBlock>> = BTreeMap::new();
-    let (mut once, mut remarks) = (DuplicateDetector::default(), Vec::new());
+    let (mut duplicates, mut warnings) = (DuplicateDetector::default(), Vec::new());
     for entry in entries {
         match entry {
             ConfigEntry::Block(block) if block.kind == "target" => {
                 blocks.entry(&block.name).or_default().push(block);
             }
             ConfigEntry::Block(block) => {
-                let text = format!("<{}> does not stand here; <target NAME> does", block.kind);
+                let text = format!("<{}> is not allowed at the top level: expected <target NAME>", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
-            ConfigEntry::Option(setting) if has_no_effect(&setting.name) => remarks.push(format!(
-                "{}: {} has no effect outside of a <target>; it stands between <target NAME> and </target>",
+            ConfigEntry::Option(setting) if has_no_effect(&setting.name) => warnings.push(format!(
+                "{}: {} has no effect outside a target; move it between <target NAME> and </target>",
                 setting.at, setting.name
             )),
-            ConfigEntry::Option(setting) => global(&mut conf, &mut once, setting)?,
+            ConfigEntry::Option(setting) => global(&mut conf, &mut duplicates, setting)?,
         }
     }
     // tgt-admin sets the server before it enables iSNS.
@@ -199,7 +199,7 @@ pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>
             Err(e) => drop(conf.refused.insert(name.to_owned(), e)),
         }
     }
-    Ok((conf, remarks))
+    Ok((conf, warnings))
 }
 
 /// Whether a target or LUN option is ignored outside a target, as in tgt-admin. Options that restrict access are not ignored,
@@ -221,7 +221,7 @@ fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError>
     let same = |other: &&TargetConf| target.tid.is_some() && other.tid == target.tid;
     match conf.targets.values().find(same) {
         Some(other) => {
-            let text = format!("controller_tid is that of {} ({})", other.name, other.at);
+            let text = format!("controller_tid is already used by {} ({})", other.name, other.at);
             Err(ConfigError::new(&target.at, text))
         }
         None => Ok(()),
@@ -235,7 +235,7 @@ struct DuplicateDetector(BTreeMap<String, SourceLocation>);
 impl DuplicateDetector {
     fn check(&mut self, name: &str, at: &SourceLocation) -> Result<(), ConfigError> {
         match self.0.insert(name.to_owned(), at.clone()) {
-            Some(first) => Err(ConfigError::new(at, format!("{name} stands at {first} already"))),
+            Some(first) => Err(ConfigError::new(at, format!("{name} is already set at {first}"))),
             None => Ok(()),
         }
     }
@@ -249,7 +249,7 @@ fn find_passwords<'a>(
     for login in logins.filter(|l| l.password.is_empty()) {
         let account = accounts.iter().find(|a| a.user == login.user);
         let account = account.ok_or_else(|| {
-            ConfigError::new(&login.at, format!("{} has no password; 'user password' is right", login.user))
+            ConfigError::new(&login.at, format!("missing password for {}: expected 'user password'", login.user))
         })?;
         login.password.clone_from(&account.password);
     }
@@ -257,14 +257,14 @@ fn find_passwords<'a>(
 }
 
 fn unknown(name: &str, at: &SourceLocation, known: &[&[&str]]) -> ConfigError {
-    let near = base::nearest(name, known.iter().flat_map(|k| k.iter().copied()));
-    let hint = near.map_or(String::new(), |k| format!("; is it {k}?"));
-    ConfigError::new(at, format!("{name} is no option here{hint}"))
+    let suggestion = base::nearest(name, known.iter().flat_map(|k| k.iter().copied()));
+    let hint = suggestion.map_or(String::new(), |k| format!("; did you mean {k}?"));
+    ConfigError::new(at, format!("unknown or misplaced option {name}{hint}"))
 }
 
 fn global(
     conf: &mut TargetsConf,
-    once: &mut DuplicateDetector,
+    duplicates: &mut DuplicateDetector,
     setting: &ConfigSetting,
 ) -> Result<(), ConfigError> {
     let mut v = value(setting)?;
@@ -272,14 +272,14 @@ fn global(
     let Some(option) = GLOBAL_OPTIONS.into_iter().find(|known| known == name) else {
         return Err(match TARGET_OPTIONS.contains(&name.as_str()) {
             true => {
-                let text = format!("{name} stands in a target: between <target NAME> and </target>");
+                let text = format!("{name} is only allowed in a target; move it between <target NAME> and </target>");
                 ConfigError::new(at, text)
             }
             false => unknown(name, at, &[&GLOBAL_OPTIONS]),
         });
     };
     if !matches!(option, "incomingdiscoveryuser" | "portal" | "account") {
-        once.check(name, at)?;
+        duplicates.check(name, at)?;
     }
     match option {
         "default-driver" => {
@@ -339,7 +339,7 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
         outgoing: None,
         keys: BTreeMap::new(),
     };
-    let mut once = DuplicateDetector::default();
+    let mut duplicates = DuplicateDetector::default();
     let mut shared = UnitOptions::default();
     let mut drafts = Vec::new();
     for entry in parts.iter().flat_map(|b| &b.entries) {
@@ -350,7 +350,7 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
                 drafts.push(LunDraft { direct: kind == "direct-store", path: path.clone(), at, entries });
             }
             ConfigEntry::Block(block) => {
-                let text = format!("<{}> does not stand in a target; <backing-store PATH> does", block.kind);
+                let text = format!("<{}> is not allowed in a target: expected <backing-store PATH>", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
             ConfigEntry::Option(setting)
@@ -366,13 +366,13 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
             }
             ConfigEntry::Option(setting) => {
                 if !shared.take(setting)? {
-                    target_option(&mut conf, &mut once, setting)?;
+                    target_option(&mut conf, &mut duplicates, setting)?;
                 }
             }
         }
     }
     if conf.closed && !(conf.addresses.is_empty() && conf.names.is_empty()) {
-        let text = "initiator-address none goes with no other initiator-address or initiator-name";
+        let text = "initiator-address none cannot be combined with another initiator-address or initiator-name";
         return Err(ConfigError::new(&conf.at, text));
     }
     conf.stores = stores(drafts, &shared)?;
@@ -381,13 +381,13 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
 
 fn target_option(
     conf: &mut TargetConf,
-    once: &mut DuplicateDetector,
+    duplicates: &mut DuplicateDetector,
     setting: &ConfigSetting,
 ) -> Result<(), ConfigError> {
     let v = value(setting)?;
     let ConfigSetting { name, at, .. } = setting;
     if !matches!(name.as_str(), "initiator-address" | "initiator-name" | "incominguser") {
-        once.check(name, at)?;
+        duplicates.check(name, at)?;
     }
     let keys: Vec<_> = target_parameters().collect();
     if keys.contains(&name.as_str()) {
@@ -401,9 +401,9 @@ fn target_option(
     match option {
         "driver" => driver(name, &v.text, at)?,
         "controller_tid" => {
-            let tid: i32 = number(name, &v.text, at, "a number above 0")?;
+            let tid: i32 = number(name, &v.text, at, "a number greater than 0")?;
             if tid <= 0 {
-                return Err(ConfigError::new(at, "controller_tid is above 0"));
+                return Err(ConfigError::new(at, "controller_tid must be greater than 0"));
             }
             conf.tid = Some(tid);
         }
@@ -452,7 +452,7 @@ fn add(list: &mut Vec<LocatedValue>, name: &str, rules: Vec<LocatedValue>) -> Re
 }
 
 fn there(name: &str, text: &str, at: &SourceLocation) -> ConfigError {
-    ConfigError::new(at, format!("{name} {text} is there twice"))
+    ConfigError::new(at, format!("duplicate {name} {text}"))
 }
 
 /// The options for one LUN, or for all LUNs of a target.
@@ -470,25 +470,25 @@ impl UnitOptions {
         let Some(name) = known.copied().find(|k| *k == setting.name) else { return Ok(false) };
         let v = value(setting)?;
         let (text, at) = (v.text.as_str(), &setting.at);
-        let wrong = |r: crate::error::MgmtError| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
-        let option = |key: &str| check_lun_options(&format!("{key}={text}")).map_err(wrong);
+        let invalid = |r: crate::error::MgmtError| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
+        let option = |key: &str| check_lun_options(&format!("{key}={text}")).map_err(invalid);
         match name {
             "lun" => {
                 let lun: u64 = number(name, text, at, "a number from 1 to 16383")?;
                 if !(1..16384).contains(&lun) {
-                    return Err(ConfigError::new(at, "lun is from 1 to 16383 (0 is the controller)"));
+                    return Err(ConfigError::new(at, "lun must be from 1 to 16383 (0 is the controller)"));
                 }
             }
             "allow-in-use" => {}
             "create" => {
                 size(text).filter(|bytes| *bytes >= 512).ok_or_else(|| {
-                    ConfigError::new(at, format!("create {text}: a size as in 512M, 10G or 1T is right"))
+                    ConfigError::new(at, format!("create {text}: expected a size such as 512M, 10G or 1T"))
                 })?;
             }
             "device-type" if text != "disk" => {
                 return Err(ConfigError::new(
                     at,
-                    format!("device-type {text} does not exist here; disk does"),
+                    format!("unsupported device-type {text}: only disk is supported"),
                 ));
             }
             "device-type" => {}
@@ -497,16 +497,16 @@ impl UnitOptions {
             "bsoflags" => option("bsoflags")?,
             "block-size" => option("blocksize")?,
             "params" => {
-                text.split(',').filter(|w| !w.is_empty()).try_for_each(check_lun_parameter).map_err(wrong)?;
+                text.split(',').filter(|w| !w.is_empty()).try_for_each(check_lun_parameter).map_err(invalid)?;
             }
-            _ => check_lun_parameter(&format!("{name}={text}")).map_err(wrong)?,
+            _ => check_lun_parameter(&format!("{name}={text}")).map_err(invalid)?,
         }
         match name {
             "mode_page" => self.mode_pages.push(v),
             "params" => self.raw.push(v),
             _ => {
                 if let Some(first) = self.single.insert(name, v) {
-                    return Err(ConfigError::new(at, format!("{name} stands at {} already", first.at)));
+                    return Err(ConfigError::new(at, format!("{name} is already set at {}", first.at)));
                 }
             }
         }
@@ -534,7 +534,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
             && a.direct == b.direct
             && !a.path.is_empty()
         {
-            return Err(ConfigError::new(b.at, format!("{} stands at {} already", b.path, a.at)));
+            return Err(ConfigError::new(b.at, format!("{} is already listed at {}", b.path, a.at)));
         }
     }
     let mut options = Vec::new();
@@ -548,7 +548,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
                     }
                 }
                 ConfigEntry::Block(b) => {
-                    return Err(ConfigError::new(&b.at, format!("<{}> does not stand in a unit", b.kind)));
+                    return Err(ConfigError::new(&b.at, format!("<{}> is not allowed in a LUN's block", b.kind)));
                 }
             }
         }
@@ -559,7 +559,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
         if let Some((lun, v)) = options.single.get("lun").and_then(|v| Some((v.text.parse().ok()?, v)))
             && let Some(other) = taken.insert(lun, draft.at)
         {
-            return Err(ConfigError::new(&v.at, format!("LUN {lun} is that of the unit at {other}")));
+            return Err(ConfigError::new(&v.at, format!("LUN {lun} is already assigned to the backing store at {other}")));
         }
     }
     let mut result = Vec::new();
@@ -568,7 +568,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
             Some(lun) => lun,
             None => {
                 let free = (1..16384).find(|n| !taken.contains_key(n));
-                let free = free.ok_or_else(|| ConfigError::new(draft.at, "the target has no free LUN"))?;
+                let free = free.ok_or_else(|| ConfigError::new(draft.at, "the target has no free LUN number"))?;
                 taken.insert(free, draft.at);
                 free
             }
@@ -589,7 +589,7 @@ fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
         for (store, mapping) in stores.iter().zip(&mappings) {
             let Some(MappedLun { lun, .. }) = mapping.sight(initiator) else { continue };
             if let Some(other) = taken.insert(lun, &store.at) {
-                let text = format!("{initiator} sees the unit at {other} as LUN {lun} already");
+                let text = format!("{initiator} already sees the backing store at {other} as LUN {lun}");
                 return Err(ConfigError::new(&store.at, text));
             }
         }
@@ -611,13 +611,13 @@ fn resolve(draft: &LunDraft<'_>, is_file: bool) -> Result<String, ConfigError> {
     let base = draft.at.file.parent().unwrap_or(Path::new(""));
     match base.join(&draft.path).to_str() {
         Some(path) if !path.contains(',') => Ok(path.to_owned()),
-        _ => Err(ConfigError::new(draft.at, "the file's directory has a comma or no UTF-8 name")),
+        _ => Err(ConfigError::new(draft.at, "cannot resolve the relative path: the configuration file's directory name contains a comma or is not valid UTF-8")),
     }
 }
 
 fn store(draft: &LunDraft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreConf, ConfigError> {
     if draft.path.contains(',') {
-        return Err(ConfigError::new(draft.at, "a path with a comma cannot be passed to the daemon"));
+        return Err(ConfigError::new(draft.at, "a path that contains a comma cannot be passed to the daemon"));
     }
     let yes = |v: &LocatedValue| v.text == "yes";
     let is_file = is_file(&draft.path, options.single.get("bs-type"));

@@ -36,14 +36,14 @@ fn is_size(name: &str) -> bool {
 pub(super) fn value(setting: &ConfigSetting) -> Result<LocatedValue, ConfigError> {
     let ConfigSetting { name, value, at, .. } = setting;
     if value.is_empty() {
-        return Err(ConfigError::new(at, format!("{name} has no value")));
+        return Err(ConfigError::new(at, format!("missing value for {name}")));
     }
     let size = || size(value).filter(|_| is_size(name)).map(|bytes| bytes.to_string());
     let text = match boolean_keywords(name) {
         Some([on, off]) => {
-            let wanted = base::switch(value)
-                .ok_or_else(|| ConfigError::new(at, format!("{name} {value}: {name} is {on} or {off}")))?;
-            (if wanted { on } else { off }).to_string()
+            let enabled = base::switch(value)
+                .ok_or_else(|| ConfigError::new(at, format!("{name} {value}: expected {on} or {off}")))?;
+            (if enabled { on } else { off }).to_string()
         }
         None => size().unwrap_or_else(|| value.clone()),
     };
@@ -52,8 +52,8 @@ pub(super) fn value(setting: &ConfigSetting) -> Result<LocatedValue, ConfigError
 
 /// Parses an option whose value is yes or no.
 pub(super) fn yes_no(setting: &ConfigSetting) -> Result<bool, ConfigError> {
-    let wrong = || ConfigError::new(&setting.at, format!("{} is yes or no", setting.name));
-    base::switch(&setting.value).ok_or_else(wrong)
+    let invalid = || ConfigError::new(&setting.at, format!("{} must be yes or no", setting.name));
+    base::switch(&setting.value).ok_or_else(invalid)
 }
 
 /// Parses a size in bytes. K, M, G and T are powers of 1024, and may also be written like KB or KiB.
@@ -79,10 +79,10 @@ pub(super) fn login(setting: &ConfigSetting) -> Result<AccountConf, ConfigError>
     let (user, rest) = first_word(raw);
     let quoted = unquote(rest);
     let (user, password) = (unescape(unquote(user)), unescape(quoted));
-    let blank = quoted == rest && rest.contains(char::is_whitespace) && name != "account";
-    if user.is_empty() || user.contains(',') || blank || (password.is_empty() && name == "account") {
+    let has_unquoted_whitespace = quoted == rest && rest.contains(char::is_whitespace) && name != "account";
+    if user.is_empty() || user.contains(',') || has_unquoted_whitespace || (password.is_empty() && name == "account") {
         let text = format!(
-            "{name} takes a user and a password (with blanks in it, it needs quotes or an account line)"
+            "{name} requires a user name and a password; if the password contains whitespace, quote it or use an account line"
         );
         return Err(ConfigError::new(at, text));
     }
@@ -92,8 +92,8 @@ pub(super) fn login(setting: &ConfigSetting) -> Result<AccountConf, ConfigError>
 /// Parses an `initiator-address` value: a list of `ALL`, addresses and networks.
 pub(super) fn addresses(value: &LocatedValue) -> Result<Vec<LocatedValue>, ConfigError> {
     let word = |text: &str| {
-        let rule = address(text).map_err(|right| {
-            ConfigError::new(&value.at, format!("initiator-address {text} is none; {right}"))
+        let rule = address(text).map_err(|expected| {
+            ConfigError::new(&value.at, format!("invalid initiator-address {text}: {expected}"))
         })?;
         Ok(LocatedValue { text: rule, at: value.at.clone() })
     };
@@ -108,9 +108,9 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
 /// Why an address rule is invalid. The message says what was expected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AddressRuleError {
-    #[error("an address, a network as in 10.0.0.0/8, or ALL is right")]
+    #[error("expected an address, a network such as 10.0.0.0/8, or ALL")]
     Syntax,
-    #[error("the network is {network}/{bits}, and the one address {address}")]
+    #[error("host bits are set; use {network}/{bits} for the network, or {address} for the single address")]
     HostBitsSet { address: IpAddr, network: IpAddr, bits: u32 },
 }
 
@@ -147,18 +147,18 @@ fn prefix(text: &str) -> Option<u32> {
 
 /// Normalizes a boolean option to `On` or `Off`.
 pub(super) fn on_off(setting: &ConfigSetting) -> Result<&'static str, ConfigError> {
-    let wrong = || ConfigError::new(&setting.at, format!("{} is On or Off", setting.name));
-    base::switch(&setting.value).map(|on| if on { "On" } else { "Off" }).ok_or_else(wrong)
+    let invalid = || ConfigError::new(&setting.at, format!("{} must be On or Off", setting.name));
+    base::switch(&setting.value).map(|on| if on { "On" } else { "Off" }).ok_or_else(invalid)
 }
 
-/// Parses `text` as a number. The error says that `right` was expected.
+/// Parses `text` as a number. `expected` describes the valid values for the error message.
 pub(super) fn number<T: std::str::FromStr>(
     name: &str,
     text: &str,
     at: &SourceLocation,
-    right: &str,
+    expected: &str,
 ) -> Result<T, ConfigError> {
-    text.parse().map_err(|_| ConfigError::new(at, format!("{name} {text}: {right} is right")))
+    text.parse().map_err(|_| ConfigError::new(at, format!("{name} {text}: expected {expected}")))
 }
 
 #[cfg(test)]

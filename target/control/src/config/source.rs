@@ -57,19 +57,19 @@ struct SourceReader<'a> {
 }
 
 impl SourceReader<'_> {
-    fn file(&mut self, path: &Path, by: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
-        let failed = |why: String| {
+    fn file(&mut self, path: &Path, included_at: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
+        let failed = |reason: String| {
             let at =
-                if by.line == 0 { SourceLocation { file: Arc::from(path), line: 1 } } else { by.clone() };
-            let what = if by.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
-            ConfigError { at, message: format!("{what}{why}") }
+                if included_at.line == 0 { SourceLocation { file: Arc::from(path), line: 1 } } else { included_at.clone() };
+            let what = if included_at.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
+            ConfigError { at, message: format!("{what}{reason}") }
         };
         if depth > INCLUDE_DEPTH_MAX {
-            return Err(failed(format!("includes are nested more than {INCLUDE_DEPTH_MAX} deep")));
+            return Err(failed(format!("includes are nested more than {INCLUDE_DEPTH_MAX} levels deep")));
         }
         if !self.seen.insert(path.to_owned()) {
             self.warnings.push(format!(
-                "{by}: {} was included before; its second time does not count",
+                "{included_at}: {} was already included; ignoring the duplicate",
                 path.display()
             ));
             return Ok(());
@@ -77,7 +77,7 @@ impl SourceReader<'_> {
         let bytes = self.files.read(path).map_err(|e| failed(e.to_string()))?;
         self.bytes += bytes.len();
         if self.seen.len() > FILES_MAX || self.bytes > BYTES_MAX {
-            return Err(failed(format!("more than {FILES_MAX} files or {BYTES_MAX} bytes in all")));
+            return Err(failed(format!("the configuration exceeds {FILES_MAX} files or {BYTES_MAX} bytes in total")));
         }
         let text = DecodedText::decode(&bytes).map_err(|e| failed(e.to_string()))?;
         self.text(&Arc::from(path), &text, depth)
@@ -92,7 +92,7 @@ impl SourceReader<'_> {
             let Some(line) = without_c_comment(raw, number, &mut comment_from, &at)? else { continue };
             let line = without_comment(&line);
             if text.is_foreign(line) {
-                return Err(ConfigError::new(&at, "has letters that are no UTF-8; save the file as UTF-8"));
+                return Err(ConfigError::new(&at, "the line is not valid UTF-8; save the file as UTF-8"));
             }
             if line.trim().is_empty() && joined.is_none() {
                 continue;
@@ -116,7 +116,7 @@ impl SourceReader<'_> {
         }
         if let Some(line) = comment_from {
             let at = SourceLocation { file: file.clone(), line };
-            return Err(ConfigError::new(&at, "this comment has no end; */ ends it"));
+            return Err(ConfigError::new(&at, "unterminated comment: missing */"));
         }
         match joined {
             Some((line, text)) => self.line(
@@ -135,7 +135,7 @@ impl SourceReader<'_> {
             return self.include(what, &line.at, depth);
         }
         if self.lines.len() >= LINES_MAX {
-            return Err(ConfigError::new(&line.at, format!("more than {LINES_MAX} lines in all")));
+            return Err(ConfigError::new(&line.at, format!("the configuration exceeds {LINES_MAX} lines in total")));
         }
         self.lines.push(line);
         Ok(())
@@ -153,7 +153,7 @@ impl SourceReader<'_> {
         let failed = |e: io::Error| ConfigError::new(at, format!("include {what}: {e}"));
         if glob::is_pattern(what) {
             let found = glob::expand(&path, self.files)
-                .map_err(|why| ConfigError::new(at, format!("include {what}: {why}")))?;
+                .map_err(|reason| ConfigError::new(at, format!("include {what}: {reason}")))?;
             for file in found {
                 self.file(&file, at, depth + 1)?;
             }
@@ -202,7 +202,7 @@ fn without_c_comment(
         return Ok(None);
     }
     if raw.trim_start().starts_with("*/") {
-        return Err(ConfigError::new(at, "*/ without /* before it"));
+        return Err(ConfigError::new(at, "*/ without a matching /*"));
     }
     Ok(Some(raw.to_owned()))
 }

@@ -44,7 +44,7 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
                 let block = ConfigBlock { kind, name, at: at.clone(), entries: Vec::new() };
                 if !whole {
                     if open.len() >= DEPTH_MAX {
-                        let text = format!("blocks are nested more than {DEPTH_MAX} deep");
+                        let text = format!("blocks are nested more than {DEPTH_MAX} levels deep");
                         return Err(ConfigError::new(at, text));
                     }
                     open.push(block);
@@ -61,7 +61,7 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
     }
     match open.pop() {
         Some(block) => {
-            let text = format!("<{} {}> has no end; </{}> ends it", block.kind, block.name, block.kind);
+            let text = format!("unterminated block <{} {}>: missing </{}>", block.kind, block.name, block.kind);
             Err(ConfigError::new(&block.at, text))
         }
         None => Ok(top),
@@ -72,9 +72,9 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
 fn end(open: &mut Vec<ConfigBlock>, kind: &str, at: &SourceLocation) -> Result<ConfigBlock, ConfigError> {
     let block = open.pop();
     let block =
-        block.ok_or_else(|| ConfigError::new(at, format!("</{kind}> ends a block, but none is open")))?;
+        block.ok_or_else(|| ConfigError::new(at, format!("</{kind}> without a matching opening tag")))?;
     if block.kind != kind {
-        let text = format!("</{kind}> where <{} {}> of {} is open", block.kind, block.name, block.at);
+        let text = format!("</{kind}> does not match the open block <{} {}> at {}", block.kind, block.name, block.at);
         return Err(ConfigError::new(at, text));
     }
     Ok(block)

@@ -30,10 +30,10 @@ pub enum MalformedMessage {
     #[error("length {0} is shorter than the header")]
     TooShort(u32),
     /// The payload exceeds the limit for a management request.
-    #[error("payload of {0} bytes, the limit is {1}")]
+    #[error("payload of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
     /// The payload's length differs from the length in the header.
-    #[error("payload of {got} bytes where the header says {said}")]
+    #[error("payload has {got} bytes, but the header specifies {said}")]
     Length {
         /// The actual length.
         got: usize,
@@ -41,7 +41,7 @@ pub enum MalformedMessage {
         said: usize,
     },
     /// Not UTF-8 text.
-    #[error("payload is not UTF-8 text")]
+    #[error("payload is not valid UTF-8")]
     NotText,
 }
 
@@ -156,8 +156,8 @@ impl RequestHeader {
         let len = u32_at(bytes, LEN_OFFSET);
         let payload_bytes =
             (len as usize).checked_sub(HEADER_BYTES).ok_or(MalformedMessage::TooShort(len))?;
-        let ours = u32_at(bytes, 0) == Mode::Plinth.to_wire();
-        let limit = if ours { MANAGEMENT_BATCH_MAX } else { MANAGEMENT_PAYLOAD_MAX };
+        let is_extension = u32_at(bytes, 0) == Mode::Plinth.to_wire();
+        let limit = if is_extension { MANAGEMENT_BATCH_MAX } else { MANAGEMENT_PAYLOAD_MAX };
         if payload_bytes > limit {
             return Err(MalformedMessage::TooLong(payload_bytes, limit));
         }
@@ -241,8 +241,8 @@ impl From<MgmtResponse> for ClientReply {
 }
 
 impl From<ClientReply> for MgmtResponse {
-    fn from(answer: ClientReply) -> MgmtResponse {
-        match answer {
+    fn from(reply: ClientReply) -> MgmtResponse {
+        match reply {
             ClientReply::Text(text) => Ok(text),
             ClientReply::Refused { code, detail } => {
                 Err(MgmtError::new(TgtError::from_code(code).unwrap_or(TgtError::Unknown), detail))

@@ -46,36 +46,36 @@ impl<'a> BackingStoreChecker<'a> {
     pub fn problem(&mut self, store: &StoreConf) -> Option<String> {
         if !store.is_file() {
             let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
-            let is_made = store.create.is_some() && !is_null && !store.path.is_empty();
-            return is_made
-                .then(|| format!("{}: `create` makes files, and {} is none", store.at, store.path));
+            let wants_creation = store.create.is_some() && !is_null && !store.path.is_empty();
+            return wants_creation
+                .then(|| format!("{}: `create` only applies to files, but {} is not a file", store.at, store.path));
         }
-        let will_be_made = store.create.is_some() && !std::path::Path::new(&store.path).exists();
-        if let Some(why) = devices::obstacle(&store.path).filter(|_| !will_be_made) {
-            return Some(format!("{}: {why}", store.at));
+        let will_be_created = store.create.is_some() && !std::path::Path::new(&store.path).exists();
+        if let Some(reason) = devices::obstacle(&store.path).filter(|_| !will_be_created) {
+            return Some(format!("{}: {reason}", store.at));
         }
         if store.allow_in_use || self.forced.contains(&store.path) {
             return None;
         }
-        let other = self.taken.insert(store.path.clone(), format!("the unit at {}", store.at));
+        let other = self.taken.insert(store.path.clone(), format!("the LUN at {}", store.at));
         let user = other.or_else(|| self.stranger(&store.path))?;
         if self.force {
             self.forced.insert(store.path.clone());
             return None;
         }
         Some(format!(
-            "{}: {} is used by {user}. 'allow-in-use yes' or --force takes it all the same, which can damage its data.",
+            "{}: {} is used by {user}. Set 'allow-in-use yes' or pass --force to use it anyway, which can corrupt its data.",
             store.at, store.path
         ))
     }
 
     /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
     fn stranger(&mut self, path: &str) -> Option<String> {
-        let asks_itself = self.current.way == ApplyMode::Batch;
+        let daemon_checks_usage = self.current.way == ApplyMode::Batch;
         if self.spared.contains(path) {
             return None;
         }
-        if !asks_itself && devices::is_held(path) {
+        if !daemon_checks_usage && devices::is_held(path) {
             return Some("the system (mounted, used by swap?)".to_owned());
         }
         let daemon = self.current.pid;

@@ -15,7 +15,7 @@ impl ConfigFileSource for SystemFiles {
         // A device or a pipe has no size to check beforehand.
         let mut bytes = Vec::new();
         if std::fs::File::open(path)?.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > BYTES_MAX {
-            return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes, which is the limit")));
+            return Err(io::Error::other(format!("the file exceeds the limit of {BYTES_MAX} bytes")));
         }
         Ok(bytes)
     }

@@ -38,7 +38,7 @@ impl dyn ControlPlane {
             Ok(lock)
         });
         lock.map_err(|e| {
-            let text = format!("tgt-admin: {}: {e}", PathBuf::from(path).display());
+            let text = format!("tgt-admin: cannot lock {}: {e}", PathBuf::from(path).display());
             ConnectionFailure { text, code: EINVAL }
         })
     }
@@ -54,8 +54,8 @@ impl ControlPlane for SocketClient {
     fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
         call(&self.socket, request).map_err(|e| match e {
             ClientError::Send(_) => {
-                let why = "Transport endpoint is not connected";
-                let text = format!("tgtadm: failed to send request hdr to tgt daemon, {why}");
+                let reason = "Transport endpoint is not connected";
+                let text = format!("tgtadm: failed to send request hdr to tgt daemon, {reason}");
                 ConnectionFailure { text, code: rustix::io::Errno::NOTCONN.raw_os_error() }
             }
             ClientError::Closed => {

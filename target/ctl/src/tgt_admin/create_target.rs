@@ -29,11 +29,11 @@ impl KnownAccounts {
 
     /// The step that creates the account, unless it exists. It is repeated even if an earlier step creates it, because that step
     /// may fail.
-    pub fn make(&mut self, words: &StepBuilder, login: &AccountConf) -> Option<PlanStep> {
+    pub fn make(&mut self, builder: &StepBuilder, login: &AccountConf) -> Option<PlanStep> {
         if self.is_there(&login.user) {
             return None;
         }
-        let mut step = words.new_account(&login.user, &Secret(login.password.clone())).at(&login.at);
+        let mut step = builder.new_account(&login.user, &Secret(login.password.clone())).at(&login.at);
         step.again = !self.made.insert(login.user.clone());
         Some(step)
     }
@@ -44,7 +44,7 @@ pub(super) type ForcedPaths = BTreeSet<String>;
 
 /// The steps that create `target` with the ID `tid`.
 pub(super) fn add(
-    words: &StepBuilder,
+    builder: &StepBuilder,
     target: &TargetConf,
     tid: i32,
     known: &mut KnownAccounts,
@@ -52,52 +52,52 @@ pub(super) fn add(
 ) -> Vec<PlanStep> {
     let mut steps = vec![
         PlanStep::remark(format!("# Adding target: {}", target.name)),
-        words.new_target(tid, &target.name).at(&target.at),
+        builder.new_target(tid, &target.name).at(&target.at),
     ];
     // The names are in ASCII order, like Perl's sort, so capitals come first.
     let (protocol, others): (Vec<_>, Vec<_>) =
         target.keys.iter().partition(|(name, _)| name.starts_with(|c: char| c.is_ascii_uppercase()));
-    let set = |name: &str, v: &LocatedValue| words.target_parameter(tid, name, &v.text).at(&v.at);
+    let set = |name: &str, v: &LocatedValue| builder.target_parameter(tid, name, &v.text).at(&v.at);
     steps.extend(protocol.into_iter().map(|(name, v)| set(name, v)));
     for store in &target.stores {
-        steps.extend(unit(words, store, tid, forced));
+        steps.extend(unit(builder, store, tid, forced));
     }
     for login in &target.incoming {
-        steps.extend(account(words, login, Some(tid), false, known));
+        steps.extend(account(builder, login, Some(tid), false, known));
     }
-    let rule = |by_name: bool| move |v: &LocatedValue| words.rule(true, by_name, tid, &v.text).at(&v.at);
+    let rule = |by_name: bool| move |v: &LocatedValue| builder.rule(true, by_name, tid, &v.text).at(&v.at);
     steps.extend(target.addresses.iter().map(rule(false)));
     steps.extend(target.names.iter().map(rule(true)));
     let (state, before): (Vec<_>, Vec<_>) = others.into_iter().partition(|(name, _)| *name == "state");
     steps.extend(before.into_iter().map(|(name, v)| set(name, v)));
     if let Some(login) = &target.outgoing {
-        steps.extend(account(words, login, Some(tid), true, known));
+        steps.extend(account(builder, login, Some(tid), true, known));
     }
     steps.extend(state.into_iter().map(|(name, v)| set(name, v)));
     if target.addresses.is_empty() && target.names.is_empty() && !target.closed {
-        steps.push(words.rule(true, false, tid, "ALL").at(&target.at));
+        steps.push(builder.rule(true, false, tid, "ALL").at(&target.at));
     }
     steps
 }
 
 /// The steps that create the account if necessary, and bind it.
 pub(super) fn account(
-    words: &StepBuilder,
+    builder: &StepBuilder,
     login: &AccountConf,
     tid: Option<i32>,
     outgoing: bool,
     known: &mut KnownAccounts,
 ) -> Vec<PlanStep> {
-    let mut steps: Vec<PlanStep> = known.make(words, login).into_iter().collect();
+    let mut steps: Vec<PlanStep> = known.make(builder, login).into_iter().collect();
     if tid.is_none() {
         steps.iter_mut().for_each(|step| step.line = step.line.replacen("--lld iscsi ", "", 1));
     }
-    steps.push(words.account(true, tid, &login.user, outgoing).at(&login.at));
+    steps.push(builder.account(true, tid, &login.user, outgoing).at(&login.at));
     steps
 }
 
 /// The steps that create a LUN.
-pub(super) fn unit(words: &StepBuilder, store: &StoreConf, tid: i32, forced: &ForcedPaths) -> Vec<PlanStep> {
+pub(super) fn unit(builder: &StepBuilder, store: &StoreConf, tid: i32, forced: &ForcedPaths) -> Vec<PlanStep> {
     let forced = forced.contains(&store.path);
     let text = |v: &'_ Option<LocatedValue>| v.as_ref().map(|v| v.text.clone());
     let direct = if store.direct { DirectStore::ask(&store.path) } else { DirectStore::default() };
@@ -113,28 +113,28 @@ pub(super) fn unit(words: &StepBuilder, store: &StoreConf, tid: i32, forced: &Fo
         bsoflags: bsoflags.as_deref(),
         block_size: block_size.as_deref(),
     };
-    let mut make = words.new_lun(tid, lun, &options);
-    make.create = store.create.map(|bytes| (store.path.clone(), bytes));
-    let mut steps = vec![make];
+    let mut create_step = builder.new_lun(tid, lun, &options);
+    create_step.create = store.create.map(|bytes| (store.path.clone(), bytes));
+    let mut steps = vec![create_step];
     steps.extend(
-        store.mode_pages.iter().map(|v| words.lun_parameter(tid, lun, "mode_page", &v.text).at(&v.at)),
+        store.mode_pages.iter().map(|v| builder.lun_parameter(tid, lun, "mode_page", &v.text).at(&v.at)),
     );
     let cache = store.write_cache.as_ref().map_or("on", |v| v.text.as_str());
     if cache == "off" {
-        steps.push(words.write_cache_off(tid, lun));
+        steps.push(builder.write_cache_off(tid, lun));
     }
     steps.extend(
-        store.parameters.iter().map(|(name, v)| words.lun_parameter(tid, lun, name, &v.text).at(&v.at)),
+        store.parameters.iter().map(|(name, v)| builder.lun_parameter(tid, lun, name, &v.text).at(&v.at)),
     );
     for (name, value) in &direct.parameters {
         if store.parameter(name).is_none() {
-            steps.push(words.lun_parameter(tid, lun, name, value));
+            steps.push(builder.lun_parameter(tid, lun, name, value));
         }
     }
     if cache == "on" {
         steps.push(PlanStep::remark(format!("# Write cache is enabled (default) for lun {lun}.")));
     }
-    steps.extend(store.raw.iter().map(|v| words.lun_parameters(tid, lun, &v.text).at(&v.at)));
+    steps.extend(store.raw.iter().map(|v| builder.lun_parameters(tid, lun, &v.text).at(&v.at)));
     for step in &mut steps {
         step.at.get_or_insert_with(|| store.at.clone());
     }

@@ -42,19 +42,19 @@ pub(super) struct DaemonState {
 impl DaemonState {
     /// Fetches the daemon's state. If `name` is given, only that target's LUNs are included.
     pub fn get(link: &dyn ControlPlane, name: Option<&str>) -> Result<DaemonState, ConnectionFailure> {
-        let ask = |verb: &str| {
+        let query = |verb: &str| {
             let request =
                 MgmtRequest { payload: verb.to_owned(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
             link.ask(&request)
         };
-        let wrong = |e: &dyn std::fmt::Display| {
-            let text = format!("tgt-admin: the daemon's state: {e}");
+        let parse_error = |e: &dyn std::fmt::Display| {
+            let text = format!("tgt-admin: cannot parse the daemon's state: {e}");
             ConnectionFailure { text, code: EINVAL }
         };
         let inspect = name.map_or(verb::INSPECT.to_owned(), |name| format!("{} {name}", verb::INSPECT));
-        if let ClientReply::Text(text) = ask(&inspect)? {
+        if let ClientReply::Text(text) = query(&inspect)? {
             let InspectReply { revision, pid, persistent, sessions, state: saved } =
-                serde_json::from_str(&text).map_err(|e| wrong(&e))?;
+                serde_json::from_str(&text).map_err(|e| parse_error(&e))?;
             return Ok(DaemonState {
                 saved,
                 way: ApplyMode::Batch,
@@ -65,9 +65,9 @@ impl DaemonState {
             });
         }
         let shown = text(link, Mode::Target, Op::Show, "")?;
-        let (saved, way) = match ask(verb::STATE)? {
+        let (saved, way) = match query(verb::STATE)? {
             ClientReply::Text(text) => {
-                (SavedState::from_json(&text).map_err(|e| wrong(&e))?, ApplyMode::Steps)
+                (SavedState::from_json(&text).map_err(|e| parse_error(&e))?, ApplyMode::Steps)
             }
             ClientReply::Refused { .. } => (Self::from_stock(link, &shown)?, ApplyMode::Stock),
         };
@@ -122,7 +122,7 @@ fn blocks(shown: &str) -> Vec<(&str, Vec<&str>)> {
 /// each target, and returned alongside it with their numbers and types.
 pub fn parse_target_show(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> {
     let one = |(head, lines): (&str, Vec<&str>)| {
-        let (mut target, mut strange, mut lun) = (target(head, &lines)?, Vec::new(), 0);
+        let (mut target, mut unsupported, mut lun) = (target(head, &lines)?, Vec::new(), 0);
         for (key, value) in lines.iter().filter_map(|line| line.trim().split_once(": ")) {
             let is_known = match key {
                 "LUN" => value.parse().map(|number| lun = number).is_ok(),
@@ -130,12 +130,12 @@ pub fn parse_target_show(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> 
                 "Backing store type" => StoreType::from_tgtadm_name(value).is_some(),
                 _ => true,
             };
-            if !is_known && strange.iter().all(|(other, _)| *other != lun) {
-                strange.push((lun, value.to_owned()));
+            if !is_known && unsupported.iter().all(|(other, _)| *other != lun) {
+                unsupported.push((lun, value.to_owned()));
             }
         }
-        target.luns.retain(|unit| strange.iter().all(|(lun, _)| *lun != unit.0.lun));
-        Some((target, strange))
+        target.luns.retain(|unit| unsupported.iter().all(|(lun, _)| *lun != unit.0.lun));
+        Some((target, unsupported))
     };
     blocks(shown).into_iter().filter_map(one).collect()
 }

@@ -23,7 +23,7 @@ pub(super) fn obstacle(path: &str) -> Option<String> {
 
 /// Creates a sparse file, unless the path already exists. Returns true if it was created.
 pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
-    let failed = |e: std::io::Error| anyhow::anyhow!("{path} cannot be made: {}", plain(&e));
+    let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", plain(&e));
     if let Some(dir) = Path::new(path).parent() {
         state::make_dir(dir).map_err(failed)?;
     }
@@ -84,8 +84,8 @@ impl DirectStore {
             {
                 parameters.push(("lbppbe", (physical / block).trailing_zeros().to_string()));
             }
-            if let Some(best) = number("queue/optimal_io_size").filter(|n| *n > 0) {
-                parameters.push(("optimal_xfer_len", (best / block).to_string()));
+            if let Some(optimal) = number("queue/optimal_io_size").filter(|n| *n > 0) {
+                parameters.push(("optimal_xfer_len", (optimal / block).to_string()));
             }
         }
         DirectStore { block_size: block.map(|b| b.to_string()), parameters }
@@ -110,11 +110,11 @@ mod tests {
         let file = dir.path().join("f");
         let name = file.display().to_string();
         assert!(obstacle(&name).unwrap().ends_with("No such file or directory"));
-        let made = dir.path().join("deep/d");
-        create(&made.display().to_string(), 1 << 20).unwrap();
-        assert_eq!(fs::metadata(&made).unwrap().len(), 1 << 20);
-        create(&made.display().to_string(), 1).unwrap();
-        assert_eq!(fs::metadata(&made).unwrap().len(), 1 << 20, "what is there is not touched");
+        let created = dir.path().join("deep/d");
+        create(&created.display().to_string(), 1 << 20).unwrap();
+        assert_eq!(fs::metadata(&created).unwrap().len(), 1 << 20);
+        create(&created.display().to_string(), 1).unwrap();
+        assert_eq!(fs::metadata(&created).unwrap().len(), 1 << 20, "an existing file must not be modified");
         fs::write(&file, "x").unwrap();
         assert_eq!(obstacle(&name), None);
         assert!(obstacle(&dir.path().display().to_string()).unwrap().ends_with("is a directory"));
@@ -139,8 +139,8 @@ mod tests {
         fs::write(dir.path().join("device/vpd_pg80"), b"\x00\x80\x00\x04 S1 ").unwrap();
         let d = DirectStore::from_sysfs(dir.path());
         assert_eq!(d.block_size.as_deref(), Some("512"));
-        let wanted = [("vendor_id", "ATA"), ("product_id", "DISK 1"), ("scsi_sn", "S1"), ("lbppbe", "3")];
-        assert_eq!(d.parameters, wanted.map(|(n, v)| (n, v.to_owned())));
+        let expected = [("vendor_id", "ATA"), ("product_id", "DISK 1"), ("scsi_sn", "S1"), ("lbppbe", "3")];
+        assert_eq!(d.parameters, expected.map(|(n, v)| (n, v.to_owned())));
         assert!(DirectStore::ask("/dev/null").parameters.is_empty());
     }
 }

@@ -25,37 +25,37 @@ pub(super) struct TargetDiff {
 }
 
 /// The steps from `old` to `new`, except those that create LUNs.
-pub(super) fn target(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget) -> TargetDiff {
+pub(super) fn target(builder: &StepBuilder, old: &SavedTarget, new: &SavedTarget) -> TargetDiff {
     let mut diff = TargetDiff::default();
     let tid = new.tid;
     let unit = |t: &'_ SavedTarget, lun: u64| t.luns.iter().find(|l| l.0.lun == lun).map(|l| l.0.clone());
     let mut changed = Vec::new();
     for SavedLun(spec) in &old.luns {
-        let wanted = unit(new, spec.lun);
-        match wanted.as_ref().and_then(|wanted| changes(spec, wanted)) {
+        let desired = unit(new, spec.lun);
+        match desired.as_ref().and_then(|desired| changes(spec, desired)) {
             // The controller is created and deleted with its target.
             None if spec.lun == 0 => {}
             Some(changes) => {
-                let set = |(name, value): (&str, String)| words.lun_parameter(tid, spec.lun, name, &value);
+                let set = |(name, value): (&str, String)| builder.lun_parameter(tid, spec.lun, name, &value);
                 changed.extend(changes.into_iter().map(set));
             }
             None => {
-                diff.units.push(words.delete_lun(tid, spec.lun));
+                diff.units.push(builder.delete_lun(tid, spec.lun));
                 diff.is_disruptive = true;
-                diff.opened.extend(wanted.map(|s| s.lun));
+                diff.opened.extend(desired.map(|s| s.lun));
             }
         }
     }
     diff.units.extend(changed);
     diff.opened.extend(new.luns.iter().map(|l| l.0.lun).filter(|lun| unit(old, *lun).is_none()));
-    bindings(words, tid, &old.bindings, &new.bindings, &mut diff.guards);
-    rules(words, tid, &old.acl, &new.acl, &mut diff.guards);
-    parameters(words, old, new, &mut diff.guards);
+    bindings(builder, tid, &old.bindings, &new.bindings, &mut diff.guards);
+    rules(builder, tid, &old.acl, &new.acl, &mut diff.guards);
+    parameters(builder, old, new, &mut diff.guards);
     diff
 }
 
 fn bindings(
-    words: &StepBuilder,
+    builder: &StepBuilder,
     tid: i32,
     from: &SavedBindings,
     to: &SavedBindings,
@@ -64,33 +64,33 @@ fn bindings(
     let tid = Some(tid);
     // Bind the new accounts first, because a target without any account is open to everyone.
     for user in to.incoming.iter().filter(|u| !from.incoming.contains(u)) {
-        steps.push(words.account(true, tid, user, false));
+        steps.push(builder.account(true, tid, user, false));
     }
     for user in from.incoming.iter().filter(|u| !to.incoming.contains(u)) {
-        steps.push(words.account(false, tid, user, false));
+        steps.push(builder.account(false, tid, user, false));
     }
     if from.outgoing != to.outgoing {
-        steps.extend(from.outgoing.iter().map(|u| words.account(false, tid, u, true)));
-        steps.extend(to.outgoing.iter().map(|u| words.account(true, tid, u, true)));
+        steps.extend(from.outgoing.iter().map(|u| builder.account(false, tid, u, true)));
+        steps.extend(to.outgoing.iter().map(|u| builder.account(true, tid, u, true)));
     }
 }
 
 /// Adds rules before removing others, so that nobody is locked out in between. Names are added first, because the first rule of a
 /// new kind narrows access.
-fn rules(words: &StepBuilder, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<PlanStep>) {
+fn rules(builder: &StepBuilder, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<PlanStep>) {
     let kinds = [(true, &old.names, &new.names), (false, &old.addresses, &new.addresses)];
     for (by_name, old, new) in kinds {
-        steps.extend(new.iter().filter(|r| !old.contains(r)).map(|r| words.rule(true, by_name, tid, r)));
+        steps.extend(new.iter().filter(|r| !old.contains(r)).map(|r| builder.rule(true, by_name, tid, r)));
     }
     for (by_name, old, new) in kinds {
-        steps.extend(old.iter().filter(|r| !new.contains(r)).map(|r| words.rule(false, by_name, tid, r)));
+        steps.extend(old.iter().filter(|r| !new.contains(r)).map(|r| builder.rule(false, by_name, tid, r)));
     }
 }
 
 /// Sets the parameters that changed. A parameter that is no longer given reverts to tgt's default.
-fn parameters(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget, steps: &mut Vec<PlanStep>) {
+fn parameters(builder: &StepBuilder, old: &SavedTarget, new: &SavedTarget, steps: &mut Vec<PlanStep>) {
     let tid = new.tid;
-    let mut set = |name: &str, value: &str| steps.push(words.target_parameter(tid, name, value));
+    let mut set = |name: &str, value: &str| steps.push(builder.target_parameter(tid, name, value));
     let values = |t: &SavedTarget| {
         let mut params = TargetParams::new(0, 0);
         t.params.iter().for_each(|(k, v)| {
@@ -98,15 +98,15 @@ fn parameters(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget, steps: 
         });
         params
     };
-    let mut wanted = values(new);
+    let mut desired = values(new);
     for name in old.params.keys().filter(|k| !new.params.contains_key(*k)) {
         let default = TargetParams::new(0, 0).iter().find(|(n, _)| n == name).map(|(_, v)| v);
         if let Some(default) = default {
-            wanted.set(name, &default);
+            desired.set(name, &default);
         }
     }
     let before: BTreeMap<_, _> = values(old).iter().collect();
-    for (name, value) in wanted.iter().filter(|(name, value)| before.get(name) != Some(value)) {
+    for (name, value) in desired.iter().filter(|(name, value)| before.get(name) != Some(value)) {
         set(name, new.params.get(name).unwrap_or(&value));
     }
     for name in [initiator_access::PORTALS_PARAMETER, initiator_access::ACCOUNTS_PARAMETER]
@@ -144,8 +144,8 @@ fn parameters(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget, steps: 
 fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> {
     // Ignore allow-in-use, which only matters when the device is opened.
     let bsopts = |s: &LunSpec| {
-        let words = s.bsopts.iter().flat_map(|o| o.split(':')).filter(|o| *o != ALLOW_IN_USE);
-        words.map(str::to_owned).collect::<Vec<_>>()
+        let entries = s.bsopts.iter().flat_map(|o| o.split(':')).filter(|o| *o != ALLOW_IN_USE);
+        entries.map(str::to_owned).collect::<Vec<_>>()
     };
     let medium = |s: &LunSpec| (s.device_type, s.path.clone(), s.store, s.flags, bsopts(s), s.block_size);
     if medium(from) != medium(to) {

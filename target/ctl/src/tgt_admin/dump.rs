@@ -149,8 +149,8 @@ fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, e
     }
     line("block-size", &spec.block_size.to_string());
     let plain = LunSpec::new(spec.lun, spec.device_type);
-    let (told, others): (Vec<_>, Vec<_>) = parameters.iter().partition(|p| p.is_reported_by_tgt());
-    for parameter in told.into_iter().chain(others.into_iter().filter(|_| exact)) {
+    let (reported, others): (Vec<_>, Vec<_>) = parameters.iter().partition(|p| p.is_reported_by_tgt());
+    for parameter in reported.into_iter().chain(others.into_iter().filter(|_| exact)) {
         let Some(value) = parameter.text(spec) else { continue };
         match parameter.kind {
             ParameterKind::Text(_) | ParameterKind::Name(_) => line(parameter.name, &quoted(&value)),
@@ -184,6 +184,6 @@ mod tests {
             unit_options(&mut out, &table_with_one_more(), &spec, exact);
             out.contains("\t\tone_more 7200\n")
         };
-        assert!(dumped(true) && !dumped(false), "a stock daemon does not tell it");
+        assert!(dumped(true) && !dumped(false), "a stock daemon does not report the parameter");
     }
 }

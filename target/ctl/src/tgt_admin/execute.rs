@@ -58,7 +58,7 @@ impl Invocation<'_, '_> {
         }
         let (mut control, mut backend) = (ControlState::new([0; 16]), DryRunBackend::default());
         if let Err(e) = control.restore(&current.saved, &mut backend) {
-            self.terminal.complain(&format!("the daemon's state: {e}\n"));
+            self.terminal.complain(&format!("cannot load the daemon's state for the dry run: {e}\n"));
             return true;
         }
         let groups: Vec<&StepGroup> = plan.groups.iter().collect();
@@ -67,12 +67,12 @@ impl Invocation<'_, '_> {
         let failed = failed.unwrap_or_default();
         for (group, failed) in groups.iter().zip(&failed) {
             let Some(failed) = failed else { continue };
-            let (place, line) = match asked(group, failed.request) {
+            let (location, line) = match asked(group, failed.request) {
                 Some(step) => (place(step, ": "), step.line.as_str()),
                 None => (String::new(), ""),
             };
             let text = error_text(failed.code);
-            self.terminal.complain(&format!("{place}{text}: {}\n\t{line}\n", failed.detail));
+            self.terminal.complain(&format!("{location}{text}: {}\n\t{line}\n", failed.detail));
         }
         failed.iter().any(Option::is_some)
     }
@@ -87,14 +87,14 @@ impl Invocation<'_, '_> {
     ) -> Result<Option<bool>, EarlyExit> {
         let mut seen = current.revision;
         let (mut out_of_date, mut failures, mut excluded) = (false, Vec::new(), Vec::new());
-        let asks = |g: &&StepGroup| g.steps.iter().any(|s| s.request.is_some());
-        let groups: Vec<&StepGroup> = plan.groups.iter().filter(asks).collect();
+        let has_requests = |g: &&StepGroup| g.steps.iter().any(|s| s.request.is_some());
+        let groups: Vec<&StepGroup> = plan.groups.iter().filter(has_requests).collect();
         for part in parts(&groups) {
             let mut ready: Vec<(&StepGroup, CreatedFiles)> = Vec::new();
             for group in part {
                 match create_backing_files(group) {
-                    Ok(made) => ready.push((group, made)),
-                    Err(stop) => failures.push((*group, stop)),
+                    Ok(created) => ready.push((group, created)),
+                    Err(exit) => failures.push((*group, exit)),
                 }
             }
             let part: Vec<&StepGroup> = ready.iter().map(|(group, _)| *group).collect();
@@ -104,9 +104,9 @@ impl Invocation<'_, '_> {
             seen = done.revision;
             excluded.extend(done.excluded);
             done.remarks.iter().for_each(|text| self.terminal.complain(&format!("tgt-admin: {text}")));
-            for ((group, made), failed) in ready.iter().zip(done.failed) {
+            for ((group, created), failed) in ready.iter().zip(done.failed) {
                 let Some(failed) = failed else { continue };
-                remove_files(made);
+                remove_files(created);
                 // With --force, plan again and tell the daemon to open the path even though it is in use.
                 let path = self.options.force.then(|| opened(group, failed.request)).flatten();
                 out_of_date |= path.is_some_and(|path| forced.insert(path.to_owned()));
@@ -118,8 +118,8 @@ impl Invocation<'_, '_> {
             return Ok(None);
         }
         let failed = !failures.is_empty();
-        for (group, stop) in failures {
-            stop.print(self.terminal);
+        for (group, exit) in failures {
+            exit.print(self.terminal);
             if !group.what.is_empty() {
                 self.terminal.complain(&format!("tgt-admin: {}: nothing was changed\n", group.what));
             }
@@ -130,9 +130,9 @@ impl Invocation<'_, '_> {
     fn send(&self, groups: &[&StepGroup], plan: &Plan, seen: u64) -> Result<BatchResult, EarlyExit> {
         let (listed, force) = (plan.listed.clone(), plan.ends_excluded_sessions);
         let batch = Batch { seen, listed, force, groups: requests(groups) };
-        let wrong = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
-        match self.link.ask(&batch.request().map_err(wrong)?)? {
-            ClientReply::Text(text) => serde_json::from_str(&text).map_err(wrong),
+        let json_error = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
+        match self.link.ask(&batch.request().map_err(json_error)?)? {
+            ClientReply::Text(text) => serde_json::from_str(&text).map_err(json_error),
             ClientReply::Refused { code, detail } if detail.is_empty() => {
                 Err(EarlyExit::err(error_text(code), EINVAL))
             }
@@ -141,10 +141,10 @@ impl Invocation<'_, '_> {
     }
 
     fn refused(&self, group: &StepGroup, failed: &FailedGroup) -> EarlyExit {
-        let why = why(failed.code, &failed.detail);
+        let reason = why(failed.code, &failed.detail);
         match asked(group, failed.request) {
-            Some(step) => self.failed(&step.line, &format!("{why}{}", config_location_note(step)), EINVAL),
-            None => EarlyExit::err(why, EINVAL),
+            Some(step) => self.failed(&step.line, &format!("{reason}{}", config_location_note(step)), EINVAL),
+            None => EarlyExit::err(reason, EINVAL),
         }
     }
 
@@ -152,10 +152,10 @@ impl Invocation<'_, '_> {
         let ExcludedSession { target, initiator, address } = session;
         let from = address.map_or(String::new(), |a| format!(" at {a}"));
         let text = match self.options.force {
-            true => "its session was ended",
-            false => "its session goes on, and --force would have ended it",
+            true => "its session was closed",
+            false => "its session stays open; use --force to close it",
         };
-        let text = format!("tgt-admin: {initiator}{from} may not log in to {target} as it did: {text}\n");
+        let text = format!("tgt-admin: the login of {initiator}{from} to {target} is no longer permitted: {text}\n");
         self.terminal.complain(&text);
     }
 
@@ -163,21 +163,21 @@ impl Invocation<'_, '_> {
     fn run_groups_stepwise(&mut self, groups: &[StepGroup]) -> bool {
         let mut failed = false;
         for group in groups {
-            let mut made = None;
+            let mut created = None;
             for step in &group.steps {
-                let Err(stop) = self.run_step(step) else {
-                    made = step.created_tid().or(made);
+                let Err(exit) = self.run_step(step) else {
+                    created = step.created_tid().or(created);
                     continue;
                 };
-                stop.print(self.terminal);
+                exit.print(self.terminal);
                 failed = true;
                 // Continuing without an account or a rule could leave the target open to everyone.
-                let guards = step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
-                if self.ignore_errors && !guards {
+                let may_affect_access = step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
+                if self.ignore_errors && !may_affect_access {
                     continue;
                 }
                 // Delete only a target that this call created, because the ID may belong to someone else.
-                if let Some(tid) = made {
+                if let Some(tid) = created {
                     self.roll_back_target(tid, &group.what);
                 }
                 break;
@@ -193,9 +193,9 @@ impl Invocation<'_, '_> {
         let Some(request) = &step.request else { return Ok(()) };
         if let Some((path, bytes)) = &step.create {
             devices::create(path, *bytes)
-                .map_err(|why| EarlyExit::err(format!("{}{why}", place(step, ": ")), 1))?;
+                .map_err(|error| EarlyExit::err(format!("{}{error}", place(step, ": ")), 1))?;
         }
-        let (why, code) = match self.link.ask(request) {
+        let (reason, code) = match self.link.ask(request) {
             Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 return Ok(());
@@ -206,16 +206,16 @@ impl Invocation<'_, '_> {
             Ok(ClientReply::Refused { code, detail }) => (why(code, &detail), EINVAL),
             Err(failure) => (failure.text, failure.code),
         };
-        Err(self.failed(&step.line, &format!("{why}{}", config_location_note(step)), code))
+        Err(self.failed(&step.line, &format!("{reason}{}", config_location_note(step)), code))
     }
 
     fn roll_back_target(&mut self, tid: i32, name: &str) {
         let step = self.words.delete_target(tid, true);
-        let taken_back = match step.request.as_ref().map(|r| self.link.ask(r)) {
-            Some(Ok(ClientReply::Text(_))) => format!("{name} was taken back"),
-            _ => format!("{name} could not be taken back; it may be there in part"),
+        let outcome = match step.request.as_ref().map(|r| self.link.ask(r)) {
+            Some(Ok(ClientReply::Text(_))) => format!("{name} was rolled back"),
+            _ => format!("{name} could not be rolled back; it may be partially configured"),
         };
-        self.terminal.complain(&format!("tgt-admin: {taken_back}\n"));
+        self.terminal.complain(&format!("tgt-admin: {outcome}\n"));
     }
 }
 
@@ -255,28 +255,28 @@ fn parts<'a>(groups: &'a [&'a StepGroup]) -> Vec<&'a [&'a StepGroup]> {
 }
 
 fn create_backing_files(group: &StepGroup) -> Result<CreatedFiles, EarlyExit> {
-    let mut made = CreatedFiles::new();
+    let mut created = CreatedFiles::new();
     for step in &group.steps {
         let Some((path, bytes)) = &step.create else { continue };
         match devices::create(path, *bytes) {
-            Ok(true) => made.push(path.clone()),
+            Ok(true) => created.push(path.clone()),
             Ok(false) => {}
-            Err(why) => {
-                remove_files(&made);
-                return Err(EarlyExit::err(format!("{}{why}", place(step, ": ")), 1));
+            Err(error) => {
+                remove_files(&created);
+                return Err(EarlyExit::err(format!("{}{error}", place(step, ": ")), 1));
             }
         }
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Removes the files that were created for a failed group, unless another target or daemon now uses them.
-fn remove_files(made: &CreatedFiles) {
-    if made.is_empty() {
+fn remove_files(created: &CreatedFiles) {
+    if created.is_empty() {
         return;
     }
     let users = OpenFiles::look(&[]);
-    for path in made.iter().filter(|path| users.of(path).is_none()) {
+    for path in created.iter().filter(|path| users.of(path).is_none()) {
         // If removal fails, only an empty file is left.
         let _ = std::fs::remove_file(path);
     }
@@ -287,12 +287,12 @@ fn why(code: u32, detail: &str) -> String {
     format!("{}{detail}", error_text(code))
 }
 
-fn place(step: &PlanStep, after: &str) -> String {
-    step.at.as_ref().map_or(String::new(), |at| format!("{at}{after}"))
+fn place(step: &PlanStep, separator: &str) -> String {
+    step.at.as_ref().map_or(String::new(), |at| format!("{at}{separator}"))
 }
 
 fn config_location_note(step: &PlanStep) -> String {
-    step.at.as_ref().map_or(String::new(), |at| format!("\n{at} asks for this"))
+    step.at.as_ref().map_or(String::new(), |at| format!("\ncaused by the configuration at {at}"))
 }
 
 #[cfg(test)]
@@ -302,13 +302,13 @@ mod tests {
     #[test]
     fn cleanup_keeps_created_file_that_is_in_use() {
         let dir = tempfile::tempdir().unwrap();
-        let made: CreatedFiles = ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
-        made.iter().for_each(|path| std::fs::write(path, "").unwrap());
-        let open = std::fs::File::open(&made[0]).unwrap();
+        let created: CreatedFiles = ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
+        created.iter().for_each(|path| std::fs::write(path, "").unwrap());
+        let open = std::fs::File::open(&created[0]).unwrap();
         let mut user = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
-        remove_files(&made);
+        remove_files(&created);
         user.kill().unwrap();
         user.wait().unwrap();
-        assert_eq!([0, 1].map(|n| std::fs::exists(&made[n]).unwrap()), [true, false]);
+        assert_eq!([0, 1].map(|n| std::fs::exists(&created[n]).unwrap()), [true, false]);
     }
 }

@@ -53,16 +53,16 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
             return 1;
         }
     };
-    let quick = match &options.action {
+    let immediate_output = match &options.action {
         TgtAdminAction::Help => Some(usage(&conf.display().to_string())),
         TgtAdminAction::None => Some("No action specified.\n".to_owned()),
-        TgtAdminAction::Delete(what) if what == "help" => Some(help_of("delete")),
-        TgtAdminAction::Offline(what) if what == "help" => Some(help_of("offline")),
-        TgtAdminAction::Ready(what) if what == "help" => Some(help_of("ready")),
-        TgtAdminAction::Update(what) if what == "help" => Some(help_of("update")),
+        TgtAdminAction::Delete(selector) if selector == "help" => Some(help_of("delete")),
+        TgtAdminAction::Offline(selector) if selector == "help" => Some(help_of("offline")),
+        TgtAdminAction::Ready(selector) if selector == "help" => Some(help_of("ready")),
+        TgtAdminAction::Update(selector) if selector == "help" => Some(help_of("update")),
         _ => None,
     };
-    if let Some(text) = quick {
+    if let Some(text) = immediate_output {
         terminal.print(&text);
         return 0;
     }
@@ -84,7 +84,7 @@ fn finish(
 ) -> i32 {
     match Invocation::prepare(options, conf, link, terminal).and_then(|mut run| run.act()) {
         Ok(code) => code,
-        Err(stop) => stop.print(terminal),
+        Err(exit) => exit.print(terminal),
     }
 }
 
@@ -149,7 +149,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 return Err(EarlyExit::out(text, 1));
             }
             (Some(port), None) => {
-                port.parse().map_err(|_| EarlyExit::err(format!("-C {port}: a number is right"), EINVAL))?
+                port.parse().map_err(|_| EarlyExit::err(format!("-C {port}: expected a number"), EINVAL))?
             }
             (None, port) => port.unwrap_or(0),
         };
@@ -190,10 +190,10 @@ impl<'a, 'b> Invocation<'a, 'b> {
             TgtAdminAction::Show => self.show(),
             TgtAdminAction::Dump => self.dump(),
             TgtAdminAction::Execute => self.execute(),
-            TgtAdminAction::Update(what) => self.update(&what),
-            TgtAdminAction::Delete(what) => self.delete(&what),
-            TgtAdminAction::Offline(what) => self.state("offline", &what),
-            TgtAdminAction::Ready(what) => self.state("ready", &what),
+            TgtAdminAction::Update(selector) => self.update(&selector),
+            TgtAdminAction::Delete(selector) => self.delete(&selector),
+            TgtAdminAction::Offline(selector) => self.state("offline", &selector),
+            TgtAdminAction::Ready(selector) => self.state("ready", &selector),
             TgtAdminAction::Help | TgtAdminAction::None => Ok(0),
         }
     }
@@ -214,10 +214,10 @@ impl<'a, 'b> Invocation<'a, 'b> {
         }
     }
 
-    fn failed(&self, line: &str, why: &str, code: i32) -> EarlyExit {
+    fn failed(&self, line: &str, reason: &str, code: i32) -> EarlyExit {
         EarlyExit {
             out: format!("Command:\n\t{line}\nexited with code: {code}.\n"),
-            err: why.to_owned(),
+            err: reason.to_owned(),
             code,
         }
     }
@@ -231,40 +231,40 @@ impl<'a, 'b> Invocation<'a, 'b> {
         if is_file {
             // The dump contains passwords.
             rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR)
-                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot make the dump private: {e}"), 1))?;
+                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot restrict the dump file's permissions: {e}"), 1))?;
         }
         self.terminal.print(&dump::dump(&current));
         if is_file {
             // Some file systems report a lack of free space only late.
             let _ = self.terminal.out.flush();
             rustix::fs::fsync(&stdout)
-                .map_err(|e| EarlyExit::err(format!("tgt-admin: the dump is not whole: {e}"), 1))?;
+                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot sync the dump file, so it is incomplete: {e}"), 1))?;
         }
         Ok(0)
     }
 
     /// Plans against the daemon's current state and executes the plan. Retries if the daemon was changed in the meantime.
-    fn bring(&mut self, only: Option<&str>, make: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, EarlyExit> {
+    fn bring(&mut self, only: Option<&str>, build_plan: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, EarlyExit> {
         let conf = self.loaded.as_ref().map_or_else(TargetsConf::default, |l| l.conf.clone());
         let mut forced = ForcedPaths::new();
-        let mut alone = None;
+        let mut lock = None;
         for _ in 0..PLANS_MAX {
             let current = DaemonState::get(&*self.link, only)?;
             let (words, force, clears) = (&self.words, self.options.force, self.clears());
             let planner = Planner { words, conf: &conf, current: &current, force, clears, forced: &forced };
-            let plan = make(&planner);
+            let plan = build_plan(&planner);
             // Another invocation may be about to change the state, or to remove a file that it has just created.
-            let alone_only =
+            let needs_lock =
                 current.way != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
-            if alone_only && alone.is_none() {
-                alone = Some(self.link.alone()?);
+            if needs_lock && lock.is_none() {
+                lock = Some(self.link.alone()?);
                 continue;
             }
             if let Some(code) = self.carry_out(&plan, &current, &mut forced)? {
                 return Ok(if self.ignore_errors { 0 } else { code });
             }
         }
-        Err(EarlyExit::err("tgt-admin: others change the daemon all the time; nothing more was done", EINVAL))
+        Err(EarlyExit::err("tgt-admin: the daemon's configuration keeps changing concurrently; no further changes were applied", EINVAL))
     }
 
     fn clears(&self) -> bool {
@@ -275,7 +275,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let code = self.bring(None, |planner| planner.execute())?;
         if code != 0 && self.failure_stops_daemon()? {
             let text =
-                "a service that fails here ends its daemon with all targets, so that the exit code is 0";
+                "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
             return Ok(0);
         }
@@ -291,14 +291,14 @@ impl<'a, 'b> Invocation<'a, 'b> {
         Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
     }
 
-    fn update(&mut self, what: &str) -> Result<i32, EarlyExit> {
+    fn update(&mut self, selector: &str) -> Result<i32, EarlyExit> {
         let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
-        if self.clears() && current.persistent && what == "ALL" {
-            let text = "tgtd --persist keeps its targets for the next start; --delete ALL removes them";
+        if self.clears() && current.persistent && selector == "ALL" {
+            let text = "tgtd --persist keeps its targets for the next start; use --delete ALL to remove them";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
             return Ok(0);
         }
-        let scope = self.scope(what, &current)?;
+        let scope = self.scope(selector, &current)?;
         let only = match &scope {
             UpdateScope::All => None,
             UpdateScope::Name(name) => Some(name.as_str()),
@@ -306,52 +306,52 @@ impl<'a, 'b> Invocation<'a, 'b> {
         self.bring(only, |planner| planner.update(&scope))
     }
 
-    fn scope(&self, what: &str, current: &DaemonState) -> Result<UpdateScope, EarlyExit> {
-        if what == "ALL" {
+    fn scope(&self, selector: &str, current: &DaemonState) -> Result<UpdateScope, EarlyExit> {
+        if selector == "ALL" {
             return Ok(UpdateScope::All);
         }
-        if let Some(tid) = what.strip_prefix("tid=") {
+        if let Some(tid) = selector.strip_prefix("tid=") {
             let found = current.saved.targets.iter().find(|t| t.tid.to_string() == tid);
             let none = || EarlyExit::out(format!("There is no target with tid {tid}, can't continue!\n"), 1);
             return found.map(|t| UpdateScope::Name(t.name.clone())).ok_or_else(none);
         }
-        let in_conf = self.loaded.as_ref().is_some_and(|l| l.conf.targets.contains_key(what));
-        if !in_conf && current.saved.target(what).is_none() {
+        let in_conf = self.loaded.as_ref().is_some_and(|l| l.conf.targets.contains_key(selector));
+        if !in_conf && current.saved.target(selector).is_none() {
             let text = format!(
-                "Target {what} is currently not configured\nand does not exist in the config file - can't continue!\n"
+                "Target {selector} is currently not configured\nand does not exist in the config file - can't continue!\n"
             );
             return Err(EarlyExit::out(text, 1));
         }
-        Ok(UpdateScope::Name(what.to_owned()))
+        Ok(UpdateScope::Name(selector.to_owned()))
     }
 
-    fn delete(&mut self, what: &str) -> Result<i32, EarlyExit> {
+    fn delete(&mut self, selector: &str) -> Result<i32, EarlyExit> {
         self.bring(Some(NO_UNITS), |planner| {
             let mut plan = Plan::default();
             let targets = &planner.current.saved.targets;
-            let chosen: Vec<_> = match what.strip_prefix("tid=") {
-                _ if what == "ALL" => targets.iter().collect(),
+            let chosen: Vec<_> = match selector.strip_prefix("tid=") {
+                _ if selector == "ALL" => targets.iter().collect(),
                 Some(tid) => targets.iter().filter(|t| t.tid.to_string() == tid).collect(),
-                None => targets.iter().filter(|t| t.name == what).collect(),
+                None => targets.iter().filter(|t| t.name == selector).collect(),
             };
-            if chosen.is_empty() && what != "ALL" {
-                let whom =
-                    what.strip_prefix("tid=").map_or(format!("name {what}"), |tid| format!("tid {tid}"));
-                plan.remark(format!("# Target with {whom} does not exist!"));
+            if chosen.is_empty() && selector != "ALL" {
+                let description =
+                    selector.strip_prefix("tid=").map_or(format!("name {selector}"), |tid| format!("tid {tid}"));
+                plan.remark(format!("# Target with {description} does not exist!"));
             }
             chosen.into_iter().for_each(|target| planner.remove(target, &mut plan));
             plan
         })
     }
 
-    fn state(&mut self, state: &str, what: &str) -> Result<i32, EarlyExit> {
+    fn state(&mut self, state: &str, selector: &str) -> Result<i32, EarlyExit> {
         let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
-        let number = what.strip_prefix("tid=").map(str::parse::<i32>);
+        let number = selector.strip_prefix("tid=").map(str::parse::<i32>);
         if let Some(Err(_)) = number {
-            return Err(EarlyExit::err(format!("{what}: a number is right"), EINVAL));
+            return Err(EarlyExit::err(format!("{selector}: expected a number"), EINVAL));
         }
-        if current.saved.target(what).is_none() && number.is_none() && what != "ALL" {
-            let text = format!("There is no target with name \"{what}\", can't {state} it!\n");
+        if current.saved.target(selector).is_none() && number.is_none() && selector != "ALL" {
+            let text = format!("There is no target with name \"{selector}\", can't {state} it!\n");
             return Err(EarlyExit::out(text, 1));
         }
         self.bring(Some(NO_UNITS), |planner| {
@@ -360,10 +360,10 @@ impl<'a, 'b> Invocation<'a, 'b> {
             let targets = &planner.current.saved.targets;
             match &number {
                 Some(Ok(tid)) => plan.add("", vec![one(*tid, None)]),
-                _ if what == "ALL" => targets.iter().for_each(|t| plan.add("", vec![one(t.tid, None)])),
+                _ if selector == "ALL" => targets.iter().for_each(|t| plan.add("", vec![one(t.tid, None)])),
                 _ => {
-                    let named = targets.iter().find(|t| t.name == what);
-                    plan.add("", named.map(|t| one(t.tid, Some(what))).into_iter().collect());
+                    let named = targets.iter().find(|t| t.name == selector);
+                    plan.add("", named.map(|t| one(t.tid, Some(selector))).into_iter().collect());
                 }
             }
             plan

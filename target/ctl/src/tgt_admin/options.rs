@@ -87,26 +87,26 @@ impl TgtAdminOptions {
         Ok(Self::from_values(args.is_empty(), &values))
     }
 
-    fn from_values(nothing: bool, values: &[(&'static str, String)]) -> Self {
+    fn from_values(no_arguments: bool, values: &[(&'static str, String)]) -> Self {
         let get = |name: &str| values.iter().rev().find(|(n, _)| *n == name).map(|(_, v)| v.clone());
         let has = |name: &str| get(name).is_some();
         // tgt-admin's order of precedence.
-        let action = if nothing || has("help") {
+        let action = if no_arguments || has("help") {
             TgtAdminAction::Help
         } else if has("show") {
             TgtAdminAction::Show
         } else if has("execute") {
             TgtAdminAction::Execute
-        } else if let Some(what) = get("delete") {
-            TgtAdminAction::Delete(what)
-        } else if let Some(what) = get("update") {
-            TgtAdminAction::Update(what)
+        } else if let Some(selector) = get("delete") {
+            TgtAdminAction::Delete(selector)
+        } else if let Some(selector) = get("update") {
+            TgtAdminAction::Update(selector)
         } else if has("dump") {
             TgtAdminAction::Dump
-        } else if let Some(what) = get("offline") {
-            TgtAdminAction::Offline(what)
-        } else if let Some(what) = get("ready") {
-            TgtAdminAction::Ready(what)
+        } else if let Some(selector) = get("offline") {
+            TgtAdminAction::Offline(selector)
+        } else if let Some(selector) = get("ready") {
+            TgtAdminAction::Ready(selector)
         } else {
             TgtAdminAction::None
         };
@@ -160,8 +160,8 @@ This tool configures tgt targets.
       --ignore-errors		continue even if tgtadm exits with non-zero code
   -f, --force			force some operations even if the target is in use
   -p, --pretend			only print tgtadm options
-      --dump			dump current tgtd configuration (note: it has
-				passwords in it)
+      --dump			dump current tgtd configuration (note: it
+				includes passwords)
   -v, --verbose			increase verbosity (show tgtadm commands)
   -h, --help			show this help
 
@@ -179,9 +179,9 @@ pub(super) fn help_of(action: &str) -> String {
 \t\t\t\tyou have to add \"--force\" flag.\n"
         }
         "update" => {
-            "\t\t\t\tOnly what differs is changed; sessions of other units
-\t\t\t\tand targets go on. If a target is in use, and a unit
-\t\t\t\tof it or the target itself has to go for the update,
+            "\t\t\t\tOnly the differences are applied; sessions of other LUNs
+\t\t\t\tand targets continue. If a target is in use and the update
+\t\t\t\twould remove one of its LUNs or the target itself,
 \t\t\t\tyou have to add \"--force\" flag.\n"
         }
         _ => "",

@@ -88,15 +88,15 @@ impl Planner<'_> {
         if !self.conf.default_driver_given {
             plan.remark("# default-driver not defined, defaulting to iscsi.\n");
         }
-        let mut media = BackingStoreChecker::new(self.current, self.force, self.forced);
+        let mut stores = BackingStoreChecker::new(self.current, self.force, self.forced);
         let mut tids = TidAllocator::new(self);
         for target in self.conf.targets.values() {
             if self.current.saved.target(&target.name).is_some() {
                 plan.remark(format!("# Target {} already exists!", target.name));
                 continue;
             }
-            let made = self.make(target, &mut tids, &mut media, &mut known);
-            self.take(&target.name, made, &mut plan);
+            let created = self.make(target, &mut tids, &mut stores, &mut known);
+            self.take(&target.name, created, &mut plan);
         }
         plan.remark("");
         // As in tgt, a file without any target leaves the existing targets alone.
@@ -114,31 +114,31 @@ impl Planner<'_> {
         self.passwords(scope, &mut plan);
         self.remove_unlisted_targets(scope, &mut plan);
         self.global(&mut known, &mut plan);
-        let mut media = BackingStoreChecker::new(self.current, self.force, self.forced);
+        let mut stores = BackingStoreChecker::new(self.current, self.force, self.forced);
         let mut tids = TidAllocator::new(self);
         let mut moved = Vec::new();
         for target in self.conf.targets.values().filter(|t| scope.has(&t.name)) {
             let old = self.current.saved.target(&target.name);
             let steps = match old {
-                None => self.make(target, &mut tids, &mut media, &mut known),
+                None => self.make(target, &mut tids, &mut stores, &mut known),
                 Some(old) if self.current.way == ApplyMode::Stock => {
-                    self.replace(old, target, &mut tids, &mut media, &mut known)
+                    self.replace(old, target, &mut tids, &mut stores, &mut known)
                 }
                 Some(old) if target.tid.is_some_and(|tid| tid != old.tid) => {
-                    match self.replace(old, target, &mut tids, &mut media, &mut known) {
+                    match self.replace(old, target, &mut tids, &mut stores, &mut known) {
                         Ok(steps) => moved.extend(steps),
                         Err(problems) => plan.problems.extend(problems),
                     }
                     continue;
                 }
-                Some(old) => self.change(old, target, &mut media, &mut known),
+                Some(old) => self.change(old, target, &mut stores, &mut known),
             };
             self.take(&target.name, steps, &mut plan);
         }
         // Targets whose IDs change may each need the other's ID, so delete them all first.
         let (first, then): (Vec<PlanStep>, Vec<PlanStep>) =
             moved.into_iter().partition(PlanStep::removes_target);
-        plan.add("targets with another controller_tid", first.into_iter().chain(then).collect());
+        plan.add("targets whose controller_tid changes", first.into_iter().chain(then).collect());
         if plan.groups.is_empty() && plan.problems.is_empty() {
             plan.remark("# Nothing to change.");
         }
@@ -148,7 +148,7 @@ impl Planner<'_> {
     fn begin(&self, scope: &UpdateScope) -> Plan {
         let refused = self.conf.refused.iter().filter(|(name, _)| scope.has(name));
         Plan {
-            problems: refused.map(|(_, why)| why.to_string()).collect(),
+            problems: refused.map(|(_, error)| error.to_string()).collect(),
             listed: self.conf.targets.keys().filter(|name| scope.has(name)).cloned().collect(),
             ..Plan::default()
         }
@@ -166,16 +166,16 @@ impl Planner<'_> {
         &self,
         target: &TargetConf,
         tids: &mut TidAllocator,
-        media: &mut BackingStoreChecker<'_>,
+        stores: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
         let mut problems = self.password_conflicts(target);
-        problems.extend(target.stores.iter().filter_map(|store| media.problem(store)));
+        problems.extend(target.stores.iter().filter_map(|store| stores.problem(store)));
         let tid = tids.next(target).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
         if !problems.is_empty() {
             return Err(problems);
         }
-        Ok(add(self.words, target, tid, known, &media.forced))
+        Ok(add(self.words, target, tid, known, &stores.forced))
     }
 
     /// Deletes and recreates a target, because its ID changes or the daemon does not report its full state.
@@ -184,17 +184,17 @@ impl Planner<'_> {
         old: &SavedTarget,
         target: &TargetConf,
         tids: &mut TidAllocator,
-        media: &mut BackingStoreChecker<'_>,
+        stores: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
         let number = target.tid.unwrap_or(old.tid);
-        let kept = TargetConf { tid: Some(number), ..target.clone() };
-        media.spare(old);
-        let made = self.make(&kept, tids, media, known);
-        let mut problems = made.as_ref().err().cloned().unwrap_or_default();
+        let with_tid = TargetConf { tid: Some(number), ..target.clone() };
+        stores.spare(old);
+        let created = self.make(&with_tid, tids, stores, known);
+        let mut problems = created.as_ref().err().cloned().unwrap_or_default();
         problems.extend(self.in_use(old, "updated"));
-        match made {
-            Ok(made) if problems.is_empty() => {
+        match created {
+            Ok(created) if problems.is_empty() => {
                 let mut steps = vec![
                     PlanStep::remark(format!("# Removing target: {}", old.name)),
                     self.words.delete_target(old.tid, self.force),
@@ -203,7 +203,7 @@ impl Planner<'_> {
                 if self.current.way == ApplyMode::Stock {
                     steps.extend(self.recreate_exclusive_accounts(old, target));
                 }
-                steps.extend(made);
+                steps.extend(created);
                 Ok(steps)
             }
             _ => Err(problems),
@@ -219,11 +219,11 @@ impl Planner<'_> {
             |b: &SavedBindings, user: &String| b.incoming.contains(user) || b.outgoing.as_ref() == Some(user);
         let own = |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
         let logins = target.incoming.iter().chain(&target.outgoing).filter(own);
-        let anew = |l: &AccountConf| {
-            let made = self.words.new_account(&l.user, &Secret(l.password.clone()));
-            [self.words.delete_account(&l.user).at(&l.at), made.at(&l.at)]
+        let recreate = |l: &AccountConf| {
+            let created = self.words.new_account(&l.user, &Secret(l.password.clone()));
+            [self.words.delete_account(&l.user).at(&l.at), created.at(&l.at)]
         };
-        logins.flat_map(anew).collect()
+        logins.flat_map(recreate).collect()
     }
 
     /// The steps that change an existing target to match the configuration.
@@ -231,11 +231,11 @@ impl Planner<'_> {
         &self,
         old: &SavedTarget,
         target: &TargetConf,
-        media: &mut BackingStoreChecker<'_>,
+        stores: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
         if self.current.way != ApplyMode::Batch {
-            media.spare(old);
+            stores.spare(old);
         }
         let mut problems = self.password_conflicts(target);
         if !problems.is_empty() {
@@ -245,7 +245,7 @@ impl Planner<'_> {
         let diff = diff::target(self.words, old, &new);
         let opened = |lun: &u64| target.stores.iter().find(|s| s.lun == *lun);
         let opened: Vec<_> = diff.opened.iter().filter_map(opened).collect();
-        problems.extend(opened.iter().filter_map(|store| media.problem(store)));
+        problems.extend(opened.iter().filter_map(|store| stores.problem(store)));
         if diff.is_disruptive {
             problems.extend(self.in_use(old, "updated"));
         }
@@ -254,7 +254,7 @@ impl Planner<'_> {
         }
         let mut steps = diff.units;
         for store in opened {
-            steps.extend(super::create_target::unit(self.words, store, old.tid, &media.forced));
+            steps.extend(super::create_target::unit(self.words, store, old.tid, &stores.forced));
         }
         let logins = target.incoming.iter().chain(&target.outgoing);
         steps.extend(logins.filter_map(|l| known.make(self.words, l)));
@@ -262,27 +262,27 @@ impl Planner<'_> {
         Ok(steps)
     }
 
-    fn in_use(&self, target: &SavedTarget, done: &str) -> Option<String> {
+    fn in_use(&self, target: &SavedTarget, action: &str) -> Option<String> {
         let SavedTarget { tid, name, .. } = target;
         let in_use = self.current.in_use(*tid) && !self.force;
-        in_use.then(|| match done {
+        in_use.then(|| match action {
             "updated" => format!(
-                "Target with tid {tid} ({name}) is in use, it won't be updated: a unit of it or the target itself has to \
-                 go. --force does it."
+                "Target with tid {tid} ({name}) is in use, it won't be updated: the update would remove one of its LUNs or the target \
+                 itself. Use --force to update it anyway."
             ),
-            _ => format!("Target with tid {tid} ({name}) is in use, it won't be {done}."),
+            _ => format!("Target with tid {tid} ({name}) is in use, it won't be {action}."),
         })
     }
 
     /// Removes the targets that the configuration no longer lists. Targets that tgtadm created do not belong to it.
     fn remove_unlisted_targets(&self, scope: &UpdateScope, plan: &mut Plan) {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
-        let gone = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
-        for target in self.current.saved.targets.iter().filter(gone) {
+        let is_unlisted = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
+        for target in self.current.saved.targets.iter().filter(is_unlisted) {
             if self.clears || self.is_own(target) || *scope != UpdateScope::All {
                 self.remove(target, plan);
             } else {
-                plan.remark(format!("# Target {} was made by tgtadm, and stays.", target.name));
+                plan.remark(format!("# Keeping target {}, which was created with tgtadm.", target.name));
             }
         }
     }
@@ -315,7 +315,7 @@ impl Planner<'_> {
         }
         for v in &self.conf.portals {
             let Some(wanted) = portal(v) else {
-                let text = format!("{}: portal {}: an address, or address:port, is right", v.at, v.text);
+                let text = format!("{}: invalid portal {}: expected an address or address:port", v.at, v.text);
                 plan.problems.push(text);
                 continue;
             };
@@ -344,7 +344,7 @@ impl Planner<'_> {
             steps.extend(saved.discovery.outgoing.iter().map(|u| self.words.account(false, None, u, true)));
             steps.extend(account(self.words, login, None, true, known));
         }
-        plan.add("accounts for discovery", steps);
+        plan.add("discovery accounts", steps);
     }
 
     fn isns_differs(&self, name: &str, value: &str) -> bool {
@@ -370,7 +370,7 @@ impl Planner<'_> {
         for login in target.incoming.iter().chain(&target.outgoing) {
             let first = self.logins().find(|l| l.user == login.user).filter(|l| l.password != login.password);
             problems.extend(
-                first.map(|l| format!("{}: {} has another password at {}", login.at, login.user, l.at)),
+                first.map(|l| format!("{}: {} has a different password at {}", login.at, login.user, l.at)),
             );
         }
         problems
@@ -388,7 +388,7 @@ impl Planner<'_> {
         for login in users.iter().filter_map(|user| first.get(user)) {
             let old = self.current.saved.accounts.iter().find(|a| a.user == login.user);
             if old.is_some_and(|a| a.password.0 != login.password) && self.current.way != ApplyMode::Stock {
-                plan.add(format!("the password of {}", login.user), self.change_password_steps(login));
+                plan.add(format!("password of {}", login.user), self.change_password_steps(login));
             }
         }
     }
@@ -428,12 +428,12 @@ impl Planner<'_> {
         for step in &steps {
             let Some(request) = &step.request else { continue };
             if let Err(refusal) = control.apply(request, &mut backend).response {
-                let place = step.at.as_ref().map_or(String::new(), |at| format!("{at}: "));
-                bail!("{place}{refusal}\n\t{}", step.line);
+                let location = step.at.as_ref().map_or(String::new(), |at| format!("{at}: "));
+                bail!("{location}{refusal}\n\t{}", step.line);
             }
         }
-        let made = control.saved().targets.into_iter().next();
-        let mut new = made.ok_or_else(|| anyhow!("{}: {} was not made", target.at, target.name))?;
+        let created = control.saved().targets.into_iter().next();
+        let mut new = created.ok_or_else(|| anyhow!("{}: the dry run did not create {}", target.at, target.name))?;
         if !target.keys.contains_key("nop_interval") {
             new.nop_interval = old.nop_interval;
         }
@@ -465,17 +465,17 @@ struct TidAllocator {
 
 impl TidAllocator {
     fn new(planner: &Planner<'_>) -> Self {
-        let there = &planner.current.saved.targets;
+        let existing = &planner.current.saved.targets;
         let conf = planner.conf;
         // The other targets are deleted or get a different ID.
         let stays = |t: &&SavedTarget| match conf.targets.get(&t.name) {
             Some(target) => target.tid.is_none_or(|tid| tid == t.tid),
             None => !planner.is_own(t),
         };
-        let taken = there.iter().filter(stays).map(|t| (t.tid, t.name.clone())).collect();
+        let taken = existing.iter().filter(stays).map(|t| (t.tid, t.name.clone())).collect();
         let reserved = conf.targets.values().filter_map(|t| t.tid);
-        let used = there.iter().map(|t| t.tid).chain(reserved).collect();
-        TidAllocator { taken, used, last: there.iter().map(|t| t.tid).max().unwrap_or(0) }
+        let used = existing.iter().map(|t| t.tid).chain(reserved).collect();
+        TidAllocator { taken, used, last: existing.iter().map(|t| t.tid).max().unwrap_or(0) }
     }
 
     /// The target's configured ID or, as in tgt-admin, the one after the last.
@@ -485,7 +485,7 @@ impl TidAllocator {
             return match self.taken.get(&tid).filter(|owner| **owner != target.name) {
                 None => Ok(tid),
                 Some(owner) => Err(anyhow!(
-                    "{}: controller_tid {tid} is that of {owner}, which runs; {} needs another one",
+                    "{}: controller_tid {tid} is already used by the running target {owner}; choose another one for {}",
                     target.at,
                     target.name
                 )),

@@ -52,14 +52,14 @@ pub(super) struct StepBuilder {
 }
 
 impl StepBuilder {
-    fn step(&self, words: &str, mode: Mode, op: Op, payload: &str) -> PlanStep {
+    fn step(&self, arguments: &str, mode: Mode, op: Op, payload: &str) -> PlanStep {
         let mut request = MgmtRequest::new(mode, op);
         request.payload = payload.to_owned();
-        if words.starts_with("--lld iscsi ") {
+        if arguments.starts_with("--lld iscsi ") {
             request.lld = "iscsi".to_owned();
         }
         PlanStep {
-            line: format!("tgtadm -C {} {words}", self.control_port),
+            line: format!("tgtadm -C {} {arguments}", self.control_port),
             request: Some(request),
             at: None,
             create: None,
@@ -67,59 +67,59 @@ impl StepBuilder {
         }
     }
 
-    fn on_target(&self, words: &str, mode: Mode, op: Op, tid: i32, payload: &str) -> PlanStep {
-        let mut step = self.step(words, mode, op, payload);
+    fn on_target(&self, arguments: &str, mode: Mode, op: Op, tid: i32, payload: &str) -> PlanStep {
+        let mut step = self.step(arguments, mode, op, payload);
         step.request.iter_mut().for_each(|r| r.tid = tid);
         step
     }
 
     pub fn new_target(&self, tid: i32, name: &str) -> PlanStep {
-        let words = format!("--lld iscsi --op new --mode target --tid {tid} -T {name}");
-        self.on_target(&words, Mode::Target, Op::New, tid, &format!("targetname={name}"))
+        let arguments = format!("--lld iscsi --op new --mode target --tid {tid} -T {name}");
+        self.on_target(&arguments, Mode::Target, Op::New, tid, &format!("targetname={name}"))
     }
 
     /// Deletes a target. With `force`, its sessions are dropped.
     pub fn delete_target(&self, tid: i32, force: bool) -> PlanStep {
-        let words = format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
-        let mut step = self.on_target(&words, Mode::Target, Op::Delete, tid, "");
+        let arguments = format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
+        let mut step = self.on_target(&arguments, Mode::Target, Op::Delete, tid, "");
         step.request.iter_mut().for_each(|r| r.force = force);
         step
     }
 
     pub fn target_parameter(&self, tid: i32, name: &str, value: &str) -> PlanStep {
-        let words =
+        let arguments =
             format!("--lld iscsi --mode target --op update --tid {tid} --name {name} --value {value}");
-        self.on_target(&words, Mode::Target, Op::Update, tid, &format!("{name}={value}"))
+        self.on_target(&arguments, Mode::Target, Op::Update, tid, &format!("{name}={value}"))
     }
 
     pub fn target_state(&self, tid: i32, name: Option<&str>, state: &str) -> PlanStep {
         let name = name.map_or(String::new(), |n| format!(" --name=\"{n}\""));
-        let words = format!("--op update --mode target --tid={tid}{name} -n state -v {state}");
-        self.on_target(&words, Mode::Target, Op::Update, tid, &format!("state={state}"))
+        let arguments = format!("--op update --mode target --tid={tid}{name} -n state -v {state}");
+        self.on_target(&arguments, Mode::Target, Op::Update, tid, &format!("state={state}"))
     }
 
     /// Binds or unbinds an address rule, or a name rule if `by_name` is set.
     pub fn rule(&self, bind: bool, by_name: bool, tid: i32, rule: &str) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let (option, key) = if by_name { ("-Q", "initiator-name") } else { ("-I", "initiator-address") };
-        let words = format!("--lld iscsi --op {op} --mode target --tid {tid} {option} {rule}");
-        self.on_target(&words, Mode::Target, code, tid, &format!("{key}={rule}"))
+        let arguments = format!("--lld iscsi --op {op} --mode target --tid {tid} {option} {rule}");
+        self.on_target(&arguments, Mode::Target, code, tid, &format!("{key}={rule}"))
     }
 
     pub fn new_account(&self, user: &str, password: &Secret) -> PlanStep {
-        let words = format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
-        self.step(&words, Mode::Account, Op::New, &format!("user={user},password={}", password.0))
+        let arguments = format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
+        self.step(&arguments, Mode::Account, Op::New, &format!("user={user},password={}", password.0))
     }
 
     pub fn delete_account(&self, user: &str) -> PlanStep {
-        let words = format!("--lld iscsi --mode account --op delete --user={user}");
-        self.step(&words, Mode::Account, Op::Delete, &format!("user={user}"))
+        let arguments = format!("--lld iscsi --mode account --op delete --user={user}");
+        self.step(&arguments, Mode::Account, Op::Delete, &format!("user={user}"))
     }
 
     /// Binds or unbinds an account. If `tid` is `None`, the binding is for discovery.
     pub fn account(&self, bind: bool, tid: Option<i32>, user: &str, outgoing: bool) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
-        let words = match tid {
+        let arguments = match tid {
             Some(tid) => {
                 let outgoing = if outgoing { " --outgoing" } else { "" };
                 format!("--lld iscsi --mode account --op {op} --tid={tid} --user={user}{outgoing}")
@@ -130,20 +130,20 @@ impl StepBuilder {
             }
         };
         let mut step =
-            self.on_target(&words, Mode::Account, code, tid.unwrap_or(TID_ALL), &format!("user={user}"));
+            self.on_target(&arguments, Mode::Account, code, tid.unwrap_or(TID_ALL), &format!("user={user}"));
         step.request.iter_mut().for_each(|r| r.outgoing = outgoing);
         step
     }
 
     pub fn system(&self, name: &str, value: &str) -> PlanStep {
-        let words = format!("--op update --mode sys --name {name} -v {value}");
-        self.step(&words, Mode::System, Op::Update, &format!("{name}={value}"))
+        let arguments = format!("--op update --mode sys --name {name} -v {value}");
+        self.step(&arguments, Mode::System, Op::Update, &format!("{name}={value}"))
     }
 
     pub fn portal(&self, new: bool, portal: &str) -> PlanStep {
         let (op, code) = if new { ("new", Op::New) } else { ("delete", Op::Delete) };
-        let words = format!("--lld iscsi --mode portal --op {op} --params portal={portal}");
-        self.step(&words, Mode::Portal, code, &format!("portalOps portal={portal},"))
+        let arguments = format!("--lld iscsi --mode portal --op {op} --params portal={portal}");
+        self.step(&arguments, Mode::Portal, code, &format!("portalOps portal={portal},"))
     }
 
     pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> PlanStep {
@@ -154,7 +154,7 @@ impl StepBuilder {
             None => String::new(),
         };
         let medium = path.map_or(String::new(), |p| format!(" -b \"{}\"", escape_for_shell(p)));
-        let words = format!(
+        let arguments = format!(
             "--lld iscsi --op new --mode logicalunit --tid {tid} --lun {lun}{medium} {} {} {} {} {}",
             option("device-type", device_type),
             option("bstype", bs_type),
@@ -170,24 +170,24 @@ impl StepBuilder {
             ("blocksize", block_size),
         ];
         let payload: Vec<_> = pairs.iter().filter_map(|(k, v)| Some(format!("{k}={}", (**v)?))).collect();
-        let mut step = self.on_target(&words, Mode::Device, Op::New, tid, &payload.join(","));
+        let mut step = self.on_target(&arguments, Mode::Device, Op::New, tid, &payload.join(","));
         step.request.iter_mut().for_each(|r| r.lun = lun);
         step
     }
 
     pub fn delete_lun(&self, tid: i32, lun: u64) -> PlanStep {
-        let words = format!("--lld iscsi --op delete --mode logicalunit --tid {tid} --lun={lun}");
-        let mut step = self.on_target(&words, Mode::Device, Op::Delete, tid, "");
+        let arguments = format!("--lld iscsi --op delete --mode logicalunit --tid {tid} --lun={lun}");
+        let mut step = self.on_target(&arguments, Mode::Device, Op::Delete, tid, "");
         step.request.iter_mut().for_each(|r| r.lun = lun);
         step
     }
 
     /// `shown` is the parameter as tgt-admin quotes it.
     fn update_lun(&self, tid: i32, lun: u64, shown: &str, parameter: &str) -> PlanStep {
-        let words =
+        let arguments =
             format!("--lld iscsi --op update --mode logicalunit --tid {tid} --lun={lun} --params {shown}");
         let payload = format!("targetOps {parameter},");
-        let mut step = self.on_target(&words, Mode::Device, Op::Update, tid, &payload);
+        let mut step = self.on_target(&arguments, Mode::Device, Op::Update, tid, &payload);
         step.request.iter_mut().for_each(|r| r.lun = lun);
         step
     }

@@ -88,7 +88,7 @@ const USAGES: &[(&str, &[&str])] = &[
 
 /// The help for the extensions, which a stock tgtd refuses.
 fn ours(parameters: &[LunParameter]) -> String {
-    let (mut words, mut about) = (Vec::new(), Vec::new());
+    let (mut synopses, mut descriptions) = (Vec::new(), Vec::new());
     for parameter in parameters {
         if let ParameterOrigin::Plinth { help, .. } = parameter.origin {
             let value = match parameter.kind {
@@ -96,23 +96,23 @@ fn ours(parameters: &[LunParameter]) -> String {
                 ParameterKind::Number(_) | ParameterKind::Rate | ParameterKind::Bytes => "<n>",
                 ParameterKind::Text(_) | ParameterKind::Name(_) => "<text>",
             };
-            words.push(format!("{}={value}", parameter.name));
-            about.push(help);
+            synopses.push(format!("{}={value}", parameter.name));
+            descriptions.push(help);
         }
     }
-    about.dedup();
-    let (words, about) = (words.join(","), about.join(", "));
+    descriptions.dedup();
+    let (synopses, descriptions) = (synopses.join(","), descriptions.join(", "));
     format!(
         "
-Beyond tgt (a stock tgtd refuses these):
+Plinth extensions (not supported by a stock tgtd):
 --json with --op show or stat
 \tprint JSON.
 --extended with --op stat
-\tprint rates and latencies by unit and initiator.
---mode logicalunit --op update --params {words},write-cache=<on|off>
-\t{about}, switch its write cache.
+\tprint rates and latencies per LUN and initiator.
+--mode logicalunit --op update --params {synopses},write-cache=<on|off>
+\t{descriptions}, enable or disable its write cache.
 --root <dir>
-\ttalk to the daemon whose files are below <dir>.
+\tconnect to the daemon whose files are under <dir>.
 "
     )
 }

@@ -26,7 +26,7 @@ const SOCKET_PATH_MAX: usize = 107;
 pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     match request(args, terminal) {
         Ok((options, request)) => send(&options, &request, terminal),
-        Err(stop) => stop.print(terminal),
+        Err(exit) => exit.print(terminal),
     }
 }
 
@@ -58,7 +58,7 @@ fn build(options: &TgtadmOptions, mode: Mode, op: Op) -> Result<MgmtRequest, Ear
             (Op::Show, true) => format!("{} {what} show", verb::JSON),
             (Op::Stats, true) => format!("{} {what} stat", verb::JSON),
             (Op::Stats, false) => format!("{} {what}", verb::STAT_TEXT),
-            _ => return Err(EarlyExit::complaint("--json goes with show and stat, --extended with stat")),
+            _ => return Err(EarlyExit::complaint("--json requires --op show or stat, and --extended requires --op stat")),
         };
         request.mode = Mode::Plinth.to_wire();
         request.op = Op::Plinth.to_wire();
@@ -125,7 +125,7 @@ fn refused(
 ) {
     if request.mode == Mode::Plinth.to_wire() && detail.is_empty() && code == TgtError::InvalidRequest.code()
     {
-        terminal.complain("tgtadm: this daemon knows neither --json nor --extended\n");
+        terminal.complain("tgtadm: this daemon does not support --json or --extended\n");
         return;
     }
     if code == TgtError::Unknown.code() && !detail.is_empty() {
@@ -143,8 +143,8 @@ fn refused(
 
 /// Prints tgt's message and returns its exit code for when no daemon is listening.
 fn not_connected(terminal: &mut Terminal<'_>) -> i32 {
-    let why = "Transport endpoint is not connected";
-    terminal.complain(&format!("tgtadm: failed to send request hdr to tgt daemon, {why}\n"));
+    let reason = "Transport endpoint is not connected";
+    terminal.complain(&format!("tgtadm: failed to send request hdr to tgt daemon, {reason}\n"));
     Errno::NOTCONN.raw_os_error()
 }
 

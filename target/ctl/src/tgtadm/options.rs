@@ -361,8 +361,8 @@ mod tests {
         assert_eq!(integer('l', "0x10"), Ok(16));
         assert_eq!(integer('l', "010"), Ok(8));
         assert_eq!(integer('l', "18446744073709551614"), Ok(u64::MAX - 1));
-        for wrong in ["", "x", "5x", "1,2", "08", "-1", "18446744073709551615", "99999999999999999999"] {
-            assert_eq!(integer('l', wrong), Err(invalid('l', wrong)), "{wrong}");
+        for text in ["", "x", "5x", "1,2", "08", "-1", "18446744073709551615", "99999999999999999999"] {
+            assert_eq!(integer('l', text), Err(invalid('l', text)), "{text}");
         }
         assert_eq!(not_negative::<i32>('t', "-5"), Err(out_of_range('t', "-5")));
         assert_eq!(not_negative::<i32>('t', "4294967295"), Err(out_of_range('t', "4294967295")));
