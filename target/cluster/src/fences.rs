@@ -47,7 +47,7 @@ impl FenceChange {
     pub fn cluster(&self) -> &str {
         match self {
             FenceChange::Close(closed) => &closed.cluster,
-            FenceChange::Open(back) => &back.cluster,
+            FenceChange::Open(rejoined_as) => &rejoined_as.cluster,
         }
     }
 }
@@ -148,10 +148,10 @@ impl FenceTable {
                 }
                 None => FenceEntry { closed: closed.clone(), rejoined: None, versions: BTreeMap::new() },
             },
-            FenceChange::Open(back) => {
-                let known = self.entry(&back.cluster, back.node.0)?;
-                let rejoined = Some((back.incarnation.0, back.epoch.0));
-                FenceEntry { closed: known.closed.opened(back), rejoined, ..known.clone() }
+            FenceChange::Open(rejoined_as) => {
+                let known = self.entry(&rejoined_as.cluster, rejoined_as.node.0)?;
+                let rejoined = Some((rejoined_as.incarnation.0, rejoined_as.epoch.0));
+                FenceEntry { closed: known.closed.opened(rejoined_as), rejoined, ..known.clone() }
             }
         };
         let count = entry.versions.entry(self.replica).or_default();
@@ -236,16 +236,16 @@ impl FenceReplicator {
             }
             // The whole table is sent when this node joins.
             Ok(_) => {}
-            Err(error) => tracing::error!("cannot encode a fence for the other nodes: {error}"),
+            Err(error) => tracing::error!(%error, "cannot encode a fence message for the other nodes"),
         }
     }
 
-    /// Handles the start of a target whose own fences are `own`. The target receives the table before it serves a LUN.
-    pub fn target_started(&mut self, own: Vec<FencedNode>, outputs: &mut VecDeque<LedgerAction>) {
-        for closed in own {
+    /// Handles the start of a target whose own fences are `target_fences`. The target receives the table before it serves a LUN.
+    pub fn target_started(&mut self, target_fences: Vec<FencedNode>, outputs: &mut VecDeque<LedgerAction>) {
+        for closed in target_fences {
             // The target persists a fence before this table does, so after a crash it may have a later one.
             let is_later = |known: &FenceEntry| match known.rejoined {
-                Some(back) => closed.refuses(&closed.life(back)),
+                Some(rejoined_as) => closed.refuses(&closed.life(rejoined_as)),
                 None => known.closed.union(&closed) != known.closed,
             };
             if self.table.entry(&closed.cluster, closed.node).is_none_or(is_later) {
@@ -255,25 +255,30 @@ impl FenceReplicator {
         self.revision += u64::from(!self.table.entries.is_empty());
     }
 
-    /// Applies a change made by this node's target. `told` is called when all members have enforced it.
+    /// Applies a change made by this node's target. `on_result` is called when all members have enforced it.
     pub fn change(
         &mut self,
         change: &FenceChange,
-        told: Option<ResultCallback>,
+        on_result: Option<ResultCallback>,
         outputs: &mut VecDeque<LedgerAction>,
     ) {
         let Some(entry) = self.table.next_version(change) else {
-            return told.into_iter().for_each(|told| told(Ok(())));
+            return on_result.into_iter().for_each(|on_result| on_result(Ok(())));
         };
         if let Err(refusal) = self.table.merge(&entry) {
-            tracing::error!("the fence of node {} of {}: {refusal}", entry.closed.node, entry.closed.cluster);
-            return told.into_iter().for_each(|told| told(Err(refusal)));
+            tracing::error!(
+                node = entry.closed.node,
+                cluster = %entry.closed.cluster,
+                error = %refusal,
+                "cannot record a fence"
+            );
+            return on_result.into_iter().for_each(|on_result| on_result(Err(refusal)));
         }
         self.revision += 1;
         let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
         let fenced_member = is_own.then_some(NodeId(entry.closed.node));
         let request =
-            told.and_then(|told| self.request(PendingFenceChange { unconfirmed: None, fenced_member, told }));
+            on_result.and_then(|on_result| self.request(PendingFenceChange { unconfirmed: None, fenced_member, told: on_result }));
         self.send(&FenceMessage::Entry { entry, request }, outputs);
     }
 
@@ -292,9 +297,9 @@ impl FenceReplicator {
         Some(self.last_request)
     }
 
-    pub fn hear(&mut self, me: NodeId, news: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
-        match news {
-            GroupEvent::Active { life, .. } => self.own_cluster = Some(life.cluster.clone()),
+    pub fn hear(&mut self, me: NodeId, event: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
+        match event {
+            GroupEvent::Active { life: incarnation, .. } => self.own_cluster = Some(incarnation.cluster.clone()),
             GroupEvent::Members(members) => {
                 if self.members.is_empty() {
                     // A confirmation from an earlier membership of this node must not match a request of the current one.
@@ -305,7 +310,7 @@ impl FenceReplicator {
                     self.pending.values_mut().filter_map(|pending| pending.unconfirmed.as_mut())
                 {
                     // Invariant 2 covers a node that has rejoined.
-                    unconfirmed.retain(|&node| members.joined.iter().all(|life| life.node != node));
+                    unconfirmed.retain(|&node| members.joined.iter().all(|incarnation| incarnation.node != node));
                 }
                 for entry in self.table.entries.iter().filter(|_| !members.joined.is_empty()) {
                     self.send(&FenceMessage::Entry { entry: entry.clone(), request: None }, outputs);
@@ -314,7 +319,11 @@ impl FenceReplicator {
             GroupEvent::Message { from, bytes } => {
                 match bytes.strip_prefix(&[VERSION]).map(stored::from_bytes) {
                     Some(Ok(message)) => self.receive(me, *from, message),
-                    Some(Err(error)) => tracing::warn!("ignoring a fence message of node {from}: {error}"),
+                    Some(Err(error)) => tracing::warn!(
+                        node = %from,
+                        %error,
+                        "ignoring an invalid fence message"
+                    ),
                     None => {}
                 }
             }
@@ -332,7 +341,11 @@ impl FenceReplicator {
                 match self.table.merge(&entry) {
                     Ok(is_changed) => self.revision += u64::from(is_changed),
                     Err(refusal) => {
-                        return tracing::error!("cannot accept a fence from node {from}: {refusal}");
+                        return tracing::error!(
+                            node = %from,
+                            error = %refusal,
+                            "cannot accept a fence from another node"
+                        );
                     }
                 }
                 self.due.extend(request.map(|request| (self.revision, from, request)));

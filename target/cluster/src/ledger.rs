@@ -20,25 +20,25 @@ const ROUNDS_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LedgerError {
     /// The LUN already has a server, and either that server or the new one is exclusive.
-    #[error("node {0} serves it; two nodes do so at once only where both say shared=NAME")]
+    #[error("node {0} already serves this LUN; two nodes can serve it concurrently only if both use shared=NAME")]
     Taken(NodeId),
     /// A LUN cannot be forgotten while it has a server.
-    #[error("node {0} serves it")]
+    #[error("node {0} is serving this LUN")]
     InUse(NodeId),
     /// The limit on LUNs, registrations or nodes per LUN is reached.
     #[error(
-        "the cluster remembers {UNITS_MAX} units, {REGISTRATIONS_MAX} registrations and {NODES_MAX} nodes of a unit at most; \
-         `plinth unit forget` makes room"
+        "limit reached: the cluster stores at most {UNITS_MAX} LUNs, {REGISTRATIONS_MAX} registrations and {NODES_MAX} nodes per LUN; \
+         free space with `plinth unit forget`"
     )]
     Full,
     /// The table of fences is full.
     #[error("the cluster's table of fenced nodes or initiators is full")]
     Fences,
     /// The ledger has no LUN of that name.
-    #[error("the cluster has no unit of that name")]
+    #[error("the cluster has no LUN with that name")]
     Unknown,
     /// A concurrent change came first. The operation can be retried.
-    #[error("the cluster is changing; try again")]
+    #[error("the cluster state is changing; try again")]
     Again,
 }
 
@@ -147,8 +147,8 @@ impl LedgerUnit {
         self.reserver.take_if(|(id, _)| *id == node).is_some()
     }
 
-    fn unlock(&mut self, ends: impl Fn(&LedgerLock) -> bool) {
-        for lock in self.locks.extract_if(.., |lock| ends(lock)) {
+    fn unlock(&mut self, should_unlock: impl Fn(&LedgerLock) -> bool) {
+        for lock in self.locks.extract_if(.., |lock| should_unlock(lock)) {
             self.rounds.get_mut(&lock.round).into_iter().for_each(|round| round.waits.clear());
         }
     }
@@ -217,15 +217,15 @@ pub struct Ledger {
 
 impl Ledger {
     /// Builds the ledger from the state file of `me`, when none of `members` has a ledger.
-    pub fn resume(kept: PersistedLedger, era: u64, me: NodeId, members: &GroupMembers) -> Ledger {
-        let stamp = LedgerVersion { era: era.max(kept.stamp.era.saturating_add(1)), count: 0 };
+    pub fn resume(persisted: PersistedLedger, era: u64, me: NodeId, members: &GroupMembers) -> Ledger {
+        let stamp = LedgerVersion { era: era.max(persisted.stamp.era.saturating_add(1)), count: 0 };
         let unit = |(name, record)| (name, LedgerUnit { record, changed: stamp, ..LedgerUnit::default() });
         let others = members.all.iter().filter(|&&id| id != me);
         Ledger {
             stamp,
             keepers: [(me, LedgerVersion::default())].into(),
             coming: others.map(|&id| (id, (members.place, stamp))).collect(),
-            units: kept.units.into_iter().map(unit).collect(),
+            units: persisted.units.into_iter().map(unit).collect(),
             // Round numbers must not collide with those of an earlier ledger.
             round: stamp.era << 32,
         }
@@ -244,11 +244,11 @@ impl Ledger {
 
     /// The state to persist.
     pub fn kept(&self) -> PersistedLedger {
-        let remembered = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
+        let non_empty = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
         PersistedLedger {
             stamp: self.stamp,
             keepers: self.keepers.keys().chain(self.coming.keys()).copied().collect(),
-            units: remembered.map(|(name, unit)| (name.clone(), unit.record.clone())).collect(),
+            units: non_empty.map(|(name, unit)| (name.clone(), unit.record.clone())).collect(),
         }
     }
 
@@ -290,11 +290,11 @@ impl Ledger {
                 .filter_map(|unit| unit.servers.get_mut(node))
                 .for_each(|s| s.is_lost = true);
         }
-        for life in &members.joined {
+        for incarnation in &members.joined {
             // The node's earlier incarnations are fenced, or it would not have been admitted.
-            self.keepers.remove(&life.node);
-            self.dismiss(life.node, |_| true);
-            self.coming.insert(life.node, (members.place, stamp));
+            self.keepers.remove(&incarnation.node);
+            self.dismiss(incarnation.node, |_| true);
+            self.coming.insert(incarnation.node, (members.place, stamp));
         }
     }
 
@@ -303,9 +303,9 @@ impl Ledger {
         self.dismiss(node, |server| server.is_lost);
     }
 
-    fn dismiss(&mut self, node: NodeId, is_meant: fn(&ServingNode) -> bool) {
+    fn dismiss(&mut self, node: NodeId, should_remove: fn(&ServingNode) -> bool) {
         self.round = self.round.wrapping_add(1);
-        for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(is_meant)) {
+        for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(should_remove)) {
             if unit.dismiss(node) {
                 unit.number = self.round;
             }
@@ -315,13 +315,13 @@ impl Ledger {
     /// The new members that are listed in the state files of all ledger holders.
     pub fn newcomers(&self) -> JoiningMembers {
         let named = self.coming.iter().filter(|(_, (_, since))| *since <= self.durable());
-        named.map(|(&id, &(place, _))| (id, place)).collect()
+        named.map(|(&id, &(join_sequence, _))| (id, join_sequence)).collect()
     }
 
     /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
     pub fn informed(&mut self, newcomers: &JoiningMembers) {
-        for &(id, place) in newcomers {
-            if self.coming.get(&id).is_some_and(|&(joined, _)| joined == place) {
+        for &(id, join_sequence) in newcomers {
+            if self.coming.get(&id).is_some_and(|&(joined, _)| joined == join_sequence) {
                 self.coming.remove(&id);
                 self.keepers.insert(id, LedgerVersion::default());
             }
@@ -404,16 +404,16 @@ impl Ledger {
     pub fn settle(&mut self, name: &str) -> Vec<u64> {
         let durable = self.durable();
         let Some(unit) = self.units.get_mut(name) else { return Vec::new() };
-        let is_over =
+        let is_finished =
             |round: &ChangeRound| round.waits.is_empty() && round.stamp.is_none_or(|stamp| stamp <= durable);
-        let over: Vec<u64> =
-            unit.rounds.iter().filter(|(_, round)| is_over(round)).map(|(&n, _)| n).collect();
-        over.iter().for_each(|number| drop(unit.rounds.remove(number)));
+        let finished: Vec<u64> =
+            unit.rounds.iter().filter(|(_, round)| is_finished(round)).map(|(&n, _)| n).collect();
+        finished.iter().for_each(|number| drop(unit.rounds.remove(number)));
         // Do not report a LUN as empty until its empty state is durable.
         let is_idle = unit.servers.is_empty() && unit.rounds.is_empty() && unit.changed <= durable;
         if is_idle && unit.record == PersistedUnit::default() {
             self.units.remove(name);
         }
-        over
+        finished
     }
 }

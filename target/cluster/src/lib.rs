@@ -7,7 +7,7 @@
 //!          └──────────────── install, hold, abort; ClusterVerdict ◀────────────────────────┘ and every ledger holder has persisted it
 //! ```
 //!
-//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the code) is a member that has it. A *server* of a LUN
+//! The *ledger* is the replicated state. A *ledger holder* is a member that has it. A *server* of a LUN
 //! is a ledger holder that exports the LUN.
 //!
 //! Invariants (tests/world checks them, and breaks each on purpose):

@@ -72,7 +72,7 @@ impl LocalLun {
     }
 
     fn tell(&mut self, result: Result<(), LedgerError>) {
-        self.told.take().into_iter().for_each(|told| told(result));
+        self.told.take().into_iter().for_each(|on_result| on_result(result));
     }
 
     fn path(&self) -> NodePath {
@@ -95,10 +95,10 @@ impl LocalLun {
     }
 
     /// Queues for a lock's byte range. Returns true if the range is held now; otherwise [`LedgerEvent::Done`] follows.
-    fn hold(&mut self, seat: LocalLunId, lock: &LedgerLock, post: &EventSender) -> bool {
+    fn hold(&mut self, lun_id: LocalLunId, lock: &LedgerLock, event_sender: &EventSender) -> bool {
         let waker = || -> Waker {
-            let (post, round) = (Arc::clone(post), lock.round);
-            Box::new(move || post(LedgerEvent::Done(seat, round)))
+            let (event_sender, round) = (Arc::clone(event_sender), lock.round);
+            Box::new(move || event_sender(LedgerEvent::Done(lun_id, round)))
         };
         let (hold, is_held) = self.unit.hold(lock.start..lock.end, &waker);
         self.holds.insert(lock.round, hold);
@@ -117,8 +117,8 @@ enum Requester {
 impl Requester {
     fn tell(self, result: Result<(), LedgerError>) {
         match self {
-            Requester::Administrator(told) => told(result),
-            Requester::Task(answer) | Requester::Proposer(_, _, answer) => answer(match result {
+            Requester::Administrator(on_result) => on_result(result),
+            Requester::Task(on_verdict) | Requester::Proposer(_, _, on_verdict) => on_verdict(match result {
                 Ok(()) => ClusterVerdict::Agreed,
                 Err(LedgerError::Full) => ClusterVerdict::Full,
                 Err(_) => ClusterVerdict::Again,
@@ -148,12 +148,12 @@ pub(crate) struct LocalLuns {
 }
 
 impl LocalLuns {
-    pub fn new(post: EventSender) -> LocalLuns {
+    pub fn new(event_sender: EventSender) -> LocalLuns {
         let (outputs, locals, seats, sent, waiting) = Default::default();
         let me = NodeId(0);
         LocalLuns {
             me,
-            post,
+            post: event_sender,
             outputs,
             locals,
             seats,
@@ -166,24 +166,24 @@ impl LocalLuns {
         }
     }
 
-    fn send(&mut self, name: &str, op: UnitOperation, asker: Option<Requester>) -> u64 {
+    fn send(&mut self, name: &str, op: UnitOperation, requester: Option<Requester>) -> u64 {
         self.last_id += 1;
-        self.sent.extend(asker.map(|asker| (self.last_id, asker)));
+        self.sent.extend(requester.map(|requester| (self.last_id, requester)));
         self.outputs.push_back(LedgerAction::Send(
             LedgerMessage::Unit { name: name.to_owned(), id: self.last_id, op }.encode(),
         ));
         self.last_id
     }
 
-    pub fn open(&mut self, opening: OpenLunRequest, ledger: Option<&Ledger>) {
-        let OpenLunRequest { seat, name, is_shared, unit, is_served, told } = opening;
-        self.seats.insert(name.clone(), seat);
+    pub fn open(&mut self, request: OpenLunRequest, ledger: Option<&Ledger>) {
+        let OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result } = request;
+        self.seats.insert(name.clone(), lun_id);
         let mut local = LocalLun {
             name,
             is_shared,
             unit,
             is_served,
-            told: Some(told),
+            told: Some(on_result),
             stage: LocalLunState::Wanted,
             number: 0,
             proposals: 0,
@@ -195,91 +195,91 @@ impl LocalLuns {
         if ledger.is_none() {
             local.tell(Ok(()));
         }
-        self.locals.insert(seat, local);
+        self.locals.insert(lun_id, local);
         // Send the request regardless of the ledger's current state: another node's Close may be ordered before it.
-        ledger.into_iter().for_each(|_| self.request_open(seat));
+        ledger.into_iter().for_each(|_| self.request_open(lun_id));
     }
 
-    fn request_open(&mut self, seat: LocalLunId) {
-        let Some(local) = self.locals.get_mut(&seat).filter(|_| !self.awaits_fences) else { return };
+    fn request_open(&mut self, lun_id: LocalLunId) {
+        let Some(local) = self.locals.get_mut(&lun_id).filter(|_| !self.awaits_fences) else { return };
         let (name, path) = (local.name.clone(), local.path());
         (local.stage, local.said) = (LocalLunState::Asked(self.last_id + 1), Some(path.clone()));
         let op = UnitOperation::Open { is_shared: local.is_shared, path };
         self.send(&name, op, None);
     }
 
-    pub fn close(&mut self, seat: LocalLunId, told: ResultCallback) {
-        let Some(local) = self.locals.remove(&seat) else { return told(Ok(())) };
+    pub fn close(&mut self, lun_id: LocalLunId, on_result: ResultCallback) {
+        let Some(local) = self.locals.remove(&lun_id) else { return on_result(Ok(())) };
         local.is_served.store(false, Ordering::Release);
         self.seats.remove(&local.name);
         if local.stage == LocalLunState::Wanted {
-            return told(Ok(()));
+            return on_result(Ok(()));
         }
-        self.send(&local.name, UnitOperation::Close, Some(Requester::Administrator(told)));
+        self.send(&local.name, UnitOperation::Close, Some(Requester::Administrator(on_result)));
     }
 
-    pub fn forget(&mut self, name: &str, told: ResultCallback) {
+    pub fn forget(&mut self, name: &str, on_result: ResultCallback) {
         if !crate::is_name(name) {
-            return told(Err(LedgerError::Unknown));
+            return on_result(Err(LedgerError::Unknown));
         }
-        self.send(name, UnitOperation::Forget, Some(Requester::Administrator(told)));
+        self.send(name, UnitOperation::Forget, Some(Requester::Administrator(on_result)));
     }
 
-    pub fn wish(&mut self, seat: LocalLunId, wish: ClusterRequest, ledger: Option<&Ledger>) {
-        let Some(local) = self.locals.get_mut(&seat).filter(|local| local.is_server()) else {
-            if let ClusterRequest::Reserve(_, a)
-            | ClusterRequest::Keep(a)
-            | ClusterRequest::Reset(a)
-            | ClusterRequest::Clear(a)
-            | ClusterRequest::Lock(_, _, a) = wish
+    pub fn wish(&mut self, lun_id: LocalLunId, request: ClusterRequest, ledger: Option<&Ledger>) {
+        let Some(local) = self.locals.get_mut(&lun_id).filter(|local| local.is_server()) else {
+            if let ClusterRequest::Reserve(_, on_verdict)
+            | ClusterRequest::Keep(on_verdict)
+            | ClusterRequest::Reset(on_verdict)
+            | ClusterRequest::Clear(on_verdict)
+            | ClusterRequest::Lock(_, _, on_verdict) = request
             {
-                a(ClusterVerdict::Again);
+                on_verdict(ClusterVerdict::Again);
             }
             return;
         };
         let name = local.name.clone();
-        let (op, asker) = match wish {
-            ClusterRequest::Reserve(ReservationProposal { base, by, cause, registry, reserves }, answer) => {
+        let (op, requester) = match request {
+            ClusterRequest::Reserve(ReservationProposal { base, by, cause, registry, reserves }, on_verdict) => {
                 local.proposals += 1;
                 let op = UnitOperation::Change { base, cause, registry, reserver: reserves.then_some(by.0) };
-                (op, Some(Requester::Proposer(seat, by, answer)))
+                (op, Some(Requester::Proposer(lun_id, by, on_verdict)))
             }
             // Send the current settings, so that the last message carries the latest state.
-            ClusterRequest::Keep(answer) => {
-                (UnitOperation::Keep(local.unit.settings()), Some(Requester::Task(answer)))
+            ClusterRequest::Keep(on_verdict) => {
+                (UnitOperation::Keep(local.unit.settings()), Some(Requester::Task(on_verdict)))
             }
-            ClusterRequest::Reset(answer) => {
-                (UnitOperation::Reset(local.unit.settings()), Some(Requester::Task(answer)))
+            ClusterRequest::Reset(on_verdict) => {
+                (UnitOperation::Reset(local.unit.settings()), Some(Requester::Task(on_verdict)))
             }
-            ClusterRequest::Clear(answer) => (UnitOperation::Clear, Some(Requester::Task(answer))),
-            ClusterRequest::Lock(number, bytes, answer) => (
+            ClusterRequest::Clear(on_verdict) => (UnitOperation::Clear, Some(Requester::Task(on_verdict))),
+            ClusterRequest::Lock(number, bytes, on_verdict) => (
                 UnitOperation::Lock { number, start: bytes.start, end: bytes.end },
-                Some(Requester::Task(answer)),
+                Some(Requester::Task(on_verdict)),
             ),
             ClusterRequest::Unlock(number) => (UnitOperation::Unlock(number), None),
             ClusterRequest::Look => {
                 return ledger
                     .and_then(|ledger| ledger.units.get(&name))
                     .into_iter()
-                    .for_each(|u| self.look(seat, u));
+                    .for_each(|u| self.look(lun_id, u));
             }
             ClusterRequest::Cut => {
                 self.cuts += 1;
-                return self.outputs.push_back(LedgerAction::Cut(seat));
+                return self.outputs.push_back(LedgerAction::Cut(lun_id));
             }
         };
-        self.send(&name, op, asker);
+        self.send(&name, op, requester);
     }
 
-    pub fn done(&mut self, seat: LocalLunId, round: u64) {
-        if let Some(local) = self.locals.get(&seat).filter(|local| local.is_server()) {
+    pub fn done(&mut self, lun_id: LocalLunId, round: u64) {
+        if let Some(local) = self.locals.get(&lun_id).filter(|local| local.is_server()) {
             self.send(&local.name.clone(), UnitOperation::Done(round), None);
         }
     }
 
     /// Notifies the other nodes if this node's path has changed, or if the nexus that holds a RESERVE reservation is lost.
-    fn look(&mut self, seat: LocalLunId, unit: &LedgerUnit) {
-        let Some(local) = self.locals.get_mut(&seat) else { return };
+    fn look(&mut self, lun_id: LocalLunId, unit: &LedgerUnit) {
+        let Some(local) = self.locals.get_mut(&lun_id) else { return };
         let lost =
             unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.knows(NexusId(nexus)));
         let release = lost.filter(|_| local.released.replace(unit.number) != Some(unit.number));
@@ -307,21 +307,21 @@ impl LocalLuns {
             return;
         }
         let (is_own, mut by) = (from == self.me, None);
-        if let Some(asker) = is_own.then(|| self.sent.remove(&id)).flatten() {
-            if let Requester::Proposer(seat, nexus, _) = &asker {
+        if let Some(requester) = is_own.then(|| self.sent.remove(&id)).flatten() {
+            if let Requester::Proposer(lun_id, nexus, _) = &requester {
                 self.locals
-                    .get_mut(seat)
+                    .get_mut(lun_id)
                     .into_iter()
                     .for_each(|l| l.proposals = l.proposals.saturating_sub(1));
                 by = Some(*nexus);
             }
             match applied {
-                Ok(Some(round)) => drop(self.waiting.insert(round, asker)),
-                _ => asker.tell(applied.map(drop)),
+                Ok(Some(round)) => drop(self.waiting.insert(round, requester)),
+                _ => requester.tell(applied.map(drop)),
             }
         }
-        let Some(&seat) = self.seats.get(name) else { return };
-        let Some(local) = self.locals.get_mut(&seat) else { return };
+        let Some(&lun_id) = self.seats.get(name) else { return };
+        let Some(local) = self.locals.get_mut(&lun_id) else { return };
         let opens = is_own && local.stage == LocalLunState::Asked(id);
         let (Ok(Some(round)), Some(unit)) = (applied, ledger.units.get(name)) else {
             if opens {
@@ -335,11 +335,11 @@ impl LocalLuns {
         };
         if opens {
             (local.stage, local.released) = (LocalLunState::Opening(round), None);
-            let place = unit.place(self.me).filter(|_| local.is_shared).unwrap_or(0);
-            local.unit.adopt(unit.record.settings, place as u16);
+            let slot = unit.place(self.me).filter(|_| local.is_shared).unwrap_or(0);
+            local.unit.adopt(unit.record.settings, slot as u16);
             local.install(self.me, unit, None);
             for lock in unit.locks.iter().filter(|lock| !lock.is_poll()) {
-                local.hold(seat, lock, &self.post);
+                local.hold(lun_id, lock, &self.post);
             }
             if unit.servers.values().any(|server| server.is_lost) {
                 local.tell(Ok(()));
@@ -365,19 +365,19 @@ impl LocalLuns {
                 if !is_own {
                     local.unit.set_barriers();
                 }
-                // The answer goes through the event queue, so that it follows the requests for barriers.
-                return (self.post)(LedgerEvent::Done(seat, round));
+                // The reply goes through the event queue, so that it follows the requests for barriers.
+                return (self.post)(LedgerEvent::Done(lun_id, round));
             }
             UnitOperation::Lock { .. }
-                if !unit.locks.last().is_some_and(|lock| local.hold(seat, lock, &self.post)) =>
+                if !unit.locks.last().is_some_and(|lock| local.hold(lun_id, lock, &self.post)) =>
             {
                 return;
             }
             _ => None,
         };
         match victims {
-            Some(victims) => self.outputs.push_back(LedgerAction::Abort(seat, victims, round)),
-            None => self.done(seat, round),
+            Some(victims) => self.outputs.push_back(LedgerAction::Abort(lun_id, victims, round)),
+            None => self.done(lun_id, round),
         }
     }
 
@@ -390,23 +390,23 @@ impl LocalLuns {
 
     /// Ends a LUN's finished rounds, and updates the local logical unit to match the ledger.
     pub fn follow(&mut self, ledger: &mut Ledger, name: &str) {
-        let over = ledger.settle(name);
+        let finished_rounds = ledger.settle(name);
         if self.is_catching_up {
             return;
         }
-        if let Some(&seat) = self.seats.get(name) {
-            self.reconcile_local_lun(seat, ledger, &over);
+        if let Some(&lun_id) = self.seats.get(name) {
+            self.reconcile_local_lun(lun_id, ledger, &finished_rounds);
         }
-        over.iter().filter_map(|round| self.waiting.remove(round)).for_each(|asker| asker.tell(Ok(())));
+        finished_rounds.iter().filter_map(|round| self.waiting.remove(round)).for_each(|requester| requester.tell(Ok(())));
     }
 
-    fn reconcile_local_lun(&mut self, seat: LocalLunId, ledger: &Ledger, over: &[u64]) {
-        let Some(local) = self.locals.get_mut(&seat) else { return };
+    fn reconcile_local_lun(&mut self, lun_id: LocalLunId, ledger: &Ledger, finished_rounds: &[u64]) {
+        let Some(local) = self.locals.get_mut(&lun_id) else { return };
         // If the opener still waits for a reply, send the request in any case, so that it gets the refusal.
         if local.stage == LocalLunState::Wanted
             && (local.told.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
         {
-            return self.request_open(seat);
+            return self.request_open(lun_id);
         }
         let Some(unit) = ledger.units.get(&local.name).filter(|_| local.is_server()) else { return };
         if local.number != unit.number {
@@ -421,22 +421,22 @@ impl LocalLuns {
         if local.proposals == 0 && !unit.is_unsettled() {
             local.unit.settled();
         }
-        if matches!(local.stage, LocalLunState::Opening(round) if over.contains(&round)) {
+        if matches!(local.stage, LocalLunState::Opening(round) if finished_rounds.contains(&round)) {
             local.stage = LocalLunState::Served;
             local.is_served.store(true, Ordering::Release);
             local.tell(Ok(()));
         }
-        self.look(seat, unit);
+        self.look(lun_id, unit);
     }
 
     /// Stops all LUNs from responding, because other nodes may take them over.
     pub fn cut_off_all(&mut self) {
-        for (&seat, local) in &mut self.locals {
+        for (&lun_id, local) in &mut self.locals {
             local.is_served.store(false, Ordering::Release);
             local.tell(Ok(()));
             if std::mem::replace(&mut local.stage, LocalLunState::Wanted) == LocalLunState::Served {
                 self.cuts += 1;
-                self.outputs.push_back(LedgerAction::Cut(seat));
+                self.outputs.push_back(LedgerAction::Cut(lun_id));
             }
         }
     }
@@ -444,9 +444,9 @@ impl LocalLuns {
     /// Releases all locks and fails all pending requests, once the LUNs' tasks have ended.
     pub fn give_up(&mut self) {
         self.locals.values_mut().for_each(|local| (local.holds, local.proposals) = Default::default());
-        let askers = std::mem::take(&mut self.sent)
+        let requesters = std::mem::take(&mut self.sent)
             .into_values()
             .chain(std::mem::take(&mut self.waiting).into_values());
-        askers.for_each(|asker| asker.tell(Err(LedgerError::Again)));
+        requesters.for_each(|requester| requester.tell(Err(LedgerError::Again)));
     }
 }

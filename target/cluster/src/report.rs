@@ -59,7 +59,7 @@ impl UnitReport {
         let ids: Vec<NodeId> = self.unresponsive.iter().copied().map(NodeId).collect();
         (!ids.is_empty()).then(|| {
             format!(
-                "reads and writes of {} wait for an answer from {}; if none comes, run `fence_node` with its name",
+                "reads and writes on {} are waiting for a reply from {}; if a node does not reply, run `fence_node` with its name",
                 self.name,
                 nodes(&ids)
             )
@@ -115,23 +115,23 @@ impl LedgerMachine {
         let unit = |name: &String| {
             let known = ledger.and_then(|ledger| ledger.units.get(name));
             let local = locals().find(|local| local.name == *name && local.stage != LocalLunState::Served);
-            let waits = local
+            let wait_reason = local
                 .and_then(|local| ledger.map(|l| self.lun_wait_reason(l, local)).or_else(|| unknown.clone()));
-            let behind = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
-            let unstored = behind.iter().map(|id| id.0).collect();
+            let lagging = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
+            let unstored = lagging.iter().map(|id| id.0).collect();
             let is_overdue = locals().any(|l| l.name == *name && l.unit.poll_delay() >= Some(POLL_OVERDUE));
             let unresponsive =
                 known.filter(|_| is_overdue).map(|unit| self.unresponsive(unit)).unwrap_or_default();
             UnitReport {
                 unstored,
-                waits,
+                waits: wait_reason,
                 unresponsive,
                 ..unit_report(name, known.unwrap_or(&LedgerUnit::default()))
             }
         };
         LedgerReport {
             units: names.into_iter().map(unit).collect(),
-            can_accept: self.stay.finding().is_some_and(|finding| !finding.is_certain()),
+            can_accept: self.stay.finding().is_some_and(|comparison| !comparison.is_certain()),
             keepers: ledger.into_iter().flat_map(|ledger| ledger.keepers.keys().map(|id| id.0)).collect(),
             fence_unconfirmed: self.fences.unconfirmed().iter().map(|id| id.0).collect(),
             unknown,
@@ -150,33 +150,33 @@ impl LedgerMachine {
     }
 
     fn no_ledger_reason(&self) -> String {
-        let advice = "`plinth unit accept` continues without the reservations and fences that only that node has stored";
+        let advice = "`plinth unit accept` continues without the reservations and fences that are stored only there";
         match self.stay.finding() {
-            _ if self.stay.members.is_none() => "this node is not in its cluster".into(),
-            Some(finding) if !finding.absent.is_empty() => {
-                format!("{} may have later reservations, and is waited for; {advice}", nodes(&finding.absent))
+            _ if self.stay.members.is_none() => "this node is not a cluster member".into(),
+            Some(comparison) if !comparison.absent.is_empty() => {
+                format!("waiting for {}, which may have newer reservations; {advice}", nodes(&comparison.absent))
             }
-            Some(finding) if !finding.damaged.is_empty() => {
+            Some(comparison) if !comparison.damaged.is_empty() => {
                 format!(
-                    "the file of {} is damaged, and may have had later reservations; {advice}",
-                    nodes(&finding.damaged)
+                    "the state file on {} is corrupt and may have held newer reservations; {advice}",
+                    nodes(&comparison.damaged)
                 )
             }
             Some(_) if !self.stay.feared.is_empty() => {
-                format!("the fencing of {} is waited for", nodes(&self.stay.feared))
+                format!("waiting for {} to be fenced", nodes(&self.stay.feared))
             }
-            _ => "the other nodes have not told this one yet".into(),
+            _ => "the other nodes have not sent the state to this node yet".into(),
         }
     }
 
     fn lun_wait_reason(&self, ledger: &Ledger, local: &LocalLun) -> String {
         let servers = ledger.units.get(&local.name).into_iter().flat_map(|unit| &unit.servers);
-        let lost: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
+        let failed: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
             (LocalLunState::Wanted, Err(refusal)) => refusal.to_string(),
-            _ if !self.fences.is_enforced() => "this node has not stored the list of fenced nodes yet".into(),
-            _ if !lost.is_empty() => format!("the fencing of {} is waited for", nodes(lost)),
-            _ => "the other nodes have not agreed, or not stored it yet".into(),
+            _ if !self.fences.is_enforced() => "this node has not persisted the list of fenced nodes yet".into(),
+            _ if !failed.is_empty() => format!("waiting for {} to be fenced", nodes(failed)),
+            _ => "the other nodes have not acknowledged or persisted the change yet".into(),
         }
     }
 }

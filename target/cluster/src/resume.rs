@@ -20,14 +20,14 @@ pub struct StateFileComparison {
 impl StateFileComparison {
     /// Compares `files`. Returns `None` if there are no members.
     pub fn of(files: &BTreeMap<NodeId, LedgerFileStatus>) -> Option<StateFileComparison> {
-        let rank = |have: &LedgerFileStatus| match have {
+        let rank = |status: &LedgerFileStatus| match status {
             LedgerFileStatus::Damaged => None,
             LedgerFileStatus::Missing(_) => Some(None),
             LedgerFileStatus::Whole(stamp, _) => Some(Some(*stamp)),
         };
-        let (&latest, have) = files.iter().rev().max_by_key(|(_, have)| rank(have))?;
-        let mut needed: BTreeSet<NodeId> = match have {
-            LedgerFileStatus::Whole(_, keepers) => keepers.clone(),
+        let (&latest, status) = files.iter().rev().max_by_key(|(_, status)| rank(status))?;
+        let mut needed: BTreeSet<NodeId> = match status {
+            LedgerFileStatus::Whole(_, holders) => holders.clone(),
             LedgerFileStatus::Missing(_) | LedgerFileStatus::Damaged => files.keys().copied().collect(),
         };
         // A listed node that has lost its file may have admitted any node.
@@ -62,13 +62,13 @@ mod tests {
         of.iter().copied().map(NodeId).collect()
     }
 
-    fn whole(count: u64, keepers: &[u32]) -> LedgerFileStatus {
-        LedgerFileStatus::Whole(LedgerVersion { era: 1, count }, ids(keepers))
+    fn whole(count: u64, holders: &[u32]) -> LedgerFileStatus {
+        LedgerFileStatus::Whole(LedgerVersion { era: 1, count }, ids(holders))
     }
 
     #[track_caller]
     fn finds(files: &[(u32, LedgerFileStatus)], latest: u32, absent: &[u32], damaged: &[u32]) {
-        let files = files.iter().map(|(id, have)| (NodeId(*id), have.clone())).collect();
+        let files = files.iter().map(|(id, status)| (NodeId(*id), status.clone())).collect();
         let expected =
             StateFileComparison { latest: NodeId(latest), absent: ids(absent), damaged: ids(damaged) };
         assert_eq!(StateFileComparison::of(&files), Some(expected));

@@ -110,8 +110,8 @@ pub(crate) struct MembershipState {
 impl MembershipState {
     /// Compares the members' state files. `None` unless all members have reported that they have no ledger.
     pub fn finding(&self) -> Option<StateFileComparison> {
-        let are_all = self.members.as_ref()?.all.iter().all(|id| self.files.contains_key(id));
-        StateFileComparison::of(&self.files).filter(|_| are_all && self.ledger.is_none())
+        let all_reported = self.members.as_ref()?.all.iter().all(|id| self.files.contains_key(id));
+        StateFileComparison::of(&self.files).filter(|_| all_reported && self.ledger.is_none())
     }
 }
 
@@ -130,10 +130,10 @@ pub struct LedgerMachine {
 
 impl LedgerMachine {
     /// Creates a node that is not in the group yet, from the state that it found on disk.
-    pub fn new(file: LedgerFile, fences: FenceTable, post: EventSender) -> LedgerMachine {
+    pub fn new(file: LedgerFile, fences: FenceTable, event_sender: EventSender) -> LedgerMachine {
         let (configured, stay) = Default::default();
         let me = NodeId(0);
-        let (servers, fences) = (LocalLuns::new(post), FenceReplicator::new(fences));
+        let (servers, fences) = (LocalLuns::new(event_sender), FenceReplicator::new(fences));
         LedgerMachine { me, configured, file, is_storing: false, stay, ending: None, servers, fences }
     }
 
@@ -166,27 +166,27 @@ impl LedgerMachine {
         self.servers.awaits_fences = !self.fences.is_enforced();
         let ledger = self.stay.ledger.as_ref();
         match event {
-            LedgerEvent::Fence(change, told) => self.fences.change(&change, told, &mut self.servers.outputs),
+            LedgerEvent::Fence(change, on_result) => self.fences.change(&change, on_result, &mut self.servers.outputs),
             LedgerEvent::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
             LedgerEvent::Enforced => {
                 self.fences.enforced();
                 self.servers.awaits_fences = !self.fences.is_enforced();
                 self.stay.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
             }
-            LedgerEvent::News(news) => self.hear(news),
+            LedgerEvent::News(group_event) => self.hear(group_event),
             LedgerEvent::Stored => {
                 self.is_storing = false;
                 if let Some(stamp) = self.stay.written {
                     self.send(&LedgerMessage::Stored(stamp));
                 }
             }
-            LedgerEvent::Open(opening) => self.servers.open(opening, ledger),
-            LedgerEvent::Close(seat, told) => self.servers.close(seat, told),
-            LedgerEvent::Wish(seat, wish) => self.servers.wish(seat, wish, ledger),
-            LedgerEvent::Done(seat, round) => self.servers.done(seat, round),
+            LedgerEvent::Open(request) => self.servers.open(request, ledger),
+            LedgerEvent::Close(lun_id, on_result) => self.servers.close(lun_id, on_result),
+            LedgerEvent::Wish(lun_id, request) => self.servers.wish(lun_id, request, ledger),
+            LedgerEvent::Done(lun_id, round) => self.servers.done(lun_id, round),
             LedgerEvent::Cut => self.servers.cuts = self.servers.cuts.saturating_sub(1),
-            LedgerEvent::Forget(name, told) if ledger.is_some() => self.servers.forget(&name, told),
-            LedgerEvent::Forget(_, told) => told(Err(LedgerError::Again)),
+            LedgerEvent::Forget(name, on_result) if ledger.is_some() => self.servers.forget(&name, on_result),
+            LedgerEvent::Forget(_, on_result) => on_result(Err(LedgerError::Again)),
             LedgerEvent::Accept => {
                 if let (Some(members), Some(_)) = (&self.stay.members, self.stay.finding()) {
                     self.send(&LedgerMessage::Accept { place: members.place });
@@ -202,21 +202,21 @@ impl LedgerMachine {
         self.tend();
     }
 
-    fn give_up(&mut self, then: LedgerAction) {
+    fn give_up(&mut self, final_action: LedgerAction) {
         self.stay = MembershipState::default();
         self.fences.left();
         self.outputs().retain(|output| !matches!(output, LedgerAction::Send(_)));
         self.servers.cut_off_all();
         if self.ending != Some(LedgerAction::Part) {
-            self.ending = Some(then);
+            self.ending = Some(final_action);
         }
     }
 
-    fn hear(&mut self, news: GroupEvent) {
+    fn hear(&mut self, event: GroupEvent) {
         if self.ending.is_none() {
-            self.fences.hear(self.me, &news, &mut self.servers.outputs);
+            self.fences.hear(self.me, &event, &mut self.servers.outputs);
         }
-        match &news {
+        match &event {
             GroupEvent::Evicted { .. } => return self.give_up(LedgerAction::Released),
             GroupEvent::Ended { .. } => return self.give_up(LedgerAction::Part),
             _ if self.ending.is_some() => return,
@@ -224,29 +224,29 @@ impl LedgerMachine {
             GroupEvent::Suspended => return,
             GroupEvent::Members(members) => {
                 let stay = &mut self.stay;
-                stay.feared = members.feared.iter().map(|life| life.node).collect();
+                stay.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
                 (stay.files, stay.has_sent_initial_state, stay.is_accepted) = Default::default();
                 stay.transfer.take_if(|transfer| members.left.contains(&transfer.from));
                 stay.members = Some(members.clone());
             }
-            GroupEvent::Harmless(life) => drop(self.stay.feared.remove(&life.node)),
+            GroupEvent::Harmless(incarnation) => drop(self.stay.feared.remove(&incarnation.node)),
             GroupEvent::Message { bytes, .. } if is_fence_message(bytes) => return,
             GroupEvent::Message { .. } => {}
         }
-        if self.stay.ledger.is_some() { self.enter(&news) } else { self.on_event_without_ledger(news) }
+        if self.stay.ledger.is_some() { self.enter(&event) } else { self.on_event_without_ledger(event) }
     }
 
-    fn on_event_without_ledger(&mut self, news: GroupEvent) {
+    fn on_event_without_ledger(&mut self, event: GroupEvent) {
         let (me, stay) = (self.me, &mut self.stay);
-        let now = stay.members.as_ref().map(|members| members.place);
+        let current_sequence = stay.members.as_ref().map(|members| members.place);
         let mut weight = EVENT_BYTES_MIN;
-        if let GroupEvent::Message { from, bytes } = &news {
+        if let GroupEvent::Message { from, bytes } = &event {
             weight += bytes.len();
             match decode(*from, bytes) {
-                Some(LedgerMessage::Hello { place, have }) if now == Some(place) => {
+                Some(LedgerMessage::Hello { place, have }) if current_sequence == Some(place) => {
                     drop(stay.files.insert(*from, have));
                 }
-                Some(LedgerMessage::Accept { place }) if now == Some(place) => stay.is_accepted = true,
+                Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => stay.is_accepted = true,
                 Some(LedgerMessage::Offer(to)) => {
                     let transfer =
                         LedgerTransfer { from: *from, bytes: Vec::new(), since: Vec::new(), weight: 0 };
@@ -257,7 +257,7 @@ impl LedgerMachine {
             }
         }
         if let Some(transfer) = &mut stay.transfer {
-            transfer.since.push(news);
+            transfer.since.push(event);
             transfer.weight += weight;
         }
     }
@@ -271,12 +271,12 @@ impl LedgerMachine {
         let Some(newcomers) = last else { return };
         let Some(transfer) = self.stay.transfer.take() else { return };
         let Some(ledger) = Ledger::decode(&transfer.bytes) else {
-            tracing::error!("what node {from} remembers of the cluster's units makes no sense");
+            tracing::error!(node = %from, "received invalid clustered LUN state; leaving the group");
             return self.give_up(LedgerAction::Part);
         };
         self.stay.ledger = Some(ledger);
         self.servers.is_catching_up = true;
-        transfer.since.iter().for_each(|news| self.enter(news));
+        transfer.since.iter().for_each(|event| self.enter(event));
         self.servers.is_catching_up = false;
         let Some(ledger) = &mut self.stay.ledger else { return };
         ledger.informed(&newcomers);
@@ -289,11 +289,11 @@ impl LedgerMachine {
     }
 
     /// Applies a group event to the ledger.
-    fn enter(&mut self, news: &GroupEvent) {
+    fn enter(&mut self, event: &GroupEvent) {
         let Some(ledger) = &mut self.stay.ledger else { return };
-        match news {
+        match event {
             GroupEvent::Members(members) => ledger.regroup(members),
-            GroupEvent::Harmless(life) => ledger.harmless(life.node),
+            GroupEvent::Harmless(incarnation) => ledger.harmless(incarnation.node),
             GroupEvent::Message { from, bytes } => match decode(*from, bytes) {
                 Some(LedgerMessage::Unit { name, id, op }) => {
                     return self.apply_ledger_op(*from, &name, id, &op);
@@ -321,8 +321,8 @@ impl LedgerMachine {
     }
 
     fn hand_on(&mut self, to: JoiningMembers) {
-        let all = self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
-        let mut parts: Vec<&[u8]> = all.chunks(PART_BYTES).collect();
+        let encoded = self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
+        let mut parts: Vec<&[u8]> = encoded.chunks(PART_BYTES).collect();
         let last = parts.pop().unwrap_or_default();
         parts
             .into_iter()
@@ -333,7 +333,9 @@ impl LedgerMachine {
     /// Starts whatever work the last event has made possible.
     fn tend(&mut self) {
         if self.stay.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
-            tracing::error!("too much happens to the cluster's units while this node is told of them");
+            tracing::error!(
+                "too many changes arrived during the transfer of the clustered LUN state; leaving the group"
+            );
             self.give_up(LedgerAction::Part);
         }
         if self.servers.cuts == 0
@@ -352,10 +354,10 @@ impl LedgerMachine {
         let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
         let may_store = self.stay.written.is_some() || self.fences.is_enforced();
         if may_store && !self.is_storing && self.stay.written != Some(ledger.stamp) {
-            let kept = ledger.kept();
+            let persisted = ledger.kept();
             (self.is_storing, self.stay.written, self.file) =
-                (true, Some(kept.stamp), LedgerFile::Whole(kept.clone()));
-            self.outputs().push_back(LedgerAction::Store(kept));
+                (true, Some(persisted.stamp), LedgerFile::Whole(persisted.clone()));
+            self.outputs().push_back(LedgerAction::Store(persisted));
         }
         if !newcomers.is_empty() {
             self.stay.is_offering_ledger = true;
@@ -373,7 +375,7 @@ impl LedgerMachine {
         let have = match &self.file {
             LedgerFile::Missing => LedgerFileStatus::Missing(self.configured.clone()),
             LedgerFile::Damaged => LedgerFileStatus::Damaged,
-            LedgerFile::Whole(kept) => LedgerFileStatus::Whole(kept.stamp, kept.keepers.clone()),
+            LedgerFile::Whole(persisted) => LedgerFileStatus::Whole(persisted.stamp, persisted.keepers.clone()),
         };
         self.send(&LedgerMessage::Hello { place: members.place, have });
         self.stay.has_sent_initial_state = true;
@@ -381,21 +383,21 @@ impl LedgerMachine {
 
     fn resume(&mut self) {
         let stay = &mut self.stay;
-        let (Some(finding), Some(members)) = (stay.finding(), &stay.members) else { return };
+        let (Some(comparison), Some(members)) = (stay.finding(), &stay.members) else { return };
         // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
-        if finding.latest != self.me || !stay.feared.is_empty() || !(finding.is_certain() || stay.is_accepted)
+        if comparison.latest != self.me || !stay.feared.is_empty() || !(comparison.is_certain() || stay.is_accepted)
         {
             return;
         }
-        if !finding.is_certain() {
+        if !comparison.is_certain() {
             tracing::warn!(
-                "reservations of the cluster's units are as this node stored them last, by an administrator's word"
+                "using this node's last persisted reservations for the clustered LUNs, as accepted by an administrator"
             );
         }
-        let kept =
-            if let LedgerFile::Whole(kept) = &self.file { kept.clone() } else { PersistedLedger::default() };
+        let persisted =
+            if let LedgerFile::Whole(persisted) = &self.file { persisted.clone() } else { PersistedLedger::default() };
         // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
-        let ledger = stay.ledger.insert(Ledger::resume(kept, stay.epoch, self.me, members));
+        let ledger = stay.ledger.insert(Ledger::resume(persisted, stay.epoch, self.me, members));
         stay.transfer = None;
         self.servers.reconcile_all_luns(ledger);
     }
@@ -404,7 +406,7 @@ impl LedgerMachine {
 fn decode(from: NodeId, bytes: &[u8]) -> Option<LedgerMessage> {
     let message = LedgerMessage::decode(bytes);
     if message.is_none() {
-        tracing::warn!("node {from} says something of the cluster's units that this release does not know");
+        tracing::warn!(node = %from, "ignoring a clustered LUN message that this release cannot decode");
     }
     message
 }

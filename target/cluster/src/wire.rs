@@ -34,10 +34,10 @@ pub struct LedgerVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidUnit {
     /// The LUN's name is invalid.
-    #[error("no unit is called so")]
+    #[error("invalid LUN name")]
     Name,
     /// It lists too many nodes or portal groups.
-    #[error("more ports than a unit has")]
+    #[error("too many nodes or portal groups")]
     TooManyPorts,
     /// Its reservations are inconsistent.
     #[error(transparent)]
@@ -48,10 +48,10 @@ pub enum InvalidUnit {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLedger {
     /// The number of nodes or LUNs is out of range.
-    #[error("it names no node, too many nodes or too many units")]
+    #[error("it lists no nodes, too many nodes or too many LUNs")]
     Size,
     /// The state of the named LUN is invalid.
-    #[error("unit {0:?}: {1}")]
+    #[error("LUN {0:?}: {1}")]
     Unit(String, InvalidUnit),
 }
 
@@ -195,7 +195,7 @@ impl UnitOperation {
 pub(crate) fn serialize(value: &impl Serialize, prefix: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, prefix).unwrap_or_else(|error| {
         debug_assert!(false, "postcard accepts numbers, strings and lists of known length: {error}");
-        tracing::error!("cannot serialize the state of the cluster's LUNs: {error}");
+        tracing::error!(%error, "cannot serialize the clustered LUN state");
         Vec::new()
     })
 }

@@ -42,14 +42,17 @@ impl FenceStore {
 
     /// The persisted table. `None` if the file is corrupt, which is logged.
     pub fn read(&self) -> Option<FenceTable> {
-        let corrupt = |path: &Path| format!("{}: it has too many or invalid entries", path.display());
+        let corrupt = |path: &Path| format!("{}: the table has too many entries, or invalid ones", path.display());
         let problem = match state::read::<FenceTable>(&self.path) {
             Ok(None) => return Some(FenceStore::empty()),
             Ok(Some(table)) if table.is_valid() => return Some(table),
             Ok(Some(_)) => corrupt(&self.path),
             Err(error) => error.to_string(),
         };
-        tracing::error!("{problem}; the fenced nodes are taken from the other members");
+        tracing::error!(
+            error = %problem,
+            "cannot read the table of fenced nodes; getting it from the other members"
+        );
         None
     }
 

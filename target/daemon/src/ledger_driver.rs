@@ -66,7 +66,7 @@ pub trait LedgerCluster: Send + Sync {
 /// A membership in a group. See [`ha_node::group`].
 pub trait LedgerGroupMember: Send + Sync {
     /// The next group event, or `None` on timeout.
-    fn next(&self, patience: Duration) -> Option<GroupEvent>;
+    fn next(&self, timeout: Duration) -> Option<GroupEvent>;
     /// Sends a message to all members, waiting for queue space if necessary.
     fn send(&self, message: &[u8], limit: Duration) -> Result<(), GroupSendError>;
     /// Reports that everything has been released after an eviction.
@@ -87,7 +87,7 @@ pub(crate) enum LunOperation {
     Cut,
 }
 
-/// A guard that reports an order as finished when its last holder drops it.
+/// A guard that reports an operation as finished when its last holder drops it.
 pub(crate) struct CompletionGuard(Sender<DriverInput>, Mutex<Option<LedgerEvent>>);
 
 impl Drop for CompletionGuard {
@@ -98,7 +98,7 @@ impl Drop for CompletionGuard {
     }
 }
 
-/// Passes orders for one LUN to the engine.
+/// Passes operations for one LUN to the engine.
 pub(crate) type OperationSink = Box<dyn Fn(LunOperation, Arc<CompletionGuard>) + Send>;
 
 enum DriverInput {
@@ -145,7 +145,7 @@ pub struct LedgerStore {
 
 impl fmt::Debug for LedgerStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Keeper({})", self.path.display())
+        write!(f, "LedgerStore({})", self.path.display())
     }
 }
 
@@ -186,7 +186,7 @@ impl LedgerStore {
             return Ok(None);
         }
         self.came()?;
-        let (tell, confirmation) = sync_channel(1);
+        let (result_tx, confirmation) = sync_channel(1);
         let must_wait = if self.cluster.name().as_deref() == Some(change.cluster()) {
             // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
             self.is_used() && self.may_act()
@@ -194,8 +194,8 @@ impl LedgerStore {
             self.is_used() || self.cluster.has_failover_target()
         };
         // The requester may have timed out.
-        let told: ResultCallback = Box::new(move |result| tell.send(result).unwrap_or_default());
-        put(&self.inbox, DriverInput::Event(LedgerEvent::Fence(change, must_wait.then_some(told))));
+        let on_result: ResultCallback = Box::new(move |result| result_tx.send(result).unwrap_or_default());
+        put(&self.inbox, DriverInput::Event(LedgerEvent::Fence(change, must_wait.then_some(on_result))));
         Ok(must_wait.then_some(confirmation))
     }
 
@@ -209,7 +209,7 @@ impl LedgerStore {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(refusal)) => UnconfirmedReason::Refused(refusal),
             Err(_) => match self.report() {
-                Some(LedgerReport { unknown: Some(why), .. }) => UnconfirmedReason::StateUnknown(why),
+                Some(LedgerReport { unknown: Some(cause), .. }) => UnconfirmedReason::StateUnknown(cause),
                 Some(report) if !report.fence_unconfirmed.is_empty() => {
                     UnconfirmedReason::Members(report.fence_unconfirmed)
                 }
@@ -222,8 +222,8 @@ impl LedgerStore {
     /// Reports that the node has joined its cluster or is joining it, and starts the thread if necessary.
     pub fn came(self: &Arc<Self>) -> Result<(), LedgerStoreError> {
         if let Some(inputs) = lock(&self.inputs).take() {
-            let keeper = Arc::clone(self);
-            spawn("units", move || LedgerDriver::new(keeper).run(&inputs))?;
+            let ledger = Arc::clone(self);
+            spawn("units", move || LedgerDriver::new(ledger).run(&inputs))?;
         }
         put(&self.inbox, DriverInput::Came);
         Ok(())
@@ -234,9 +234,9 @@ impl LedgerStore {
         if lock(&self.inputs).is_some() {
             return None;
         }
-        let (tell, told) = sync_channel(1);
-        put(&self.inbox, DriverInput::Report(tell));
-        told.recv_timeout(CLUSTER_REPLY_TIMEOUT).ok()
+        let (result_tx, result_rx) = sync_channel(1);
+        put(&self.inbox, DriverInput::Report(result_tx));
+        result_rx.recv_timeout(CLUSTER_REPLY_TIMEOUT).ok()
     }
 
     /// Makes the cluster use the latest state file among the present nodes, and waits until that takes effect.
@@ -248,9 +248,9 @@ impl LedgerStore {
         }
         put(&self.inbox, DriverInput::Event(LedgerEvent::Accept));
         let began = Instant::now();
-        while let Some(why) = report()?.unknown {
+        while let Some(cause) = report()?.unknown {
             if began.elapsed() > CLUSTER_REPLY_TIMEOUT {
-                return Err(LedgerStoreError::AcceptPending(why));
+                return Err(LedgerStoreError::AcceptPending(cause));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -259,10 +259,10 @@ impl LedgerStore {
 
     /// Deletes the cluster's state for a LUN that no node serves.
     pub fn forget(&self, name: &str) -> Result<(), LedgerStoreError> {
-        if let Some(why) = self.report().ok_or(LedgerStoreError::NoCluster)?.unknown {
-            return Err(LedgerStoreError::StateUnknown(why));
+        if let Some(cause) = self.report().ok_or(LedgerStoreError::NoCluster)?.unknown {
+            return Err(LedgerStoreError::StateUnknown(cause));
         }
-        match self.ask(|told| DriverInput::Event(LedgerEvent::Forget(name.to_owned(), told))) {
+        match self.ask(|on_result| DriverInput::Event(LedgerEvent::Forget(name.to_owned(), on_result))) {
             Some(result) => {
                 result.map_err(|refusal| LedgerStoreError::ForgetRefused(name.to_owned(), refusal))
             }
@@ -272,12 +272,12 @@ impl LedgerStore {
 
     /// Sends a request and waits for its result, or returns `None` if there is none yet. Does not wait without quorum.
     fn ask(&self, input: impl FnOnce(ResultCallback) -> DriverInput) -> Option<Result<(), LedgerError>> {
-        let (tell, told) = sync_channel(1);
+        let (result_tx, result_rx) = sync_channel(1);
         // The requester may have timed out.
-        put(&self.inbox, input(Box::new(move |result| tell.send(result).unwrap_or_default())));
-        let is_in = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
-        told.recv_timeout(
-            CLUSTER_REPLY_TIMEOUT * u32::from(is_in && !self.is_lease_lost.load(Ordering::Acquire)),
+        put(&self.inbox, input(Box::new(move |result| result_tx.send(result).unwrap_or_default())));
+        let is_member = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
+        result_rx.recv_timeout(
+            CLUSTER_REPLY_TIMEOUT * u32::from(is_member && !self.is_lease_lost.load(Ordering::Acquire)),
         )
         .ok()
     }
@@ -298,12 +298,12 @@ impl LedgerStore {
         !lock(&self.names).is_empty()
     }
 
-    /// Registers a new LUN, locally named `own`, as the clustered LUN `name`. If the cluster can decide immediately, the LUN is
+    /// Registers a new LUN, locally named `local_name`, as the clustered LUN `name`. If the cluster can decide immediately, the LUN is
     /// served or refused on return. Otherwise its commands wait.
     pub(crate) fn tie(
         self: &Arc<Self>,
         (name, is_shared): (&str, bool),
-        (unit, own): (&Arc<LogicalUnit>, String),
+        (unit, local_name): (&Arc<LogicalUnit>, String),
         engine: OperationSink,
     ) -> Result<LunRegistration, LedgerStoreError> {
         if !self.cluster.is_configured() {
@@ -314,19 +314,19 @@ impl LedgerStore {
             std::collections::btree_map::Entry::Occupied(other) => {
                 return Err(LedgerStoreError::NameInUse(other.get().clone()));
             }
-            std::collections::btree_map::Entry::Vacant(place) => place.insert(own),
+            std::collections::btree_map::Entry::Vacant(slot) => slot.insert(local_name),
         };
-        let (seat, is_served) =
+        let (lun_id, is_served) =
             (LocalLunId(self.seats.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
-        let link = || LedgerLink { keeper: Arc::clone(self), seat, is_served: Arc::clone(&is_served) };
+        let link = || LedgerLink { keeper: Arc::clone(self), seat: lun_id, is_served: Arc::clone(&is_served) };
         unit.tie(Box::new(link()), is_shared);
-        let tied = LunRegistration { link: link(), name: name.to_owned() };
+        let registration = LunRegistration { link: link(), name: name.to_owned() };
         let (name, unit) = (name.to_owned(), Arc::clone(unit));
-        match self.ask(|told| {
-            DriverInput::Open(OpenLunRequest { seat, name, is_shared, unit, is_served, told }, engine)
+        match self.ask(|on_result| {
+            DriverInput::Open(OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result }, engine)
         }) {
             Some(Err(refusal)) => Err(LedgerStoreError::OpenRefused(refusal)),
-            Some(Ok(())) | None => Ok(tied),
+            Some(Ok(())) | None => Ok(registration),
         }
     }
 }
@@ -348,8 +348,8 @@ impl scsi::cluster::LunCluster for LedgerLink {
         reactor::clock::now()
     }
 
-    fn ask(&self, wish: ClusterRequest) {
-        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::Wish(self.seat, wish)));
+    fn ask(&self, request: ClusterRequest) {
+        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::Wish(self.seat, request)));
     }
 }
 
@@ -368,10 +368,10 @@ impl LunRegistration {
 
 impl Drop for LunRegistration {
     fn drop(&mut self) {
-        let LedgerLink { keeper, seat, .. } = &self.link;
+        let LedgerLink { keeper: ledger, seat: lun_id, .. } = &self.link;
         // If no reply comes, the other nodes either get the message later or see this node fail.
-        keeper.ask(|told| DriverInput::Event(LedgerEvent::Close(*seat, told)));
-        lock(&keeper.names).remove(&self.name);
+        ledger.ask(|on_result| DriverInput::Event(LedgerEvent::Close(*lun_id, on_result)));
+        lock(&ledger.names).remove(&self.name);
     }
 }
 
@@ -404,33 +404,36 @@ struct LedgerDriver {
 }
 
 impl LedgerDriver {
-    fn new(keeper: Arc<LedgerStore>) -> LedgerDriver {
-        let read = state::read::<PersistedLedger>(&keeper.path).map_err(|e| e.to_string());
-        let check = |kept: PersistedLedger| {
-            kept.check().map(|()| kept).map_err(|why| format!("{}: {why}", keeper.path.display()))
+    fn new(ledger: Arc<LedgerStore>) -> LedgerDriver {
+        let read = state::read::<PersistedLedger>(&ledger.path).map_err(|e| e.to_string());
+        let check = |persisted: PersistedLedger| {
+            persisted.check().map(|()| persisted).map_err(|cause| format!("{}: {cause}", ledger.path.display()))
         };
-        let file = match read.and_then(|kept| kept.map(check).transpose()) {
-            Ok(kept) => kept.map_or(LedgerFile::Missing, LedgerFile::Whole),
-            Err(why) => {
-                tracing::error!("{why}; what the cluster's units remember is taken from other nodes");
+        let file = match read.and_then(|persisted| persisted.map(check).transpose()) {
+            Ok(persisted) => persisted.map_or(LedgerFile::Missing, LedgerFile::Whole),
+            Err(cause) => {
+                tracing::error!(
+                    error = %cause,
+                    "cannot read the clustered LUN state; getting it from the other nodes"
+                );
                 LedgerFile::Damaged
             }
         };
-        let inbox = keeper.inbox.clone();
+        let inbox = ledger.inbox.clone();
         // Without its fences, this node's ledger must not count as the latest.
         let (file, fences) =
-            keeper.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
+            ledger.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
         let machine =
             LedgerMachine::new(file, fences, Arc::new(move |event| put(&inbox, DriverInput::Event(event))));
-        let (engines, stay, due, trouble, fence_error) = Default::default();
-        LedgerDriver { keeper, machine, engines, stay, stays: 0, due, trouble, fence_error }
+        let (engines, stay, due, problem, fence_error) = Default::default();
+        LedgerDriver { keeper: ledger, machine, engines, stay, stays: 0, due, trouble: problem, fence_error }
     }
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
-            let patience =
+            let timeout =
                 self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
-            match inputs.recv_timeout(patience) {
+            match inputs.recv_timeout(timeout) {
                 Ok(input) => self.take(input),
                 Err(RecvTimeoutError::Timeout) if self.stay.is_none() => self.join(),
                 Err(RecvTimeoutError::Timeout) => self.shut(),
@@ -445,38 +448,38 @@ impl LedgerDriver {
     fn take(&mut self, input: DriverInput) {
         match input {
             DriverInput::Event(event) => {
-                if let LedgerEvent::Close(seat, _) = &event {
-                    self.engines.remove(seat);
+                if let LedgerEvent::Close(lun_id, _) = &event {
+                    self.engines.remove(lun_id);
                 }
                 self.machine.handle(event);
             }
-            DriverInput::Open(opening, engine) => {
-                self.engines.insert(opening.seat, engine);
-                self.machine.handle(LedgerEvent::Open(opening));
+            DriverInput::Open(request, engine) => {
+                self.engines.insert(request.seat, engine);
+                self.machine.handle(LedgerEvent::Open(request));
             }
             DriverInput::Heard(number, _) if self.stay.as_ref().is_none_or(|stay| stay.number != number) => {}
-            DriverInput::Heard(_, Some(news)) => {
+            DriverInput::Heard(_, Some(group_event)) => {
                 self.stay.iter().for_each(|stay| _ = stay.heard.try_recv());
-                self.hear(news);
+                self.hear(group_event);
             }
             DriverInput::Heard(_, None) => self.machine.leave(),
-            DriverInput::Trouble(trouble) => self.trouble = trouble,
-            DriverInput::FenceTrouble(trouble) => self.fence_error = trouble,
+            DriverInput::Trouble(problem) => self.trouble = problem,
+            DriverInput::FenceTrouble(problem) => self.fence_error = problem,
             DriverInput::TargetStarted => {
                 self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.filter_by_target()));
             }
             // The requester may have timed out.
-            DriverInput::Report(tell) => {
-                let trouble = self.trouble.clone().or_else(|| self.fence_error.clone());
-                drop(tell.send(LedgerReport { trouble, ..self.machine.report() }));
+            DriverInput::Report(result_tx) => {
+                let problem = self.trouble.clone().or_else(|| self.fence_error.clone());
+                drop(result_tx.send(LedgerReport { trouble: problem, ..self.machine.report() }));
             }
             DriverInput::Came if self.stay.is_none() => self.join(),
             DriverInput::Came => {}
         }
     }
 
-    fn hear(&mut self, news: GroupEvent) {
-        match &news {
+    fn hear(&mut self, event: GroupEvent) {
+        match &event {
             GroupEvent::Active { .. } => {
                 self.due = None;
                 self.keeper.is_lease_lost.store(false, Ordering::Release);
@@ -491,23 +494,23 @@ impl LedgerDriver {
             }
             _ => {}
         }
-        self.machine.handle(LedgerEvent::News(news));
+        self.machine.handle(LedgerEvent::News(event));
     }
 
     fn shut(&mut self) {
         self.due = None;
         self.keeper.is_lease_lost.store(true, Ordering::Release);
         if !self.engines.is_empty() {
-            tracing::warn!("this node may not act: sessions with the cluster's units end");
+            tracing::warn!("this node holds no valid lease; closing the sessions on clustered LUNs");
         }
         self.engines
             .keys()
-            .for_each(|&seat| self.machine.handle(LedgerEvent::Wish(seat, ClusterRequest::Cut)));
+            .for_each(|&lun_id| self.machine.handle(LedgerEvent::Wish(lun_id, ClusterRequest::Cut)));
     }
 
     fn join(&mut self) {
-        self.due = self.enter().err().map(|why| {
-            tracing::debug!("the cluster's units are not kept yet: {why}");
+        self.due = self.enter().err().map(|cause| {
+            tracing::debug!(error = %cause, "cannot join the group for clustered LUN state yet");
             Instant::now() + RETRY_DELAY
         });
     }
@@ -517,51 +520,52 @@ impl LedgerDriver {
         let member = self.keeper.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
         self.machine.configure(me, all);
         self.stays += 1;
-        let (number, is_over) = (self.stays, Arc::<AtomicBool>::default());
-        let ((words, to_say), (room, heard)) =
+        let (number, has_ended) = (self.stays, Arc::<AtomicBool>::default());
+        let ((outgoing, outgoing_rx), (credits, heard)) =
             (sync_channel(QUEUED_MESSAGES_MAX), sync_channel(QUEUED_EVENTS_MAX));
-        let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&is_over));
-        let (speaker, hearer) = (share(), share());
-        spawn("units-send", move || speak(number, &to_say, &speaker))?;
-        spawn("units-hear", move || listen(number, &room, &hearer))?;
+        let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&has_ended));
+        let (send_handles, receive_handles) = (share(), share());
+        spawn("units-send", move || speak(number, &outgoing_rx, &send_handles))?;
+        spawn("units-hear", move || listen(number, &credits, &receive_handles))?;
         *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
-        self.stay = Some(MembershipPeriod { number, words, heard, is_over });
+        self.stay = Some(MembershipPeriod { number, words: outgoing, heard, is_over: has_ended });
         Ok(())
     }
 
-    fn say(&mut self, word: OutgoingMessage) {
-        if let Some(Err(TrySendError::Full(_))) = self.stay.as_ref().map(|stay| stay.words.try_send(word)) {
+    fn say(&mut self, item: OutgoingMessage) {
+        if let Some(Err(TrySendError::Full(_))) = self.stay.as_ref().map(|stay| stay.words.try_send(item)) {
             tracing::error!(
-                "the cluster's units are given up on this node: {QUEUED_MESSAGES_MAX} messages wait for the group"
+                queued_messages = QUEUED_MESSAGES_MAX,
+                "the group's send queue is full; no longer serving clustered LUNs on this node"
             );
             self.machine.leave();
         }
     }
 
     fn carry_out(&mut self, output: LedgerAction) {
-        let order = |seat, order, then| {
-            let underway = Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(then))));
-            self.engines.get(&seat).map(|engine| engine(order, underway))
+        let dispatch = |lun_id, operation, done_event| {
+            let completion = Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(done_event))));
+            self.engines.get(&lun_id).map(|engine| engine(operation, completion))
         };
         match output {
             LedgerAction::Send(bytes) => self.say(OutgoingMessage::Message(bytes)),
             LedgerAction::Released => self.say(OutgoingMessage::Released),
-            LedgerAction::Abort(seat, victims, round) => {
-                order(seat, LunOperation::Abort(victims), LedgerEvent::Done(seat, round));
+            LedgerAction::Abort(lun_id, victims, round) => {
+                dispatch(lun_id, LunOperation::Abort(victims), LedgerEvent::Done(lun_id, round));
             }
-            LedgerAction::Cut(seat) => {
-                order(seat, LunOperation::Cut, LedgerEvent::Cut);
+            LedgerAction::Cut(lun_id) => {
+                dispatch(lun_id, LunOperation::Cut, LedgerEvent::Cut);
             }
-            LedgerAction::Store(kept) => {
-                let (keeper, kept) = (Arc::clone(&self.keeper), Arc::new(kept));
-                let copy = Arc::clone(&kept);
-                if spawn("units-store", move || store(&keeper, &copy)).is_err() {
-                    store(&self.keeper, &kept);
+            LedgerAction::Store(persisted) => {
+                let (ledger, persisted) = (Arc::clone(&self.keeper), Arc::new(persisted));
+                let copy = Arc::clone(&persisted);
+                if spawn("units-store", move || store(&ledger, &copy)).is_err() {
+                    store(&self.keeper, &persisted);
                 }
             }
             LedgerAction::Enforce(table) => {
-                let (keeper, copy) = (Arc::clone(&self.keeper), table.clone());
-                if spawn("units-fence", move || enforce(&keeper, &copy)).is_err() {
+                let (ledger, copy) = (Arc::clone(&self.keeper), table.clone());
+                if spawn("units-fence", move || enforce(&ledger, &copy)).is_err() {
                     enforce(&self.keeper, &table);
                 }
             }
@@ -577,30 +581,33 @@ impl LedgerDriver {
 /// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
 type MembershipHandles = (Arc<dyn LedgerGroupMember>, Sender<DriverInput>, Arc<AtomicBool>);
 
-fn speak(stay: u64, words: &Receiver<OutgoingMessage>, (member, inbox, is_over): &MembershipHandles) {
-    for word in words.iter().take_while(|_| !is_over.load(Ordering::Acquire)) {
-        match word {
+fn speak(membership: u64, outgoing: &Receiver<OutgoingMessage>, (member, inbox, has_ended): &MembershipHandles) {
+    for item in outgoing.iter().take_while(|_| !has_ended.load(Ordering::Acquire)) {
+        match item {
             OutgoingMessage::Released => member.released(),
             OutgoingMessage::Message(bytes) => match member.send(&bytes, GROUP_SEND_TIMEOUT) {
                 // If the node is no longer a member, a group event gives the reason.
                 Ok(()) | Err(GroupSendError::NoMember) => {}
                 Err(e) => {
-                    tracing::error!("the cluster's units are given up on this node: {e}");
-                    return put(inbox, DriverInput::Heard(stay, None));
+                    tracing::error!(
+                        error = %e,
+                        "cannot send to the group; no longer serving clustered LUNs on this node"
+                    );
+                    return put(inbox, DriverInput::Heard(membership, None));
                 }
             },
         }
     }
 }
 
-fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &MembershipHandles) {
-    while !is_over.load(Ordering::Acquire) {
-        let Some(news) = member.next(GROUP_POLL_INTERVAL) else { continue };
-        let is_last = matches!(news, GroupEvent::Ended { .. });
-        if room.send(()).is_err() {
+fn listen(membership: u64, credits: &SyncSender<()>, (member, inbox, has_ended): &MembershipHandles) {
+    while !has_ended.load(Ordering::Acquire) {
+        let Some(event) = member.next(GROUP_POLL_INTERVAL) else { continue };
+        let is_last = matches!(event, GroupEvent::Ended { .. });
+        if credits.send(()).is_err() {
             return;
         }
-        put(inbox, DriverInput::Heard(stay, Some(news)));
+        put(inbox, DriverInput::Heard(membership, Some(event)));
         if is_last {
             return;
         }
@@ -608,31 +615,31 @@ fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &Membershi
 }
 
 /// Retries until it succeeds. Until then, no fence is confirmed and no LUN is opened.
-fn enforce(keeper: &LedgerStore, table: &FenceTable) {
+fn enforce(ledger: &LedgerStore, table: &FenceTable) {
     let mut has_failed = false;
-    while let Err(error) = keeper.fences.enforce(table) {
+    while let Err(error) = ledger.fences.enforce(table) {
         if !std::mem::replace(&mut has_failed, true) {
-            let trouble = format!("{error}; fences at the cluster's targets wait for that");
-            tracing::error!("{trouble}");
-            put(&keeper.inbox, DriverInput::FenceTrouble(Some(trouble)));
+            let problem = format!("{error}; fencing at the cluster's targets is blocked until this is resolved");
+            tracing::error!("{problem}");
+            put(&ledger.inbox, DriverInput::FenceTrouble(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&keeper.inbox, DriverInput::FenceTrouble(None));
-    put(&keeper.inbox, DriverInput::Event(LedgerEvent::Enforced));
+    put(&ledger.inbox, DriverInput::FenceTrouble(None));
+    put(&ledger.inbox, DriverInput::Event(LedgerEvent::Enforced));
 }
 
 /// Retries until the file is written, and never reports failure instead. Until then, reservation changes wait on all nodes.
-fn store(keeper: &LedgerStore, kept: &PersistedLedger) {
+fn store(ledger: &LedgerStore, persisted: &PersistedLedger) {
     let mut has_failed = false;
-    while let Err(e) = state::write_reserved(&keeper.path, kept, 0o600) {
+    while let Err(e) = state::write_reserved(&ledger.path, persisted, 0o600) {
         if !std::mem::replace(&mut has_failed, true) {
-            let trouble = format!("{e}; changes of reservations in the cluster wait for that");
-            tracing::error!("{trouble}");
-            put(&keeper.inbox, DriverInput::Trouble(Some(trouble)));
+            let problem = format!("{e}; reservation changes in the cluster are blocked until this is resolved");
+            tracing::error!("{problem}");
+            put(&ledger.inbox, DriverInput::Trouble(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&keeper.inbox, DriverInput::Trouble(None));
-    put(&keeper.inbox, DriverInput::Event(LedgerEvent::Stored));
+    put(&ledger.inbox, DriverInput::Trouble(None));
+    put(&ledger.inbox, DriverInput::Event(LedgerEvent::Stored));
 }

@@ -11,37 +11,37 @@ pub type ClusterUnavailable = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerStoreError {
     /// The node is not configured for a cluster, or has never joined it.
-    #[error("this node is in no cluster")]
+    #[error("this node is not in a cluster")]
     NoCluster,
     /// The node cannot join the group yet.
     #[error("{0}")]
     Cluster(ClusterUnavailable),
     /// A thread cannot be started.
-    #[error("no thread for the cluster's units: {0}")]
+    #[error("cannot start a thread for clustered LUNs: {0}")]
     Spawn(io::Error),
     /// This node does not have the cluster's state. The text is from [`target_cluster::LedgerReport::unknown`].
     #[error("{0}")]
     StateUnknown(String),
     /// There is no state file to accept. Has the report's reason if the state is unknown all the same.
-    #[error("there is nothing to accept: {}", .0.as_deref().unwrap_or("this node knows what the cluster remembers"))]
+    #[error("there is nothing to accept: {}", .0.as_deref().unwrap_or("this node already has the cluster's LUN state"))]
     NothingToAccept(Option<String>),
     /// The accepted state has not taken effect in time, for the report's reason.
-    #[error("it has not taken effect yet: {0}")]
+    #[error("the accepted state has not taken effect yet: {0}")]
     AcceptPending(String),
     /// The cluster refused to delete the state of the named LUN.
     #[error("{0}: {1}")]
     ForgetRefused(String, LedgerError),
     /// The cluster has not confirmed the deletion of the named LUN in time.
-    #[error("{0}: the other nodes have not agreed yet; they may still")]
+    #[error("{0}: the other nodes have not confirmed the deletion yet; it may still complete")]
     ForgetPending(String),
     /// This other local LUN already has the cluster-wide name.
-    #[error("that is {0}")]
+    #[error("this name is already used by {0}")]
     NameInUse(String),
     /// The cluster refused to let this node serve the LUN.
     #[error("{0}")]
     OpenRefused(LedgerError),
     /// Not every member has enforced a change of the fences.
-    #[error("the other nodes of this target's cluster do not refuse the node yet: {0}")]
+    #[error("the other nodes of this target's cluster do not enforce the fence yet: {0}")]
     FenceUnconfirmed(UnconfirmedReason),
 }
 
@@ -56,10 +56,10 @@ pub enum UnconfirmedReason {
     StateUnknown(String),
     /// These nodes have not replied.
     #[error(
-        "nodes {0:?} have not confirmed it; run `plinth status` there, and upgrade them if they run an older release"
+        "nodes {0:?} have not confirmed it; run `plinth status` on them, and upgrade them if they run an older release"
     )]
     Members(Vec<u32>),
     /// The group is not making progress.
-    #[error("they have no quorum, or one of them is lost and not fenced yet; run `plinth status`")]
+    #[error("they have no quorum, or one of them has failed and is not fenced yet; run `plinth status`")]
     NoQuorum,
 }

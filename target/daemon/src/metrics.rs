@@ -32,10 +32,10 @@ struct MetricsRow {
 }
 
 impl MetricsRow {
-    fn labels(&self, way: &str) -> Labels {
+    fn labels(&self, direction: &str) -> Labels {
         let mut labels = self.labels.clone();
-        if !way.is_empty() {
-            labels.push(("direction", way.to_owned()));
+        if !direction.is_empty() {
+            labels.push(("direction", direction.to_owned()));
         }
         labels
     }
@@ -72,9 +72,9 @@ impl UnitCollector {
                 for stats in stats.remove(&handle).unwrap_or_default() {
                     all.add(&stats);
                     if stats.sid != 0 {
-                        let who =
+                        let session_labels =
                             [("initiator", stats.initiator.clone()), ("session", stats.sid.to_string())];
-                        let labels = labels.iter().cloned().chain(who).collect();
+                        let labels = labels.iter().cloned().chain(session_labels).collect();
                         sample.sessions.push(MetricsRow { labels, stats });
                     }
                 }
@@ -90,24 +90,24 @@ impl Collector for UnitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         fences(&mut encoder, &self.0.admission())?;
         let sample = self.sample();
-        gauge(&mut encoder, "sessions", "Sessions of initiators", &sample.counts, |n| *n as i64)?;
-        gauge(&mut encoder, "unit_online", "1 where the unit has its medium", &sample.state, |i| {
+        gauge(&mut encoder, "sessions", "Number of initiator sessions", &sample.counts, |n| *n as i64)?;
+        gauge(&mut encoder, "unit_online", "State of the LUN: 1 if it is online and has a medium", &sample.state, |i| {
             i.online.into()
         })?;
-        gauge(&mut encoder, "unit_size_bytes", "Size of the unit", &sample.state, |i| i.size as i64)?;
-        traffic(&mut encoder, "unit_", "on the unit", &sample.units)?;
-        traffic(&mut encoder, "", "of a session", &sample.sessions)
+        gauge(&mut encoder, "unit_size_bytes", "Size of the LUN", &sample.state, |i| i.size as i64)?;
+        traffic(&mut encoder, "unit_", "per LUN", &sample.units)?;
+        traffic(&mut encoder, "", "per session", &sample.sessions)
     }
 }
 
 fn fences(encoder: &mut DescriptorEncoder<'_>, admission: &Admission) -> Result<(), fmt::Error> {
-    let lives: usize = admission.closed().iter().map(|c| c.last.len()).sum();
-    let help = "Latest lives of cluster nodes that are refused";
+    let incarnations: usize = admission.closed().iter().map(|c| c.last.len()).sum();
+    let help = "Fenced incarnations of cluster nodes, counting only the latest ones";
     encoder
         .encode_descriptor("fenced_lives", help, None, MetricType::Gauge)?
-        .encode_gauge(&(lives as i64))?;
+        .encode_gauge(&(incarnations as i64))?;
     encoder
-        .encode_descriptor("fenced_logins", "Logins that were refused by a fence", None, MetricType::Counter)?
+        .encode_descriptor("fenced_logins", "Logins refused because of a fence", None, MetricType::Counter)?
         .encode_counter::<NoLabelSet, u64, f64>(&admission.refused(), None)
 }
 
@@ -126,26 +126,26 @@ fn gauge<T>(
 fn traffic(
     encoder: &mut DescriptorEncoder<'_>,
     prefix: &str,
-    whose: &str,
+    scope: &str,
     rows: &[MetricsRow],
 ) -> Result<(), fmt::Error> {
     let name = |rest: &str| format!("{prefix}{rest}");
-    counter(encoder, &name("commands"), &format!("Commands {whose} that ended"), rows, |s| s.done)?;
-    counter(encoder, &name("bytes"), &format!("Bytes {whose} that were moved"), rows, |s| s.done_bytes)?;
-    let (errors, help) = (name("errors"), format!("Commands {whose} that failed at the medium"));
+    counter(encoder, &name("commands"), &format!("Completed commands {scope}"), rows, |s| s.done)?;
+    counter(encoder, &name("bytes"), &format!("Bytes transferred {scope}"), rows, |s| s.done_bytes)?;
+    let (errors, help) = (name("errors"), format!("Commands that failed at the backing store, {scope}"));
     let mut metric = encoder.encode_descriptor(&errors, &help, None, MetricType::Counter)?;
     for row in rows {
         metric
             .encode_family(&row.labels(""))?
             .encode_counter::<NoLabelSet, u64, f64>(&row.stats.errors, None)?;
     }
-    let (latency, help) = (name("latency_seconds"), format!("Time {whose} from command to status"));
+    let (latency, help) = (name("latency_seconds"), format!("Latency from command to status, {scope}"));
     let mut metric = encoder.encode_descriptor(&latency, &help, None, MetricType::Histogram)?;
     for row in rows {
-        for (way, stats) in row.ways() {
+        for (direction, stats) in row.ways() {
             let (sum, count, buckets) = histogram(&stats.latency);
             metric
-                .encode_family(&row.labels(way))?
+                .encode_family(&row.labels(direction))?
                 .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
         }
     }
@@ -168,9 +168,9 @@ fn counter(
 ) -> Result<(), fmt::Error> {
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     for row in rows {
-        for (way, stats) in row.ways() {
+        for (direction, stats) in row.ways() {
             metric
-                .encode_family(&row.labels(way))?
+                .encode_family(&row.labels(direction))?
                 .encode_counter::<NoLabelSet, u64, f64>(&value(stats), None)?;
         }
     }

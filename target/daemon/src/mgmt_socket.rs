@@ -97,12 +97,12 @@ pub fn serve(
 ) -> io::Result<bool> {
     let peer = rustix::net::sockopt::socket_peercred(stream)?;
     if peer.uid != rustix::process::getuid() || peer.gid != rustix::process::getgid() {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "management client of another user"));
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the management client belongs to another user"));
     }
     let request = read_request(&mut DeadlineStream::new(stream, CLIENT_TIMEOUT_SECONDS))?;
-    let (response, ends) = apply(request);
+    let (response, must_exit) = apply(request);
     let written = DeadlineStream::new(stream, CLIENT_TIMEOUT_SECONDS).write_all(&encode_response(&response));
-    if ends { Ok(true) } else { written.map(|()| false) }
+    if must_exit { Ok(true) } else { written.map(|()| false) }
 }
 
 fn read_request(from: &mut impl Read) -> io::Result<MgmtRequest> {
@@ -186,11 +186,11 @@ fn is_starting() -> bool {
     let (Some(now), Ok(all)) = (now, std::fs::read_dir("/proc")) else { return false };
     let ticks = rustix::param::clock_ticks_per_second().max(1);
     all.flatten().filter_map(|e| std::fs::read_to_string(e.path().join("stat")).ok()).any(|stat| {
-        let young = |(name, at): (&str, u64)| {
+        let is_new_daemon = |(name, at): (&str, u64)| {
             matches!(name, "tgtd" | "start-stop-daem")
                 && now.saturating_sub(at / ticks) <= START_TIMEOUT_SECONDS
         };
-        name_and_start(&stat).is_some_and(young)
+        name_and_start(&stat).is_some_and(is_new_daemon)
     })
 }
 
@@ -208,14 +208,14 @@ pub fn call(path: &Path, request: &MgmtRequest) -> Result<ClientReply, ClientErr
     // fails.
     let sent = stream.write_all(&request.encode());
     let mut header = [0; RESPONSE_BYTES];
-    let mut have = 0;
-    while let Some(room) = header.get_mut(have..).filter(|r| !r.is_empty()) {
-        match stream.read(room) {
-            Ok(0) if have == 0 => return Err(sent.map_or_else(ClientError::Send, |()| ClientError::Closed)),
+    let mut received = 0;
+    while let Some(unfilled) = header.get_mut(received..).filter(|r| !r.is_empty()) {
+        match stream.read(unfilled) {
+            Ok(0) if received == 0 => return Err(sent.map_or_else(ClientError::Send, |()| ClientError::Closed)),
             Ok(0) => return Err(ClientError::Receive(io::ErrorKind::UnexpectedEof.into())),
-            Ok(n) => have += n,
+            Ok(n) => received += n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) if e.kind() == io::ErrorKind::ConnectionReset && have == 0 => {
+            Err(e) if e.kind() == io::ErrorKind::ConnectionReset && received == 0 => {
                 return Err(ClientError::Closed);
             }
             Err(e) => return Err(ClientError::Receive(e)),
@@ -302,7 +302,7 @@ mod tests {
             r.payload = "x".repeat(9000);
             call(&at, &r)
         });
-        assert!(!socket.serve_one(&mut |_| panic!("not a request")).unwrap());
+        assert!(!socket.serve_one(&mut |_| panic!("an oversized request must not be applied")).unwrap());
         assert!(matches!(client.join().unwrap(), Err(ClientError::Closed | ClientError::Send(_))));
     }
 }

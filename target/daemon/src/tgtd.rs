@@ -68,20 +68,20 @@ pub struct TgtdOptions {
 /// Runs the daemon with `options`. `arguments` is the original command line, for starting the daemon in the background. Returns
 /// when the daemon has exited or moved to the background.
 pub fn run(options: TgtdOptions, arguments: &[OsString]) -> Result<()> {
-    let how = StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
-    service::run(how, |service| {
-        let ending = ShutdownReceiver::default();
-        let daemon = TargetDaemon::start(options, ending.teller())?;
-        ending.serve_signals(|| {
-            tracing::info!("SIGHUP: nothing to do; tgt-admin --update reads targets.conf again");
+    let start_options = StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
+    service::run(start_options, |service| {
+        let shutdown = ShutdownReceiver::default();
+        let daemon = TargetDaemon::start(options, shutdown.teller())?;
+        shutdown.serve_signals(|| {
+            tracing::info!("ignoring SIGHUP; run `tgt-admin --update` to reload targets.conf");
         })?;
         service.ready();
-        let ended = ending.wait();
+        let result = shutdown.wait();
         notify::stopping();
         remote::hurry();
         daemon.stop();
         remote::close_all(remote::CLOSE_TIMEOUT);
-        ended
+        result
     })
 }
 
@@ -107,22 +107,22 @@ pub struct TargetDaemon {
 }
 
 impl TargetDaemon {
-    /// Starts the engine, the portals, the management socket and, if requested, metrics. `end` is notified when `tgtadm` stops
+    /// Starts the engine, the portals, the management socket and, if requested, metrics. `shutdown` is notified when `tgtadm` stops
     /// the daemon.
-    pub fn start(options: TgtdOptions, end: ShutdownSender) -> Result<TargetDaemon> {
-        TargetDaemon::start_in(None, options, end)
+    pub fn start(options: TgtdOptions, shutdown: ShutdownSender) -> Result<TargetDaemon> {
+        TargetDaemon::start_in(None, options, shutdown)
     }
 
     /// Like `start`, on a node that may be in a cluster.
     pub fn start_in(
-        keeper: Option<Arc<LedgerStore>>,
+        ledger: Option<Arc<LedgerStore>>,
         options: TgtdOptions,
-        end: ShutdownSender,
+        shutdown: ShutdownSender,
     ) -> Result<TargetDaemon> {
         let variable = std::env::var(PATH_VARIABLE).ok();
         let socket_path = mgmt_socket::path(&options.root, variable.as_deref(), options.control_port);
         let socket =
-            MgmtSocket::bind(&socket_path).with_context(|| "the management socket cannot be opened")?;
+            MgmtSocket::bind(&socket_path).with_context(|| "cannot open the management socket")?;
         let instance = persist::instance_id(&options.root)?;
         let store = if options.persist {
             Some(ConfigStore::new(ConfigStore::default_path(&options.root, options.control_port))?)
@@ -137,10 +137,10 @@ impl TargetDaemon {
             registry: Arc::clone(&options.registry),
             control_port: options.control_port,
             home: options.home.clone(),
-            keeper,
+            keeper: ledger,
             services: Arc::clone(&options.services),
         })
-        .context("the engine cannot be started")?;
+        .context("cannot start the target engine")?;
         let mut backend = engine.backend();
         let (manager, warnings) = ConfigManager::start(instance, store, &options.iscsi, &mut backend)?;
         for text in warnings {
@@ -151,14 +151,14 @@ impl TargetDaemon {
         if let Some(address) = options.metrics {
             let mut registry = Registry::with_prefix(METRICS_PREFIX);
             registry.register_collector(Box::new(UnitCollector(engine.backend())));
-            service::metrics::serve(address, registry).with_context(|| format!("metrics at {address}"))?;
+            service::metrics::serve(address, registry).with_context(|| format!("cannot serve metrics on {address}"))?;
         }
-        serve_management(socket, Arc::clone(&plane), end)?;
+        serve_management(socket, Arc::clone(&plane), shutdown)?;
         if let Some(path) = &options.pid_file {
             std::fs::write(path, format!("{}\n", std::process::id()))
                 .with_context(|| path.display().to_string())?;
         }
-        tracing::info!("tgtd {} with {} reactors is ready", env!("CARGO_PKG_VERSION"), engine.threads());
+        tracing::info!(version = env!("CARGO_PKG_VERSION"), reactors = engine.threads(), "tgtd is ready");
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
         let handle = daemon.handle();
         task::detach("media", move || handle.wait_for_media())?;
@@ -201,9 +201,9 @@ impl TargetDaemon {
         if let Some(path) = &self.pid_file
             && let Err(e) = std::fs::remove_file(path)
         {
-            tracing::warn!("{}: {e}", path.display());
+            tracing::warn!(path = %path.display(), error = %e, "cannot remove the PID file");
         }
-        tracing::info!("tgtd ended");
+        tracing::info!("tgtd stopped");
     }
 }
 
@@ -211,13 +211,13 @@ impl TargetDaemon {
 fn apply(plane: &SharedControl, request: &MgmtRequest) -> (MgmtResponse, bool) {
     let mut guard = lock(plane);
     let plane = &mut *guard;
-    let (response, ends) = plane.manager.apply(request, &mut plane.backend);
+    let (response, must_exit) = plane.manager.apply(request, &mut plane.backend);
     if let Err(refusal) = &response
         && !refusal.detail.is_empty()
     {
-        tracing::warn!("refused: {refusal}");
+        tracing::warn!(error = %refusal, "management request refused");
     }
-    (response, ends)
+    (response, must_exit)
 }
 
 /// A handle to a daemon's control plane, for callers in the same process. It may outlive the daemon, and keeps none of its
@@ -233,18 +233,18 @@ impl TargetHandle {
     /// Applies a tgtadm request. A request to stop the daemon takes effect only on the management socket.
     pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
         let plane =
-            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has ended"))?;
+            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
         apply(&plane, request).0
     }
 
     /// Applies an operation to the target called `name`, which is a cluster service.
-    pub fn serve(&self, name: &str, what: &ServiceTargetOp) -> Result<(), MgmtError> {
+    pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
         let plane =
-            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has ended"))?;
+            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
         let mut guard = lock(&plane);
         let DaemonControl { manager, backend } = &mut *guard;
-        manager.serve(name, what, backend)?;
-        if !matches!(what, ServiceTargetOp::Target(_) | ServiceTargetOp::NoTarget) {
+        manager.serve(name, operation, backend)?;
+        if !matches!(operation, ServiceTargetOp::Target(_) | ServiceTargetOp::NoTarget) {
             return Ok(());
         }
         let listen = |manager: &ConfigManager, backend: &mut EngineBackend| {
@@ -253,7 +253,7 @@ impl TargetHandle {
                 &served.iter().flat_map(|s| &s.target.portals).map(|p| p.address).collect::<Vec<_>>(),
             )
         };
-        match (listen(manager, backend), what) {
+        match (listen(manager, backend), operation) {
             (Err(refusal), ServiceTargetOp::Target(_)) => {
                 manager.serve(name, &ServiceTargetOp::NoTarget, backend)?;
                 listen(manager, backend).and(Err(refusal))
@@ -292,8 +292,8 @@ impl TargetHandle {
     pub fn luns_backed_by(&self, name: &str) -> Vec<(String, u64)> {
         let Some(plane) = self.plane.upgrade() else { return Vec::new() };
         let plane = lock(&plane);
-        let there = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
-        there.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
+        let present = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
+        present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
     /// Attaches the files and devices that were missing at startup when they appear. Runs until the daemon stops.
@@ -328,8 +328,8 @@ impl TargetHandle {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);
         let plane = &mut *guard;
-        let on = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
-        let targets: BTreeSet<_> = on.map(|(_, tid, ..)| tid).collect();
+        let luns = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
+        let targets: BTreeSet<_> = luns.map(|(_, tid, ..)| tid).collect();
         targets.into_iter().for_each(|tid| plane.backend.drop_sessions(tid, None));
         plane.backend.reopen(name);
     }
@@ -339,8 +339,8 @@ impl TargetHandle {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);
         let plane = &mut *guard;
-        let on = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| *missing);
-        let missing: Vec<_> = on.map(|(_, tid, lun, _)| (tid, lun)).collect();
+        let luns = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| *missing);
+        let missing: Vec<_> = luns.map(|(_, tid, lun, _)| (tid, lun)).collect();
         for (tid, lun) in missing {
             let update = MgmtRequest {
                 tid,
@@ -349,30 +349,41 @@ impl TargetHandle {
                 ..MgmtRequest::new(Mode::Device, Op::Update)
             };
             match plane.manager.apply(&update, &mut plane.backend).0 {
-                Ok(_) => tracing::info!("{name} is back: target {tid} lun {lun} is online"),
+                Ok(_) => tracing::info!(
+                    device = %name,
+                    tid,
+                    lun,
+                    "device is available again; the LUN is online"
+                ),
                 Err(refusal) => {
-                    tracing::warn!("{name} is back, but target {tid} lun {lun} stays offline: {refusal}");
+                    tracing::warn!(
+                        device = %name,
+                        tid,
+                        lun,
+                        error = %refusal,
+                        "device is available again, but the LUN stays offline"
+                    );
                 }
             }
         }
     }
 }
 
-fn serve_management(socket: MgmtSocket, plane: SharedControl, end: ShutdownSender) -> io::Result<()> {
+fn serve_management(socket: MgmtSocket, plane: SharedControl, shutdown: ShutdownSender) -> io::Result<()> {
     let body = move || {
         let mut failures = 0;
         loop {
             match socket.serve_one(&mut |request| apply(&plane, &request)) {
                 Ok(false) => failures = 0,
                 Ok(true) => {
-                    end.end(ShutdownReason::Request);
+                    shutdown.end(ShutdownReason::Request);
                     return;
                 }
                 Err(e) => {
                     failures += 1;
-                    tracing::error!("the management socket: {e}");
+                    tracing::error!(error = %e, "cannot accept a client on the management socket");
                     if failures > 100 {
-                        end.end(ShutdownReason::Failed(format!("the management socket failed: {e}")));
+                        shutdown.end(ShutdownReason::Failed(format!("the management socket failed: {e}")));
                         return;
                     }
                     std::thread::sleep(Duration::from_millis(100));

@@ -14,15 +14,15 @@ use super::worker::{Worker, with_machine};
 const LOGOUT_TIMEOUT_SECONDS: u16 = 30;
 
 /// The address as it appears in packets, even if it comes from a dual-stack socket.
-fn plain(end: SocketAddr) -> SocketAddr {
-    SocketAddr::new(end.ip().to_canonical(), end.port())
+fn plain(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 impl EngineBackend {
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
     pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
-        self.ask(|answer| WorkerMessage::AskAway { connections: Arc::clone(&connections), answer })
+        self.ask(|reply| WorkerMessage::AskAway { connections: Arc::clone(&connections), answer: reply })
             .into_iter()
             .sum()
     }

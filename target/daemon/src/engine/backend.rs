@@ -89,39 +89,42 @@ impl EngineBackend {
     /// Each LUN's statistics by session, with ended sessions summed as session 0. Unused LUNs are omitted.
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
-        let past = self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.past.view()?)));
-        let present = self.ask(|answer| WorkerMessage::AllStats { answer }).into_iter().flatten();
-        past.chain(present).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
+        let ended = self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.past.view()?)));
+        let active = self.ask(|reply| WorkerMessage::AllStats { answer: reply }).into_iter().flatten();
+        ended.chain(active).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
         all
     }
 
     /// Sends a request to every worker and collects the replies.
-    pub(super) fn ask<T: Send>(&self, question: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
-        let posts = self.shared.posts();
-        let (answer, answers): (ReplySender<T>, Receiver<T>) = sync_channel(posts.len().max(1));
-        let to_all = self.shared.to_all();
-        for post in posts {
-            let mut mail = question(answer.clone());
-            while let Err(full) = post.send(mail) {
-                if !post.is_open() {
+    pub(super) fn ask<T: Send>(&self, make_request: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
+        let mailboxes = self.shared.posts();
+        let (reply, reply_rx): (ReplySender<T>, Receiver<T>) = sync_channel(mailboxes.len().max(1));
+        let broadcast_guard = self.shared.to_all();
+        for mailbox in mailboxes {
+            let mut message = make_request(reply.clone());
+            while let Err(full) = mailbox.send(message) {
+                if !mailbox.is_open() {
                     break;
                 }
-                mail = full.0;
+                message = full.0;
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        drop((answer, to_all));
-        let mut got = Vec::with_capacity(posts.len());
-        while got.len() < posts.len() {
-            match answers.recv_timeout(WORKER_REPLY_TIMEOUT) {
-                Ok(a) => got.push(a),
+        drop((reply, broadcast_guard));
+        let mut replies = Vec::with_capacity(mailboxes.len());
+        while replies.len() < mailboxes.len() {
+            match reply_rx.recv_timeout(WORKER_REPLY_TIMEOUT) {
+                Ok(a) => replies.push(a),
                 Err(_) => {
-                    tracing::error!("a reactor gave no answer within {} s", WORKER_REPLY_TIMEOUT.as_secs());
+                    tracing::error!(
+                        timeout = ?WORKER_REPLY_TIMEOUT,
+                        "timed out waiting for a reply from a reactor"
+                    );
                     break;
                 }
             }
         }
-        got
+        replies
     }
 
     fn luns_backed_by(&self, name: &str) -> Vec<Arc<BackedUnit>> {
@@ -141,7 +144,7 @@ impl EngineBackend {
     pub fn reopen(&self, name: &str) {
         self.follow(name);
         for unit in self.luns_backed_by(name) {
-            self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
+            self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
             unit.lu.renewed();
         }
     }
@@ -152,26 +155,33 @@ impl EngineBackend {
             return Ok(None);
         }
         self.shared.check_cache(spec)?;
-        spec.idle_options().for_each(|what| tracing::warn!("lun {}: {what}", spec.lun));
+        spec.idle_options().for_each(|problem| tracing::warn!(
+            lun = spec.lun,
+            reason = %problem,
+            "ignoring a backing store option"
+        ));
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
         }
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
         let known = match remote::is_name(path) {
-            true => Some(remote::open(path).map_err(|why| MgmtError::new(TgtError::Unknown, why))?
+            true => Some(remote::open(path).map_err(|reason| MgmtError::new(TgtError::Unknown, reason))?
                 as Arc<dyn BlockDevice>),
             false => self.shared.config.registry.get(path),
         };
         if let Some(device) = known {
-            let own = device.geometry().logical_block_bytes;
-            if !spec.block_size.is_multiple_of(own) {
-                let text = format!("{path}: blocks of {} bytes on a device with {own}", spec.block_size);
+            let device_block_bytes = device.geometry().logical_block_bytes;
+            if !spec.block_size.is_multiple_of(device_block_bytes) {
+                let text = format!(
+                    "{path}: block size {} is not a multiple of the device's block size {device_block_bytes}",
+                    spec.block_size
+                );
                 return Err(MgmtError::invalid(text));
             }
             return Ok(Some(device));
         }
-        let allow_in_use = spec.lun_bsopts().any(|word| word == target_control::config::ALLOW_IN_USE);
+        let allow_in_use = spec.lun_bsopts().any(|option| option == target_control::config::ALLOW_IN_USE);
         let options = FileOptions {
             direct: spec.flags.direct || spec.store == StoreType::Aio,
             sync: spec.flags.sync,
@@ -179,7 +189,7 @@ impl EngineBackend {
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
-            lends: spec.lun_bsopts().any(|word| word == ZERO_COPY),
+            lends: spec.lun_bsopts().any(|option| option == ZERO_COPY),
         };
         let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
             // As in tgt, an unwritable backing store is served read-only, which every MODE SENSE reports.
@@ -190,24 +200,26 @@ impl EngineBackend {
             if !read_only {
                 return Err(e);
             }
-            tracing::warn!("{path}: cannot be written ({e}); the unit is read-only");
+            tracing::warn!(%path, error = %e, "backing store is not writable; serving the LUN read-only");
             FileDevice::open(Path::new(path), FileOptions { read_only: true, ..options.clone() })
         });
         // aio uses O_DIRECT only if the file system supports it. If a flag asks for O_DIRECT, there is no fallback.
         let opened = opened.or_else(|e| {
-            let cannot = matches!(&e, FileError::BlockSize { .. })
+            let is_unsupported = matches!(&e, FileError::BlockSize { .. })
                 || matches!(&e, FileError::Open { source, .. } if source.kind() == std::io::ErrorKind::InvalidInput);
-            if spec.flags.direct || spec.store != StoreType::Aio || !cannot {
+            if spec.flags.direct || spec.store != StoreType::Aio || !is_unsupported {
                 return Err(e);
             }
-            tracing::warn!("{path}: no direct IO for this unit ({e}); it goes through the page cache");
+            tracing::warn!(%path, error = %e, "direct I/O is not available for this LUN; using the page cache");
             FileDevice::open(Path::new(path), FileOptions { direct: false, ..options.clone() })
         });
         match opened {
             Ok(device) => {
                 if options.lends && !device.lends() {
                     tracing::warn!(
-                        "{path}: zero-copy has no effect: it is for disks and files on ext4 or tmpfs that this user owns, without direct IO or aio, and not on loop, nbd or ublk devices"
+                        %path,
+                        "zero-copy has no effect: it requires a disk, or a file on ext4 or tmpfs, that this user owns, and does not \
+                         work with direct I/O, aio, or loop, nbd or ublk devices"
                     );
                 }
                 Ok(Some(Arc::new(device)))
@@ -227,10 +239,10 @@ impl EngineBackend {
     }
 
     fn watch_size(&mut self, unit: &BackedUnit, device: &dyn BlockDevice) {
-        let carrier = Arc::new(ResizeForwarder(Arc::downgrade(&unit.lu)));
-        let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&carrier) as _;
+        let forwarder = Arc::new(ResizeForwarder(Arc::downgrade(&unit.lu)));
+        let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&forwarder) as _;
         device.watch(watcher);
-        self.carriers.insert(unit.handle, carrier);
+        self.carriers.insert(unit.handle, forwarder);
     }
 
     /// Reopens or replaces the backing store of an offline LUN. The old one is closed first, because a file can have only one
@@ -241,11 +253,15 @@ impl EngineBackend {
         };
         let old = set(None);
         *base::lock(&unit.backing_file) = None;
-        self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
+        self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
         old.iter().for_each(|old| self.put_away(&**old));
         drop(old);
         let device =
-            self.open_device(spec).inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
+            self.open_device(spec).inspect_err(|reason| tracing::error!(
+                lun = spec.lun,
+                error = %reason.detail,
+                "cannot open the backing store"
+            ))?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;
             self.watch_path(unit, spec);
@@ -255,7 +271,7 @@ impl EngineBackend {
         }
         set(device);
         // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
-        self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
+        self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
         Ok(())
     }
 }
@@ -268,7 +284,7 @@ fn follow(unit: &BackedUnit, device: &dyn BlockDevice) {
         change.place = Some(0);
     }
     if let Err(e) = unit.lu.update(&change) {
-        tracing::error!("{}: {e}", unit.name());
+        tracing::error!(lun = %unit.name(), error = %e, "cannot update the LUN to match its device");
     }
 }
 
@@ -276,7 +292,7 @@ fn follow(unit: &BackedUnit, device: &dyn BlockDevice) {
 fn flush(unit: &BackedUnit) -> Result<(), MgmtError> {
     let Some(device) = unit.device() else { return Ok(()) };
     let failed = |e: &dyn std::fmt::Display| {
-        MgmtError::invalid(format!("the write cache is off, but what was in it could not be flushed: {e}"))
+        MgmtError::invalid(format!("the write cache is now off, but its contents could not be flushed: {e}"))
     };
     let device = BlockingDevice::open(device).map_err(|e| failed(&e))?;
     device.flush().map_err(|e| failed(&e))
@@ -292,7 +308,7 @@ impl Backend for EngineBackend {
         let config = convert::lu_config(spec);
         config.check().map_err(|e| MgmtError::invalid(e.to_string()))?;
         let device = self.open_device(spec)?;
-        let nothing = Geometry {
+        let empty_geometry = Geometry {
             size_bytes: 0,
             logical_block_bytes: spec.block_size,
             physical_block_bytes: spec.block_size,
@@ -300,9 +316,9 @@ impl Backend for EngineBackend {
             discard_granularity_bytes: 0,
         };
         let (geometry, features) =
-            device.as_ref().map_or((nothing, Features::default()), |d| (d.geometry(), d.features()));
-        let beside = spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(&p));
-        let lu = match beside {
+            device.as_ref().map_or((empty_geometry, Features::default()), |d| (d.geometry(), d.features()));
+        let same_disk = spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(&p));
+        let lu = match same_disk {
             Some(other) => LogicalUnit::beside(&other, config, geometry, features),
             None => LogicalUnit::new(config, geometry, features),
         };
@@ -355,7 +371,12 @@ impl Backend for EngineBackend {
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         // Any update also checks whether the backing store has grown.
         if let Some(Err(e)) = unit.device().map(|d| d.refresh()) {
-            tracing::warn!("{} lun {}: {e}", unit.target, unit.lun);
+            tracing::warn!(
+                target = %unit.target,
+                lun = unit.lun,
+                error = %e,
+                "cannot check the size of the backing store"
+            );
         }
         Ok(())
     }
@@ -375,12 +396,12 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.ask(|answer| WorkerMessage::CountTasks { unit: handle, answer }).iter().any(|&n| n > 0)
+        self.ask(|reply| WorkerMessage::CountTasks { unit: handle, answer: reply }).iter().any(|&n| n > 0)
     }
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        self.ask(|answer| WorkerMessage::CloseUnit { unit: handle, answer });
+        self.ask(|reply| WorkerMessage::CloseUnit { unit: handle, answer: reply });
         self.shared.forget(&unit);
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.put_away(&**device));
@@ -403,7 +424,7 @@ impl Backend for EngineBackend {
 
     fn lun_stats(&self, handle: LunHandle) -> Vec<NexusStats> {
         let mut all: Vec<NexusStats> = self
-            .ask(|answer| WorkerMessage::UnitStats { unit: handle, answer })
+            .ask(|reply| WorkerMessage::UnitStats { unit: handle, answer: reply })
             .into_iter()
             .flatten()
             .collect();
@@ -418,7 +439,7 @@ impl Backend for EngineBackend {
 
     fn sessions(&self, tid: Tid) -> Vec<SessionView> {
         let mut all: Vec<SessionView> =
-            self.ask(|answer| WorkerMessage::Sessions { tid, answer }).into_iter().flatten().collect();
+            self.ask(|reply| WorkerMessage::Sessions { tid, answer: reply }).into_iter().flatten().collect();
         all.sort_by_key(|s| std::cmp::Reverse(s.sid));
         all
     }
@@ -428,8 +449,8 @@ impl Backend for EngineBackend {
     }
 
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
-        let answers = self.ask(|answer| WorkerMessage::DropConnection { tid, sid, cid, answer });
-        match answers.iter().find(|(session, _)| *session) {
+        let replies = self.ask(|reply| WorkerMessage::DropConnection { tid, sid, cid, answer: reply });
+        match replies.iter().find(|(session, _)| *session) {
             None => Err(TgtError::NoSession.into()),
             Some((_, false)) => Err(TgtError::NoConnection.into()),
             Some(_) => Ok(()),
@@ -437,7 +458,7 @@ impl Backend for EngineBackend {
     }
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
-        self.ask(|answer| WorkerMessage::DropSessions { tid, sid, answer });
+        self.ask(|reply| WorkerMessage::DropSessions { tid, sid, answer: reply });
     }
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {
@@ -449,11 +470,11 @@ impl Backend for EngineBackend {
             Some(name) => {
                 let bare = name.trim_start_matches('[').trim_end_matches(']');
                 let found = (bare, port).to_socket_addrs();
-                found.map_err(|e| MgmtError::invalid(format!("portal {name}: {e}")))?.collect()
+                found.map_err(|e| MgmtError::invalid(format!("cannot resolve portal {name}: {e}")))?.collect()
             }
         };
         let (mut opened, mut missed) = (Vec::new(), Vec::new());
-        let mut why = String::from("no address");
+        let mut reason = String::from("the portal has no address");
         for address in wanted {
             match self.listen(address).and_then(|socket| Ok((net::local(&socket)?, socket))) {
                 Ok((at, socket)) => {
@@ -461,17 +482,21 @@ impl Backend for EngineBackend {
                     opened.push(at);
                 }
                 Err(e) => {
-                    why = format!("portal {address}: {e}");
-                    missed.extend(is_taken(&e).then(|| (address, why.clone())));
+                    reason = format!("cannot listen on portal {address}: {e}");
+                    missed.extend(is_taken(&e).then(|| (address, reason.clone())));
                 }
             }
         }
         if opened.is_empty() {
-            return Err(MgmtError::invalid(why));
+            return Err(MgmtError::invalid(reason));
         }
         self.taken_portals = missed.iter().map(|(address, _)| *address).collect();
-        for (_, why) in missed {
-            tracing::error!("{why}; another program answers there, and this one only at {opened:?}");
+        for (_, reason) in missed {
+            tracing::error!(
+                error = %reason,
+                listening = ?opened,
+                "another program is using one of the portal's addresses; listening only on the others"
+            );
         }
         self.listening.extend(&opened);
         Ok(opened)
@@ -484,7 +509,7 @@ impl Backend for EngineBackend {
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError> {
         let at = self.listening.iter().position(|&a| a == address).ok_or(TgtError::InvalidRequest)?;
         self.listening.remove(at);
-        self.ask(|answer| WorkerMessage::Unlisten { address, answer });
+        self.ask(|reply| WorkerMessage::Unlisten { address, answer: reply });
         Ok(())
     }
 
@@ -518,18 +543,18 @@ impl EngineBackend {
 
     /// Passes a listening socket to the first worker, which accepts all connections and gives each to the worker with the fewest.
     pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
-        let Some(post) = self.shared.posts().first() else { return };
-        let (answer, done) = sync_channel(1);
-        let mut mail = WorkerMessage::Listen { socket, address, tag, answer };
-        while let Err(full) = post.send(mail) {
-            if !post.is_open() {
+        let Some(mailbox) = self.shared.posts().first() else { return };
+        let (reply, done) = sync_channel(1);
+        let mut message = WorkerMessage::Listen { socket, address, tag, answer: reply };
+        while let Err(full) = mailbox.send(message) {
+            if !mailbox.is_open() {
                 break;
             }
-            mail = full.0;
+            message = full.0;
             std::thread::sleep(Duration::from_millis(1));
         }
         if done.recv_timeout(WORKER_REPLY_TIMEOUT).is_err() {
-            tracing::error!("the reactor does not listen on {address}");
+            tracing::error!(%address, "the reactor did not start listening");
         }
     }
 }

@@ -58,9 +58,9 @@ fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId>
         return Vec::new();
     }
     let shares = sessions.iter().map(|&(id, work)| (own * work / all, id));
-    let mut worth: Vec<_> = shares.filter(|(share, _)| (1..=gap * 3 / 4).contains(share)).collect();
-    worth.sort_unstable_by_key(|&(share, id)| (share.abs_diff(gap / 2), id));
-    worth.into_iter().map(|(_, id)| id).collect()
+    let mut candidates: Vec<_> = shares.filter(|(share, _)| (1..=gap * 3 / 4).contains(share)).collect();
+    candidates.sort_unstable_by_key(|&(share, id)| (share.abs_diff(gap / 2), id));
+    candidates.into_iter().map(|(_, id)| id).collect()
 }
 
 impl Worker {
@@ -110,8 +110,8 @@ impl Worker {
     }
 
     /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
-    fn tell(&self, to: u32, mail: WorkerMessage) {
-        let _ = self.shared.posts().get(to as usize).map(|post| post.send(mail));
+    fn tell(&self, to: u32, message: WorkerMessage) {
+        let _ = self.shared.posts().get(to as usize).map(|mailbox| mailbox.send(message));
     }
 }
 
@@ -127,11 +127,11 @@ mod tests {
         };
         assert_eq!(chosen(1000, 0, &[5, 5]), [0, 1]);
         assert_eq!(chosen(1000, 0, &[10, 45, 45]), [1, 2, 0]);
-        assert_eq!(chosen(1000, 0, &[9, 1]), [1], "the large one would only take the load along");
+        assert_eq!(chosen(1000, 0, &[9, 1]), [1], "moving the large session would only move the load");
         assert_eq!(chosen(1000, 0, &[7]), [0u64; 0]);
-        assert_eq!(chosen(1000, 600, &[5, 5]), [0u64; 0], "it would come back");
+        assert_eq!(chosen(1000, 600, &[5, 5]), [0u64; 0], "the session would migrate back");
         assert_eq!(chosen(1000, 750, &[1; 20]), [0u64; 0]);
-        assert_eq!(chosen(700, 0, &[5, 5]), [0u64; 0], "nobody waits for this worker");
+        assert_eq!(chosen(700, 0, &[5, 5]), [0u64; 0], "this worker is not overloaded");
         assert_eq!(chosen(1000, 0, &[]), [0u64; 0]);
     }
 

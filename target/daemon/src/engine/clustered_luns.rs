@@ -17,15 +17,15 @@ use target_control::error::MgmtError;
 /// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
 /// concurrently.
 fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
-    let mut named = spec.lun_bsopts().map(|word| word.split_once('=').unwrap_or((word, "")));
+    let mut named = spec.lun_bsopts().map(|option| option.split_once('=').unwrap_or((option, "")));
     let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
     match (named.next(), named.next()) {
         (None, _) => Ok(None),
         (Some((key, name)), None) if is_name(name) => Ok(Some((name, key == "shared"))),
         (Some((key, name)), None) => Err(MgmtError::invalid(format!(
-            "bsopts {key}={name}: a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores is right"
+            "invalid bsopts {key}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
         ))),
-        (Some(_), Some(_)) => Err(MgmtError::invalid("bsopts: one cluster=NAME or one shared=NAME is right")),
+        (Some(_), Some(_)) => Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME")),
     }
 }
 
@@ -36,8 +36,8 @@ impl BackedUnit {
 
     /// Releases the LUN to other nodes, once none of its tasks is running.
     pub fn release_binding(&self) {
-        let tied = self.tied().take();
-        drop(tied);
+        let registration = self.tied().take();
+        drop(registration);
     }
 }
 
@@ -45,18 +45,18 @@ impl EngineShared {
     /// Registers a new LUN with the cluster, if its specification asks for that.
     pub fn tie(self: &Arc<Self>, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let Some((name, is_shared)) = wanted(spec)? else { return Ok(()) };
-        let refusal = |why: &str| {
+        let refusal = |reason: &str| {
             let key = if is_shared { "shared" } else { "cluster" };
-            MgmtError::invalid(format!("bsopts {key}={name}: {why}"))
+            MgmtError::invalid(format!("bsopts {key}={name}: {reason}"))
         };
-        let keeper =
-            self.config.keeper.as_ref().ok_or_else(|| refusal("tgtd is in no cluster; plinthd can be"))?;
+        let ledger =
+            self.config.keeper.as_ref().ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
         let engine = (Arc::downgrade(self), unit.handle);
-        let engine = Box::new(move |order, underway| give(&engine, &order, &underway));
-        let tied = keeper
+        let engine = Box::new(move |operation, completion| give(&engine, &operation, &completion));
+        let registration = ledger
             .tie((name, is_shared), (&unit.lu, unit.name()), engine)
             .map_err(|error| refusal(&error.to_string()))?;
-        *unit.tied() = Some(tied);
+        *unit.tied() = Some(registration);
         Ok(())
     }
 
@@ -70,12 +70,13 @@ impl EngineShared {
         match (wanted(spec)?, spec.medium()) {
             (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
                 Err(MgmtError::invalid(format!(
-                    "bsopts shared={name}: after a break, this node would write to {path} again what another one has overwritten; cluster={name} is right"
+                    "bsopts shared={name}: after a reconnect, this node would resend writes to {path} that another node has since \
+                     overwritten; use cluster={name}"
                 )))
             }
             (Some((name, true)), Some(path)) if is_file(&path) && !spec.flags.direct => {
                 Err(MgmtError::invalid(format!(
-                    "bsopts shared={name}: {path} would go through this node's page cache; bsoflags direct is right"
+                    "bsopts shared={name}: I/O to {path} would go through this node's page cache; use bsoflags direct"
                 )))
             }
             _ => Ok(()),
@@ -85,46 +86,46 @@ impl EngineShared {
     /// Whether a target has a clustered LUN whose commands this node would not answer.
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
-        self.config.keeper.as_ref().is_some_and(|keeper| keeper.is_used())
-            && units.any(|unit| unit.tied().as_ref().is_some_and(|tied| !tied.accepts_logins()))
+        self.config.keeper.as_ref().is_some_and(|ledger| ledger.is_used())
+            && units.any(|unit| unit.tied().as_ref().is_some_and(|registration| !registration.accepts_logins()))
     }
 }
 
-/// Passes an order from the cluster to the workers. A worker that has exited no longer uses the LUN.
+/// Passes an operation from the cluster to the workers. A worker that has exited no longer uses the LUN.
 fn give(
     (shared, unit): &(Weak<EngineShared>, LunHandle),
-    order: &LunOperation,
-    underway: &Arc<CompletionGuard>,
+    operation: &LunOperation,
+    completion: &Arc<CompletionGuard>,
 ) {
     let Some(shared) = shared.upgrade() else { return };
     // An abort is one worker's job, and that worker involves the others.
-    let workers = if matches!(order, LunOperation::Cut) { usize::MAX } else { 1 };
-    let _to_all = shared.to_all();
-    for post in shared.posts().iter().take(workers) {
-        let mut mail =
-            WorkerMessage::Order { unit: *unit, order: order.clone(), underway: Arc::clone(underway) };
-        while let Some(full) = post.send(mail).err().filter(|_| post.is_open()) {
-            mail = full.0;
+    let workers = if matches!(operation, LunOperation::Cut) { usize::MAX } else { 1 };
+    let _broadcast_guard = shared.to_all();
+    for mailbox in shared.posts().iter().take(workers) {
+        let mut message =
+            WorkerMessage::Order { unit: *unit, order: operation.clone(), underway: Arc::clone(completion) };
+        while let Some(full) = mailbox.send(message).err().filter(|_| mailbox.is_open()) {
+            message = full.0;
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
 impl Worker {
-    pub fn carry_out(&mut self, unit: LunHandle, order: LunOperation, underway: Arc<CompletionGuard>) {
-        match order {
-            LunOperation::Abort(victims) => self.abort_for_cluster(unit, victims, underway),
+    pub fn carry_out(&mut self, unit: LunHandle, operation: LunOperation, completion: Arc<CompletionGuard>) {
+        match operation {
+            LunOperation::Abort(victims) => self.abort_for_cluster(unit, victims, completion),
             LunOperation::Cut => {
-                let have_it =
+                let affected =
                     self.sessions.iter().filter(|(_, s)| s.places.iter().any(|p| p.unit.handle == unit));
-                for id in have_it.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
+                for id in affected.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
                     self.end_session(id, true, CloseMode::Cut);
                 }
                 // Include background work that outlives its command.
                 let tasks: Vec<usize> =
                     self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
                 self.end_tasks(&tasks);
-                self.jobs.cuts.push((unit, underway));
+                self.jobs.cuts.push((unit, completion));
                 self.finish_pending_lun_closes();
             }
         }
@@ -144,14 +145,14 @@ mod tests {
         assert_eq!(read("allow-in-use:clusters=x"), Ok(None));
         assert_eq!(read("cluster=a-1"), Ok(Some(("a-1".into(), false))));
         assert_eq!(read("allow-in-use:shared=b"), Ok(Some(("b".into(), true))));
-        for wrong in [
+        for invalid in [
             "cluster",
             "shared=",
             "cluster=a b",
             "cluster=a:shared=a",
             &format!("cluster={}", "x".repeat(65)),
         ] {
-            assert!(read(wrong).unwrap_err().detail.ends_with(" is right"), "{wrong}");
+            assert!(read(invalid).unwrap_err().detail.ends_with(" is right"), "{invalid}");
         }
     }
 }

@@ -38,8 +38,8 @@ pub(super) struct ConnectionSocket {
 }
 
 impl Worker {
-    fn token(&self, of: u64) -> u64 {
-        ReactorContext::token(self.lane, of)
+    fn token(&self, value: u64) -> u64 {
+        ReactorContext::token(self.lane, value)
     }
 
     fn conn_token(&self, id: ConnId) -> u64 {
@@ -87,7 +87,7 @@ impl Worker {
         match result {
             Ok(socket) => self.place(socket, tag),
             Err(e) => {
-                tracing::warn!("{}: cannot accept a connection: {e}", listener.address);
+                tracing::warn!(portal = %listener.address, error = %e, "cannot accept a connection");
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
                 self.paused_listeners.push((self.now + ACCEPT_RETRY_DELAY, index));
                 return;
@@ -108,9 +108,9 @@ impl Worker {
 
     /// Gives a new connection to the worker that has the fewest.
     fn place(&mut self, socket: OwnedFd, tag: u16) {
-        let ends = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
+        let addresses = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
         // The peer has already disconnected, so nothing is lost.
-        let Ok((peer, local)) = ends else { return };
+        let Ok((peer, local)) = addresses else { return };
         let peer = PeerInfo { peer, local, portal_group: tag };
         if !self.shared.snapshot().online {
             return;
@@ -126,14 +126,14 @@ impl Worker {
     pub fn accept_connection(&mut self, socket: OwnedFd, peer: PeerInfo) {
         match with_machine!(self, accept, peer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
-            Err(e) => tracing::warn!("{}: connection refused: {e}", peer.peer),
+            Err(e) => tracing::warn!(peer = %peer.peer, error = %e, "connection refused"),
         }
     }
 
     pub fn adopt(&mut self, socket: Arc<OwnedFd>, peer: PeerInfo, transfer: ConnectionHandover) {
         match with_machine!(self, adopt, peer, transfer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
-            Err(e) => tracing::warn!("{}: connection refused: {e}", peer.peer),
+            Err(e) => tracing::warn!(peer = %peer.peer, error = %e, "connection refused"),
         }
     }
 
@@ -186,7 +186,7 @@ impl Worker {
                 self.balance();
             }
             Err(e) => {
-                tracing::debug!("{}: receive failed: {e}", conn.peer.peer);
+                tracing::debug!(peer = %conn.peer.peer, error = %e, "receive failed");
                 with_machine!(self, conn_failed, id);
             }
         }
@@ -198,7 +198,7 @@ impl Worker {
         match result {
             Ok(n) => with_machine!(self, tx_done, id, batch, n),
             Err(e) => {
-                tracing::debug!("{}: send failed: {e}", conn.peer.peer);
+                tracing::debug!(peer = %conn.peer.peer, error = %e, "send failed");
                 with_machine!(self, conn_failed, id);
             }
         }
@@ -233,9 +233,9 @@ impl Worker {
             return false;
         };
         let result = self.ring.send_now(&handle, &batch);
-        let has_only_device = matches!(result, Ok(n) if n == batch.total);
+        let is_fully_sent = matches!(result, Ok(n) if n == batch.total);
         self.sent(id, batch, result);
-        has_only_device
+        is_fully_sent
     }
 
     fn send_ready(&mut self, id: ConnId) {

@@ -16,20 +16,20 @@ use target_control::target_params::{DIGEST_CRC32C, DIGEST_NONE, Key, TargetParam
 pub(super) fn negotiation(params: &TargetParams) -> NegotiationSettings {
     let mut settings = NegotiationSettings::default();
     settings.session.error_recovery_level = 2;
-    let small = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
+    let clamp_u16 = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
     let s = &mut settings.session;
     for (key, value) in params.explicit_values() {
         match key {
             Key::MaxRecvDataSegmentLength => settings.max_recv_len = value,
             Key::MaxBurstLength => s.max_burst_len = value,
             Key::FirstBurstLength => s.first_burst_len = value,
-            Key::MaxOutstandingR2T => s.max_outstanding_r2t = small(value),
-            Key::MaxConnections => s.max_connections = small(value),
+            Key::MaxOutstandingR2T => s.max_outstanding_r2t = clamp_u16(value),
+            Key::MaxConnections => s.max_connections = clamp_u16(value),
             Key::InitialR2T => s.initial_r2t = value != 0,
             Key::ImmediateData => s.immediate_data = value != 0,
             Key::ErrorRecoveryLevel => s.error_recovery_level = value.min(2) as u8,
-            Key::DefaultTime2Wait => s.time2wait = small(value),
-            Key::DefaultTime2Retain => s.time2retain = small(value),
+            Key::DefaultTime2Wait => s.time2wait = clamp_u16(value),
+            Key::DefaultTime2Retain => s.time2retain = clamp_u16(value),
             Key::HeaderDigest => settings.header_digest = digests(value),
             Key::DataDigest => settings.data_digest = digests(value),
             // See [`max_queue_cmd`].
@@ -58,11 +58,11 @@ fn digests(bits: u32) -> Vec<DigestKind> {
 
 /// Maximum number of commands in flight per session.
 pub(super) fn max_queue_cmd(params: &TargetParams) -> u32 {
-    let most = base::limits::COMMANDS_PER_SESSION_MAX;
+    let limit = base::limits::COMMANDS_PER_SESSION_MAX;
     if params.is_explicitly_set(Key::MaxQueueCmd) {
-        params.get(Key::MaxQueueCmd).clamp(1, most)
+        params.get(Key::MaxQueueCmd).clamp(1, limit)
     } else {
-        most
+        limit
     }
 }
 

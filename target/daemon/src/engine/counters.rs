@@ -75,15 +75,15 @@ impl EndedSessionTotals {
 
     /// The totals, reported as session 0. `None` if no session has ended.
     pub fn view(&self) -> Option<NexusStats> {
-        let mut past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let past = past.as_mut()?;
-        let (read, write) = past.view(Mono::ZERO);
+        let mut totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals = totals.as_mut()?;
+        let (read, write) = totals.view(Mono::ZERO);
         Some(NexusStats {
             sid: 0,
             initiator: EndedSessionTotals::NAME.to_owned(),
             read,
             write,
-            errors: past.errors,
+            errors: totals.errors,
         })
     }
 }
@@ -97,8 +97,8 @@ pub(crate) struct IoCounters {
 }
 
 impl IoCounters {
-    fn lane(&mut self, way: IoDirection) -> Option<&mut DirectionCounters> {
-        match way {
+    fn lane(&mut self, direction: IoDirection) -> Option<&mut DirectionCounters> {
+        match direction {
             IoDirection::Read => Some(&mut self.read),
             IoDirection::Write => Some(&mut self.write),
             IoDirection::Other => None,
@@ -106,21 +106,21 @@ impl IoCounters {
     }
 
     /// Counts the start of a command that requests `bytes`.
-    pub fn began(&mut self, way: IoDirection, bytes: u64) {
-        if let Some(lane) = self.lane(way) {
-            lane.submitted += 1;
-            lane.submitted_bytes += bytes;
+    pub fn began(&mut self, direction: IoDirection, bytes: u64) {
+        if let Some(counters) = self.lane(direction) {
+            counters.submitted += 1;
+            counters.submitted_bytes += bytes;
         }
     }
 
     /// Counts a command that ended after `took` and transferred `bytes`.
-    pub fn ended(&mut self, now: Mono, way: IoDirection, bytes: u64, took: Duration) {
-        if let Some(lane) = self.lane(way) {
-            lane.done += 1;
-            lane.done_bytes += bytes;
-            lane.commands.add(now, 1);
-            lane.bytes.add(now, bytes);
-            lane.latency.record(took);
+    pub fn ended(&mut self, now: Mono, direction: IoDirection, bytes: u64, took: Duration) {
+        if let Some(counters) = self.lane(direction) {
+            counters.done += 1;
+            counters.done_bytes += bytes;
+            counters.commands.add(now, 1);
+            counters.bytes.add(now, bytes);
+            counters.latency.record(took);
         }
     }
 
@@ -137,17 +137,17 @@ impl IoCounters {
     }
 }
 
-fn view(lane: &mut DirectionCounters, now: Mono) -> IoStats {
-    lane.commands.roll(now);
-    lane.bytes.roll(now);
+fn view(counters: &mut DirectionCounters, now: Mono) -> IoStats {
+    counters.commands.roll(now);
+    counters.bytes.roll(now);
     IoStats {
-        submitted_bytes: lane.submitted_bytes,
-        submitted: lane.submitted,
-        done_bytes: lane.done_bytes,
-        done: lane.done,
-        per_second: lane.commands.last,
-        bytes_per_second: lane.bytes.last,
-        latency: lane.latency.clone(),
+        submitted_bytes: counters.submitted_bytes,
+        submitted: counters.submitted,
+        done_bytes: counters.done_bytes,
+        done: counters.done,
+        per_second: counters.commands.last,
+        bytes_per_second: counters.bytes.last,
+        latency: counters.latency.clone(),
     }
 }
 
@@ -157,15 +157,15 @@ mod tests {
 
     #[test]
     fn counters_of_ended_sessions_are_accumulated() {
-        let past = EndedSessionTotals::default();
-        assert!(past.view().is_none());
+        let totals = EndedSessionTotals::default();
+        assert!(totals.view().is_none());
         for bytes in [512, 1024] {
             let mut counters = IoCounters { errors: 1, ..IoCounters::default() };
             counters.began(IoDirection::Read, 4096);
             counters.ended(Mono::from_nanos(5), IoDirection::Read, bytes, Duration::from_micros(7));
-            past.add(&counters);
+            totals.add(&counters);
         }
-        let all = past.view().unwrap();
+        let all = totals.view().unwrap();
         assert_eq!((all.read.submitted, all.read.submitted_bytes, all.errors), (2, 8192, 2));
         assert_eq!((all.read.done, all.read.done_bytes, all.read.latency.count()), (2, 1536, 2));
         assert_eq!((all.read.per_second, all.write.done), (0, 0));

@@ -22,7 +22,7 @@ impl LoginDirectory for SharedDirectory {
         policy(&self.0.snapshot().discovery)
     }
 
-    fn visible_targets(&self, who: &LoginInitiator) -> Vec<TargetListing> {
+    fn visible_targets(&self, client: &LoginInitiator) -> Vec<TargetListing> {
         let snapshot = self.0.snapshot();
         if snapshot.discovery.is_closed() {
             return Vec::new();
@@ -30,13 +30,13 @@ impl LoginDirectory for SharedDirectory {
         // The daemon may also listen on addresses that no target has as its own portal. On those, hide the targets that have
         // their own portals.
         let is_served_here =
-            snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), who.local).is_some());
+            snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), client.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
-        let visible = visible.filter(|t| t.acl.admits(who.initiator.as_str(), who.peer.ip()));
-        visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, who) }).collect()
+        let visible = visible.filter(|t| t.acl.admits(client.initiator.as_str(), client.peer.ip()));
+        visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, client) }).collect()
     }
 
-    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
+    fn login(&self, client: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let snapshot = self.0.snapshot();
         if !snapshot.online || snapshot.targets.is_empty() {
             // This happens after a restart, until `tgt-admin -e` has created the targets. Initiators retry after "unavailable",
@@ -46,29 +46,37 @@ impl LoginDirectory for SharedDirectory {
         let services = &self.0.config.services;
         let absent = || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
         let found = snapshot.target_by_name(target).ok_or_else(absent)?;
-        if !found.acl.admits(who.initiator.as_str(), who.peer.ip()) {
-            let (initiator, ip) = (&who.initiator, who.peer.ip());
-            tracing::warn!("{}: {initiator} at {ip} is not in the access list", found.name);
+        if !found.acl.admits(client.initiator.as_str(), client.peer.ip()) {
+            let (initiator, ip) = (&client.initiator, client.peer.ip());
+            tracing::warn!(
+                target = %found.name,
+                %initiator,
+                %ip,
+                "login refused: the initiator is not in the access list"
+            );
             // Reply as if the target did not exist, so that an unauthorized initiator cannot probe for names.
             return Err(LoginRefusal::NotFound);
         }
-        let portal_group = portal_group_tag_for(found.portals(), who.local);
+        let portal_group = portal_group_tag_for(found.portals(), client.local);
         if portal_group.is_none() && !found.params.portals().is_empty() {
             tracing::warn!(
-                "{}: {} came to {}, which is none of its portals",
-                found.name,
-                who.initiator,
-                who.local
+                target = %found.name,
+                initiator = %client.initiator,
+                local_address = %client.local,
+                "login refused: the address is not one of the target's portals"
             );
             return Err(LoginRefusal::NotFound);
         }
-        let auth = found.auth_for_initiator(who.initiator.as_str());
+        let auth = found.auth_for_initiator(client.initiator.as_str());
         if auth.is_closed() {
-            tracing::warn!("{}: its last account was deleted, and nobody can log in without one", found.name);
+            tracing::warn!(
+                target = %found.name,
+                "login refused: the target requires an account, and its last account was deleted"
+            );
             return Err(LoginRefusal::NotAuthorized);
         }
         let is_elsewhere =
-            found.served.as_ref().is_some_and(|s| !s.allows_local_address(who.local) || !services.may_act());
+            found.served.as_ref().is_some_and(|s| !s.allows_local_address(client.local) || !services.may_act());
         if !found.ready
             || is_elsewhere
             || self.0.has_unserved_clustered_lun(found)
@@ -92,8 +100,8 @@ impl LoginDirectory for SharedDirectory {
         })
     }
 
-    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
-        self.0.admission.admits(who)
+    fn admit(&self, client: &LoginInitiator) -> Result<(), FenceScope> {
+        self.0.admission.admits(client)
     }
 
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
@@ -121,18 +129,18 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
     }
 }
 
-/// The portals that `who` can use. A wildcard portal is reported with the connection's local address.
-fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &LoginInitiator) -> Vec<(PortalAddress, u16)> {
+/// The portals that `client` can use. A wildcard portal is reported with the connection's local address.
+fn portals(snapshot: &Snapshot, target: &TargetSnapshot, client: &LoginInitiator) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    let elsewhere = target.served.iter().flat_map(|served| &served.remote_portals);
-    let own: Vec<Portal> = target.portals().iter().chain(elsewhere).copied().collect();
+    let remote_portals = target.served.iter().flat_map(|served| &served.remote_portals);
+    let own: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();
     for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {
-            if at.is_ipv4() != who.local.ip().to_canonical().is_ipv4() {
+            if at.is_ipv4() != client.local.ip().to_canonical().is_ipv4() {
                 continue;
             }
-            SocketAddr::new(who.local.ip().to_canonical(), at.port())
+            SocketAddr::new(client.local.ip().to_canonical(), at.port())
         } else {
             at
         };

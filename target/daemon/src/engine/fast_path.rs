@@ -46,26 +46,26 @@ impl<'a> FastPathContext<'a> {
     /// Looks up a LUN, provided that a task has already opened it and it has no rate limits.
     #[inline]
     fn reach(&mut self, session: SessionId, lun: u64) -> Option<LunChannel<'a>> {
-        if let Some((_, reached)) = self.last.filter(|(last, _)| *last == (session, lun)) {
-            return Some(reached);
+        if let Some((_, lun_channel)) = self.last.filter(|(last, _)| *last == (session, lun)) {
+            return Some(lun_channel);
         }
-        let place = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
-        let channel = self.channels.get(&place.unit.handle).filter(|_| !place.unit.throttle.is_on())?;
-        self.submitting_lun.set(Some(place.unit.handle));
-        self.last = Some(((session, lun), (place, &**channel)));
-        Some((place, &**channel))
+        let session_lun = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
+        let channel = self.channels.get(&session_lun.unit.handle).filter(|_| !session_lun.unit.throttle.is_on())?;
+        self.submitting_lun.set(Some(session_lun.unit.handle));
+        self.last = Some(((session, lun), (session_lun, &**channel)));
+        Some((session_lun, &**channel))
     }
 
     #[inline]
-    fn count(&mut self, place: &SessionLun, way: IoDirection, bytes: u64) {
+    fn count(&mut self, session_lun: &SessionLun, direction: IoDirection, bytes: u64) {
         if self.done.is_multiple_of(COMMANDS_PER_CLOCK_READ) {
             self.took = clock::now().since(self.now);
         }
         self.done += 1;
-        let mut counters = place.counters.borrow_mut();
+        let mut counters = session_lun.counters.borrow_mut();
         let counters = counters.get_or_insert_default();
-        counters.began(way, bytes);
-        counters.ended(self.now, way, bytes, self.took);
+        counters.began(direction, bytes);
+        counters.ended(self.now, direction, bytes, self.took);
     }
 }
 
@@ -78,19 +78,19 @@ impl FastPathUnits for FastPathContext<'_> {
         len: u32,
         lend: bool,
     ) -> Option<FastRead> {
-        let (place, channel) = self.reach(session, lun)?;
-        let found = place.itl.borrow().try_fast_read(self.now, channel, cdb, len, lend)?;
-        self.count(place, IoDirection::Read, len.into());
+        let (session_lun, channel) = self.reach(session, lun)?;
+        let found = session_lun.itl.borrow().try_fast_read(self.now, channel, cdb, len, lend)?;
+        self.count(session_lun, IoDirection::Read, len.into());
         let zeroes = || self.ring.zero_copy_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
         Some(if lend && matches!(found, FastRead::Zeroes) { zeroes() } else { found })
     }
 
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
-        let reached = self.reach(session, lun);
-        let done = reached.filter(|(place, channel)| {
-            place.itl.borrow().try_fast_write(*channel, cdb, data, || place.party.liveness.is_confirmed())
+        let lun_channel = self.reach(session, lun);
+        let done = lun_channel.filter(|(session_lun, channel)| {
+            session_lun.itl.borrow().try_fast_write(*channel, cdb, data, || session_lun.party.liveness.is_confirmed())
         });
-        done.map(|(place, _)| self.count(place, IoDirection::Write, data.len() as u64)).is_some()
+        done.map(|(session_lun, _)| self.count(session_lun, IoDirection::Write, data.len() as u64)).is_some()
     }
 }
 
@@ -120,7 +120,7 @@ impl Worker {
     /// Returns whether the fast path stopped at `bytes_max`, and whether it replied to anything.
     fn pump_fast_path(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
         let submitting_lun = &self.shared.submitting_lun[self.index as usize];
-        let mut near = FastPathContext {
+        let mut fast_path = FastPathContext {
             now: self.now,
             ring: &self.ring,
             sessions: &self.sessions,
@@ -136,8 +136,8 @@ impl Worker {
             entropy: &mut self.entropy,
             directory: &mut self.directory,
         };
-        let is_full = self.machine.pump_fast_path(&mut cx, id, &mut near, bytes_max);
+        let is_full = self.machine.pump_fast_path(&mut cx, id, &mut fast_path, bytes_max);
         submitting_lun.set(None);
-        (is_full, near.done > 0)
+        (is_full, fast_path.done > 0)
     }
 }

@@ -158,17 +158,17 @@ fn backing_medium_id(disk: &str) -> Option<String> {
 
 /// Inode numbers are reused, but not with the same birth time.
 fn file_name(meta: &Metadata) -> Option<String> {
-    let born = meta.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(format!("inode {} of {}", meta.ino(), born.as_nanos()))
+    let birth_time = meta.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(format!("inode {} of {}", meta.ino(), birth_time.as_nanos()))
 }
 
 /// Uses a logical volume's UUID, or a disk's WWID.
 fn device_name(meta: &Metadata) -> Option<String> {
     let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
     let at = format!("/sys/dev/block/{major}:{minor}");
-    let says = |file: &str| fs::read_to_string(Path::new(&at).join(file)).ok();
-    let said = ["dm/uuid", "device/wwid", "wwid", "../device/wwid"].into_iter().find_map(says)?;
-    Some(said.trim().to_owned()).filter(|name| !name.is_empty())
+    let read_attribute = |file: &str| fs::read_to_string(Path::new(&at).join(file)).ok();
+    let id = ["dm/uuid", "device/wwid", "wwid", "../device/wwid"].into_iter().find_map(read_attribute)?;
+    Some(id.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
 impl BackedUnit {
@@ -178,8 +178,8 @@ impl BackedUnit {
 
     /// Whether both LUNs are backed by the same disk, whatever identifiers they give it.
     pub fn shares_backing_disk(&self, other: &BackedUnit) -> bool {
-        let (own, theirs) = (self.identity().clone(), other.identity().clone());
-        matches!((own, theirs), (Some(own), Some(theirs)) if own.disk == theirs.disk)
+        let (own, other_identity) = (self.identity().clone(), other.identity().clone());
+        matches!((own, other_identity), (Some(own), Some(other_identity)) if own.disk == other_identity.disk)
     }
 
     /// Persists the LUN's state, and calls `done` when it is durable.
@@ -196,7 +196,7 @@ fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
     let state = serde_json::from_slice(&unit.durable_state()).map(|unit| PersistedLunState { medium, unit });
     state.and_then(|state| state::to_bytes(&state)).unwrap_or_else(|error| {
         debug_assert!(false, "the LUN's state was just serialized as JSON: {error}");
-        tracing::error!("cannot serialize the state of a LUN: {error}");
+        tracing::error!(%error, "cannot serialize the state of a LUN");
         Vec::new()
     })
 }
@@ -226,7 +226,7 @@ impl EngineShared {
             None if spec.store == StoreType::Null => format!("nothing behind {}", unit.name()),
             None => return Ok(()),
         };
-        let mut now = LunIdentity {
+        let mut current = LunIdentity {
             medium: backing_medium_id(&disk),
             disk,
             naa: convert::naa(spec),
@@ -234,36 +234,36 @@ impl EngineShared {
             file: String::new(),
         };
         let before = unit.identity().clone();
-        if before.as_ref().is_some_and(|before| now.is(before)) {
+        if before.as_ref().is_some_and(|before| current.is(before)) {
             return Ok(());
         }
         if unit.tied().is_some() {
             // The cluster persists this LUN's state, so it has no state file and shares none with another LUN.
-            (now.serial, now.file) = (String::new(), format!("none for {}", unit.name()));
+            (current.serial, current.file) = (String::new(), format!("none for {}", unit.name()));
             let mut index = self.identities.lock();
             before.iter().for_each(|before| index.remove(unit.handle, before));
-            index.add(unit, now.clone());
-            *unit.identity() = Some(now);
+            index.add(unit, current.clone());
+            *unit.identity() = Some(current);
             return Ok(());
         }
         // Under another identity, the disk would appear intact and be read while it is being overwritten.
-        if before.as_ref().is_some_and(|before| before.disk == now.disk) && unit.lu.is_being_sanitized() {
+        if before.as_ref().is_some_and(|before| before.disk == current.disk) && unit.lu.is_being_sanitized() {
             let name = unit.name();
             return Err(MgmtError::invalid(format!(
-                "{name} is being sanitized or formatted: scsi_id and scsi_sn can be changed when that has ended"
+                "{name} is being sanitized or formatted; change scsi_id and scsi_sn after that has finished"
             )));
         }
-        let (twin, alone) = {
+        let (twin, unshared) = {
             let mut index = self.identities.lock();
             before.iter().for_each(|before| index.remove(unit.handle, before));
-            let alone = before.as_ref().filter(|b| !index.files.contains_key(&b.file));
-            let twin = index.twin(unit, &now);
-            now.file = match (&twin, alone) {
+            let unshared = before.as_ref().filter(|b| !index.files.contains_key(&b.file));
+            let twin = index.twin(unit, &current);
+            current.file = match (&twin, unshared) {
                 (Some((_, file)), _) => file.clone(),
-                (None, Some(before)) if before.naa == now.naa => before.file.clone(),
-                (None, _) => index.unused_state_file(now.naa),
+                (None, Some(before)) if before.naa == current.naa => before.file.clone(),
+                (None, _) => index.unused_state_file(current.naa),
             };
-            (twin, alone)
+            (twin, unshared)
         };
         let done = match twin {
             Some((twin, _)) => {
@@ -271,16 +271,16 @@ impl EngineShared {
                 Ok(())
             }
             None => {
-                if before.is_some() && alone.is_none() {
+                if before.is_some() && unshared.is_none() {
                     unit.lu.unshare_reservations();
                 }
-                self.take_over(unit, alone, &now)
+                self.take_over(unit, unshared, &current)
             }
         };
-        if let Some(before) = alone.filter(|before| done.is_ok() && before.file != now.file) {
+        if let Some(before) = unshared.filter(|before| done.is_ok() && before.file != current.file) {
             self.remove_state_file(&before.file);
         }
-        let identity = if done.is_ok() { Some(now) } else { before };
+        let identity = if done.is_ok() { Some(current) } else { before };
         identity.iter().for_each(|identity| self.identities.lock().add(unit, identity.clone()));
         *unit.identity() = identity;
         done
@@ -292,8 +292,9 @@ impl EngineShared {
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 tracing::error!(
-                    "{}: it holds reservations of nobody, and cannot be removed: {e}",
-                    path.display()
+                    path = %path.display(),
+                    error = %e,
+                    "cannot remove a reservation file that no LUN uses"
                 );
             }
             _ => {}
@@ -304,8 +305,8 @@ impl EngineShared {
     pub fn luns_of_same_disk(&self, unit: LunHandle) -> Arc<[LunHandle]> {
         let Some(own) = self.unit(unit).and_then(|u| u.identity().clone()) else { return [unit].into() };
         let index = self.identities.lock();
-        let there = index.by_disk.get(&own.disk).into_iter().flatten();
-        let others = there.filter(|m| m.identity.file == own.file && m.handle != unit).map(|m| m.handle);
+        let luns = index.by_disk.get(&own.disk).into_iter().flatten();
+        let others = luns.filter(|m| m.identity.file == own.file && m.handle != unit).map(|m| m.handle);
         others.chain([unit]).collect()
     }
 
@@ -324,49 +325,49 @@ impl EngineShared {
         &self,
         unit: &BackedUnit,
         before: Option<&LunIdentity>,
-        now: &LunIdentity,
+        current: &LunIdentity,
     ) -> Result<(), MgmtError> {
-        if before.is_some_and(|before| before.file == now.file) {
+        if before.is_some_and(|before| before.file == current.file) {
             return Ok(());
         }
-        let wrong = |why: &dyn std::fmt::Display| {
-            let path = self.writer.path(&now.file);
+        let load_error = |reason: &dyn std::fmt::Display| {
+            let path = self.writer.path(&current.file);
             MgmtError::invalid(format!(
-                "reservations in {}: {why}; move the file away to go on without",
+                "cannot load the reservations in {}: {reason}; move the file away to continue without them",
                 path.display()
             ))
         };
         if before.is_some() && unit.lu.has_durable_state() {
-            return self.write(unit, now);
+            return self.write(unit, current);
         }
-        let Some(bytes) = self.writer.read(&now.file).map_err(|e| wrong(&e))? else { return Ok(()) };
-        let kept: PersistedLunState = state::from_bytes(&bytes).map_err(|e| wrong(&e))?;
-        if kept.medium.is_some() && now.medium.is_some() && kept.medium != now.medium {
+        let Some(bytes) = self.writer.read(&current.file).map_err(|e| load_error(&e))? else { return Ok(()) };
+        let persisted: PersistedLunState = state::from_bytes(&bytes).map_err(|e| load_error(&e))?;
+        if persisted.medium.is_some() && current.medium.is_some() && persisted.medium != current.medium {
             tracing::warn!(
-                "{}: {} is another disk than before: reservations of that one are dropped",
-                unit.name(),
-                now.disk
+                lun = %unit.name(),
+                disk = %current.disk,
+                "the backing store is a different disk than before; discarding the old disk's reservations"
             );
-            return self.write(unit, now);
+            return self.write(unit, current);
         }
-        unit.lu.restore(kept.unit.to_string().as_bytes()).map_err(|e| wrong(&e))?;
-        if kept.medium != now.medium && unit.lu.has_durable_state() { self.write(unit, now) } else { Ok(()) }
+        unit.lu.restore(persisted.unit.to_string().as_bytes()).map_err(|e| load_error(&e))?;
+        if persisted.medium != current.medium && unit.lu.has_durable_state() { self.write(unit, current) } else { Ok(()) }
     }
 
     /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
     fn write(&self, unit: &BackedUnit, identity: &LunIdentity) -> Result<(), MgmtError> {
-        let (tell, done) = std::sync::mpsc::sync_channel(1);
+        let (result_tx, done) = std::sync::mpsc::sync_channel(1);
         let (lu, medium) = (Arc::clone(&unit.lu), identity.medium.clone());
-        let told = move |result: Result<(), IoError>| {
+        let on_result = move |result: Result<(), IoError>| {
             // Cannot block: the channel has capacity for the single reply.
-            let _ = tell.send(result);
+            let _ = result_tx.send(result);
         };
-        self.writer.write(&identity.file, Box::new(move || to_bytes(&lu, medium)), Box::new(told));
+        self.writer.write(&identity.file, Box::new(move || to_bytes(&lu, medium)), Box::new(on_result));
         let result =
             done.recv_timeout(STATE_WRITE_TIMEOUT).unwrap_or_else(|_| Err(IoErrorKind::TimedOut.into()));
         result.map_err(|e| {
             MgmtError::invalid(format!(
-                "{}: cannot be written: {e}",
+                "cannot write {}: {e}",
                 self.writer.path(&identity.file).display()
             ))
         })
@@ -388,19 +389,19 @@ mod tests {
             r#"{"persistent_reservations":null,"interrupted":{"kind":"Sanitize","may_exit":false}}"#
                 .to_owned(),
         ] {
-            let kept: PersistedLunState = state::from_bytes(old.as_bytes()).unwrap();
-            assert_eq!(kept.medium, None);
+            let persisted: PersistedLunState = state::from_bytes(old.as_bytes()).unwrap();
+            assert_eq!(persisted.medium, None);
             let unit = LogicalUnit::new(
                 Default::default(),
                 block::Geometry { size_bytes: 1 << 20, ..geometry() },
                 Default::default(),
             );
-            unit.restore(kept.unit.to_string().as_bytes()).unwrap();
+            unit.restore(persisted.unit.to_string().as_bytes()).unwrap();
             assert!(unit.has_durable_state());
             let again: PersistedLunState = state::from_bytes(&to_bytes(&unit, Some("disk".into()))).unwrap();
             assert_eq!(
                 (again.medium.as_deref(), again.unit.to_string()),
-                (Some("disk"), kept.unit.to_string())
+                (Some("disk"), persisted.unit.to_string())
             );
         }
     }
@@ -424,7 +425,7 @@ mod tests {
             backing_medium_id(path.to_str().unwrap()).unwrap()
         };
         let first = make();
-        assert_eq!(make(), first, "written again");
+        assert_eq!(make(), first, "rewriting the file must not change its identity");
         fs::remove_file(&path).unwrap();
         std::thread::sleep(std::time::Duration::from_millis(20));
         assert_ne!(make(), first);

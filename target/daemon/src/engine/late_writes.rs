@@ -64,7 +64,7 @@ impl Liveness {
     }
 }
 
-/// A write that waits for a sign of its initiator.
+/// A write that waits until its initiator is known to be running.
 pub(super) struct DeferredWrite {
     pub key: usize,
     pub serial: u64,
@@ -123,7 +123,7 @@ impl Worker {
                 if let Some(Err(error)) =
                     self.conn(conn).map(|conn| net::set_unacked_timeout(&*conn.handle, CONNECTION_TIMEOUT))
                 {
-                    tracing::warn!("cannot set the timeout of connection {conn}: {error}");
+                    tracing::warn!(connection = %conn, %error, "cannot set the connection's timeout");
                 }
                 self.machine.send_ping(conn);
             }
@@ -154,7 +154,7 @@ impl Worker {
             };
             if owner.liveness.unanswered().is_some_and(|at| self.now.since(at) >= ANSWER_TIMEOUT) {
                 let (initiator, count) = (&owner.initiator.name, writes.len());
-                tracing::warn!("{initiator} does not respond; delayed writes discarded: {count}");
+                tracing::warn!(%initiator, count, "initiator is not responding; delayed writes discarded");
                 return self.discard(writes);
             }
             self.late_writes.deferred.insert(session, writes);

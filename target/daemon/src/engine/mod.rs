@@ -117,17 +117,17 @@ impl TargetEngine {
     pub fn start(config: EngineConfig) -> io::Result<TargetEngine> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = if config.threads == 0 { cores } else { config.threads };
-        let home = config.home.clone();
+        let reactor_thread = config.home.clone();
         let shared = Arc::new(EngineShared::new(config, count)?);
-        let needed = |e: io::Error| io::Error::new(e.kind(), format!("no ring (io_uring is needed): {e}"));
+        let start_error = |e: io::Error| io::Error::new(e.kind(), format!("cannot start a reactor (io_uring is required): {e}"));
         let mut engine = TargetEngine { shared, homes: Vec::with_capacity(count), guest: None };
-        engine.homes.extend(home);
+        engine.homes.extend(reactor_thread);
         for index in engine.homes.len()..count {
             match ReactorThread::start(&format!("reactor-{index}")) {
-                Ok(home) => engine.homes.push(home),
+                Ok(reactor_thread) => engine.homes.push(reactor_thread),
                 Err(e) => {
                     engine.stop();
-                    return Err(needed(e));
+                    return Err(start_error(e));
                 }
             }
         }
@@ -136,25 +136,25 @@ impl TargetEngine {
             return Err(e);
         }
         engine.shared.watch_sizes();
-        engine.shared.config.keeper.iter().for_each(|keeper| keeper.target_started(engine.admission()));
+        engine.shared.config.keeper.iter().for_each(|ledger| ledger.target_started(engine.admission()));
         Ok(engine)
     }
 
     /// Installs a worker on each reactor.
     fn populate(&mut self) -> io::Result<()> {
-        let mut posts = Vec::with_capacity(self.homes.len());
-        for (index, home) in self.homes.iter().enumerate() {
+        let mut mailboxes = Vec::with_capacity(self.homes.len());
+        for (index, reactor_thread) in self.homes.iter().enumerate() {
             let shared = Arc::clone(&self.shared);
-            let make = move |context: &Rc<_>, lane| Ok(Worker::new(index as u32, &shared, context, lane));
-            let worker = home.install(THREAD_START_TIMEOUT, make)?;
-            posts.push(
+            let make = move |context: &Rc<_>, token_range| Ok(Worker::new(index as u32, &shared, context, token_range));
+            let worker = reactor_thread.install(THREAD_START_TIMEOUT, make)?;
+            mailboxes.push(
                 worker.ask(THREAD_START_TIMEOUT, |worker| worker.post.clone()).map_err(io::Error::other)?,
             );
             if index == 0 && self.shared.config.home.is_some() {
                 self.guest = Some(worker);
             }
         }
-        self.shared.set_mailboxes(posts);
+        self.shared.set_mailboxes(mailboxes);
         Ok(())
     }
 

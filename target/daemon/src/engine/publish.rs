@@ -25,17 +25,17 @@ impl EngineBackend {
         } else {
             snapshot.targets.iter().for_each(set_groups);
         }
-        let gone = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
-        let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(gone.map(|t| t.tid)).collect();
+        let removed = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
+        let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(removed.map(|t| t.tid)).collect();
         if !tids.is_empty() {
-            self.ask(|answer| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer });
+            self.ask(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer: reply });
         }
         for (new, before) in changed {
             if before
                 .is_some_and(|t| t.name == new.name && (t.luns != new.luns || t.mappings != new.mappings))
             {
-                let stayed = new.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
-                stayed.for_each(|unit| unit.lu.luns_changed());
+                let remaining = new.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
+                remaining.for_each(|unit| unit.lu.luns_changed());
             }
         }
     }
@@ -61,8 +61,8 @@ impl Worker {
     /// Updates these targets' sessions to match the snapshot: adds and removes LUNs, and closes the sessions of deleted targets.
     pub fn refresh_sessions(&mut self, targets: &[Tid]) {
         let snapshot = self.shared.snapshot();
-        let concerned = self.sessions.iter().filter(|(_, state)| targets.contains(&state.tid));
-        let ids: Vec<SessionId> = concerned.map(|(id, _)| *id).collect();
+        let affected = self.sessions.iter().filter(|(_, state)| targets.contains(&state.tid));
+        let ids: Vec<SessionId> = affected.map(|(id, _)| *id).collect();
         for id in ids {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {

@@ -73,7 +73,7 @@ impl ServiceTargets {
     /// The local and peer addresses of one connection for each session of a target.
     pub fn connections(&self, target: &str) -> Vec<(SocketAddr, SocketAddr)> {
         let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        sessions.values().filter(|(of, ..)| of == target).map(|&(_, local, peer)| (local, peer)).collect()
+        sessions.values().filter(|(name, ..)| name == target).map(|&(_, local, peer)| (local, peer)).collect()
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -84,10 +84,10 @@ impl ServiceTargets {
         self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.may_act())
     }
 
-    /// Records a new session with these addresses, or the end of a session if `ends` is `None`.
-    pub(super) fn note(&self, nexus: NexusId, target: &str, ends: Option<(SocketAddr, SocketAddr)>) {
+    /// Records a new session with these addresses, or the end of a session if `addresses` is `None`.
+    pub(super) fn note(&self, nexus: NexusId, target: &str, addresses: Option<(SocketAddr, SocketAddr)>) {
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        match ends {
+        match addresses {
             Some((local, peer)) => sessions.insert(nexus.0, (target.to_owned(), local, peer)),
             None => sessions.remove(&nexus.0),
         };
@@ -108,10 +108,10 @@ impl EngineShared {
 }
 
 impl Worker {
-    /// Ends a session as `how` says. A service's session is reset instead, without any PDU.
-    pub fn end_session(&mut self, id: SessionId, served: bool, how: CloseMode) {
+    /// Ends a session as `mode` says. A service's session is reset instead, without any PDU.
+    pub fn end_session(&mut self, id: SessionId, served: bool, mode: CloseMode) {
         if !served {
-            return with_machine!(self, close_session, id, how);
+            return with_machine!(self, close_session, id, mode);
         }
         let connections = self.machine.session(id).into_iter().flat_map(|s| &s.connections);
         for conn in connections.filter_map(|c| self.conn(c.id)) {
@@ -128,8 +128,8 @@ impl Worker {
         let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
             return false;
         };
-        let is_ours = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
-        if !is_ours && self.shared.config.services.may_act() {
+        let is_node_local = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
+        if !is_node_local && self.shared.config.services.may_act() {
             return false;
         }
         if error.kind == IoErrorKind::Fenced {
@@ -151,15 +151,15 @@ impl EngineBackend {
         for address in
             self.service_only_portals.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>()
         {
-            self.ask(|answer| WorkerMessage::Unlisten { address, answer });
+            self.ask(|reply| WorkerMessage::Unlisten { address, answer: reply });
         }
         for &address in wanted {
             if self.listening.iter().chain(&self.service_only_portals).any(|own| covers(*own, address)) {
                 continue;
             }
             let socket = listen_freebind(address).map_err(|e| {
-                let advice = "name the service's addresses as its portals, or another port";
-                MgmtError::invalid(format!("portal {address}: {e}; {advice}"))
+                let advice = "use the service's addresses as its portals, or use another port";
+                MgmtError::invalid(format!("cannot listen on portal {address}: {e}; {advice}"))
             })?;
             self.listen_on_first_worker(socket, address, PORTAL_GROUP);
             self.service_only_portals.push(address);

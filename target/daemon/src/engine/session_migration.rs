@@ -67,11 +67,11 @@ impl Worker {
         let config = &self.shared.config;
         let names =
             if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
-        let is_here = |place: &Rc<SessionLun>| {
-            place.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&place.unit, name))
+        let uses_local_device = |session_lun: &Rc<SessionLun>| {
+            session_lun.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&session_lun.unit, name))
         };
         self.machine.migratable_conn(id).is_some()
-            && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(is_here))
+            && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(uses_local_device))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
@@ -88,13 +88,13 @@ impl Worker {
     /// Whether receives on a connection are paused for a move.
     #[inline]
     pub fn pauses(&mut self, conn: ConnId) -> bool {
-        let Some(departure) = self.leaving.as_mut().filter(|departure| departure.conn == conn) else {
+        let Some(migration) = self.leaving.as_mut().filter(|migration| migration.conn == conn) else {
             return false;
         };
-        if !departure.is_paused && self.machine.leaving(departure.session) != MigrationReadiness::No {
-            (departure.is_paused, departure.until) = (true, self.now + MIGRATION_PAUSE_MAX);
+        if !migration.is_paused && self.machine.leaving(migration.session) != MigrationReadiness::No {
+            (migration.is_paused, migration.until) = (true, self.now + MIGRATION_PAUSE_MAX);
         }
-        departure.is_paused
+        migration.is_paused
     }
 
     /// Advances a pending move, after all actions have been handled. Returns true when the move has completed or been abandoned.
@@ -102,41 +102,41 @@ impl Worker {
         let Some(PendingMigration { session, conn, to, until, is_paused }) = self.leaving else {
             return false;
         };
-        let is_over = match is_paused.then(|| self.machine.leaving(session)) {
+        let is_finished = match is_paused.then(|| self.machine.leaving(session)) {
             _ if until <= self.now => true,
             Some(MigrationReadiness::Now) => self.migrate_out(session, conn, to).is_some(),
             Some(MigrationReadiness::No) => true,
             Some(MigrationReadiness::Soon) | None => false,
         };
-        if is_over {
+        if is_finished {
             self.leaving = None;
             self.rearm.push(conn);
         }
-        is_over
+        is_finished
     }
 
     fn migrate_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
         let shared = Arc::clone(&self.shared);
-        let post = shared.posts().get(to as usize)?;
-        let _alone = shared.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
+        let mailbox = shared.posts().get(to as usize)?;
+        let _broadcasts_blocked = shared.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
         // A background task holds a reference to its LUN state, and prevents the move.
         self.sessions
             .get(&id)
-            .filter(|state| state.places.iter().all(|place| Rc::strong_count(place) == 1))?;
+            .filter(|state| state.places.iter().all(|session_lun| Rc::strong_count(session_lun) == 1))?;
         self.conn(conn)?;
         let moved = self.machine.migrate_out(id)?;
         let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
-        let places = state.places.into_iter().filter_map(Rc::into_inner);
-        let places = places
+        let luns = state.places.into_iter().filter_map(Rc::into_inner);
+        let luns = luns
             .map(|SessionLun { lun, unit, itl, counters, .. }| MigratingLun { lun, unit, itl, counters })
             .collect();
         let key = Arc::clone(&moved.info().key);
         let socket = conn.handle.share();
         let WorkerSession { nexus, served, worked, .. } = state;
-        let traveller = MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places };
+        let migrating = MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places: luns };
         // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
-        match post.send(WorkerMessage::Session(Box::new(traveller))) {
+        match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
             Ok(()) => table.moved(&key, to),
             Err(full) => {
                 drop(table);
@@ -146,27 +146,28 @@ impl Worker {
         Some(())
     }
 
-    /// A session comes.
-    pub fn migrate_in(&mut self, traveller: MigratingSession) {
-        let MigratingSession { moved, socket, peer, nexus, served, worked, places } = traveller;
-        let (tid, tsih, life) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
+    /// Takes over a session from another worker.
+    pub fn migrate_in(&mut self, migrating: MigratingSession) {
+        let MigratingSession { moved, socket, peer, nexus, served, worked, places: luns } = migrating;
+        let (tid, tsih, incarnation) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
         tracing::debug!(
-            "{}: session {tsih} of {} has moved to reactor {}",
-            nexus.target.name,
-            nexus.initiator.name,
-            self.index
+            target = %nexus.target.name,
+            session = tsih,
+            initiator = %nexus.initiator.name,
+            reactor = self.index,
+            "session moved to another reactor"
         );
-        let party = Rc::new(SessionOwner {
+        let owner = Rc::new(SessionOwner {
             initiator: Arc::clone(&nexus.initiator),
-            life,
+            life: incarnation,
             liveness: Liveness::default(),
         });
-        let place = |MigratingLun { lun, unit, itl, counters }| {
-            Rc::new(SessionLun { lun, unit, party: Rc::clone(&party), itl, counters })
+        let restore_lun = |MigratingLun { lun, unit, itl, counters }| {
+            Rc::new(SessionLun { lun, unit, party: Rc::clone(&owner), itl, counters })
         };
-        let places = places.into_iter().map(place).collect();
+        let luns = luns.into_iter().map(restore_lun).collect();
         let (session, conn) = with_machine!(self, migrate_in, moved);
-        self.sessions.insert(session, WorkerSession { tid, nexus, tsih, served, party, places, worked });
+        self.sessions.insert(session, WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, worked });
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

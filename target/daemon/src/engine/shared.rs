@@ -92,8 +92,8 @@ pub(crate) struct SessionTable {
 
 impl SessionTable {
     pub fn register(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
-        if let Some(place) = self.places.get(key) {
-            return RegisterOutcome::OnThread(place.thread);
+        if let Some(location) = self.places.get(key) {
+            return RegisterOutcome::OnThread(location.thread);
         }
         if self.places.len() >= base::limits::SESSIONS_MAX {
             return RegisterOutcome::Full;
@@ -114,8 +114,8 @@ impl SessionTable {
 
     /// Records that the session has moved to `thread`.
     pub fn moved(&mut self, key: &SessionKey, thread: u32) {
-        if let Some(place) = self.places.get_mut(key) {
-            place.thread = thread;
+        if let Some(location) = self.places.get_mut(key) {
+            location.thread = thread;
         }
     }
 
@@ -177,9 +177,9 @@ impl EngineShared {
         })
     }
 
-    pub fn set_mailboxes(&self, posts: Vec<MailboxSender<WorkerMessage>>) {
+    pub fn set_mailboxes(&self, mailboxes: Vec<MailboxSender<WorkerMessage>>) {
         // Set only once, when the engine starts.
-        let _ = self.posts.set(posts);
+        let _ = self.posts.set(mailboxes);
     }
 
     /// The workers' message queues, by worker number.
@@ -223,9 +223,9 @@ impl EngineShared {
 
     /// The names of the LUNs on which these workers are blocked.
     pub fn held_by(&self, workers: &[usize]) -> Vec<String> {
-        let on =
+        let handles =
             workers.iter().filter_map(|&w| self.submitting_lun.get(w)).map(|s| s.0.load(Ordering::Relaxed));
-        on.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()
+        handles.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()
     }
 
     pub fn sessions(&self) -> MutexGuard<'_, SessionTable> {
@@ -256,13 +256,21 @@ impl EngineShared {
                     let backing_file = base::lock(&unit.backing_file).clone();
                     backing_file.iter().for_each(BackingFile::check);
                     if let Some(Err(e)) = unit.device().map(|d| d.refresh()) {
-                        tracing::warn!("{} lun {}: cannot look at the size: {e}", unit.target, unit.lun);
+                        tracing::warn!(
+                            target = %unit.target,
+                            lun = unit.lun,
+                            error = %e,
+                            "cannot check the size of the backing store"
+                        );
                     }
                 }
             }
         };
         if let Err(e) = task::detach("size-watch", body) {
-            tracing::error!("grown backing stores will not be noticed: {e}");
+            tracing::error!(
+                error = %e,
+                "cannot start the size polling thread; growth of backing stores will not be detected"
+            );
         }
     }
 
@@ -295,15 +303,15 @@ mod tests {
         assert_ne!(tsih, 0);
         assert_eq!(table.register(&key(1), 0), RegisterOutcome::OnThread(3));
         let RegisterOutcome::Registered { tsih: other } = table.register(&key(2), 0) else {
-            panic!("no second")
+            panic!("the second session was not registered")
         };
         assert_ne!(tsih, other);
         table.unregister(&key(1), other);
-        assert!(table.find(&key(1)).is_some(), "a stale handle ends nothing");
+        assert!(table.find(&key(1)).is_some(), "a stale TSIH must not unregister the session");
         table.unregister(&key(1), tsih);
         assert_eq!(table.find(&key(1)), None);
         for n in 0..70_000u32 {
-            let RegisterOutcome::Registered { tsih } = table.register(&key(9), 0) else { panic!("at {n}") };
+            let RegisterOutcome::Registered { tsih } = table.register(&key(9), 0) else { panic!("registration {n} failed") };
             assert!(tsih != 0 && tsih != other);
             table.unregister(&key(9), tsih);
         }

@@ -46,7 +46,11 @@ impl StateWriter {
                 let result = state::make_dir(&target)
                     .and_then(|()| replace(&target.join(&write.name), &(write.state)(), 0o600));
                 if let Err(e) = &result {
-                    tracing::error!("{}: could not be saved: {e}", target.join(&write.name).display());
+                    tracing::error!(
+                        path = %target.join(&write.name).display(),
+                        error = %e,
+                        "could not write the state file"
+                    );
                 }
                 (write.done)(result.map_err(|e| to_io_error(&e)));
             }
@@ -98,14 +102,14 @@ mod tests {
         let writer = StateWriter::start(dir.path().join("a/b")).unwrap();
         assert_eq!(writer.read("x").unwrap(), None);
         for text in ["one", "two"] {
-            let (tell, told) = sync_channel(1);
-            writer.write("x", Box::new(|| text.into()), Box::new(move |r| tell.send(r).unwrap()));
-            told.recv().unwrap().unwrap();
+            let (result_tx, result_rx) = sync_channel(1);
+            writer.write("x", Box::new(|| text.into()), Box::new(move |r| result_tx.send(r).unwrap()));
+            result_rx.recv().unwrap().unwrap();
             assert_eq!(writer.read("x").unwrap().as_deref(), Some(text.as_bytes()));
         }
         let blocked = StateWriter::start(dir.path().join("a/b/x/no")).unwrap();
-        let (tell, told) = sync_channel(1);
-        blocked.write("x", Box::new(|| vec![1]), Box::new(move |r| tell.send(r).unwrap()));
-        assert!(told.recv().unwrap().is_err());
+        let (result_tx, result_rx) = sync_channel(1);
+        blocked.write("x", Box::new(|| vec![1]), Box::new(move |r| result_tx.send(r).unwrap()));
+        assert!(result_rx.recv().unwrap().is_err());
     }
 }

@@ -81,7 +81,7 @@ impl Worker {
             initiator: Arc::new(InitiatorPort { name: key.initiator.to_string(), isid: key.isid }),
             target: Arc::new(TargetPort { name: key.target.clone(), portal_group: key.portal_group }),
         };
-        let party = Rc::new(SessionOwner {
+        let owner = Rc::new(SessionOwner {
             initiator: Arc::clone(&nexus.initiator),
             life: info.life.clone(),
             liveness: Liveness::default(),
@@ -98,7 +98,7 @@ impl Worker {
             nexus,
             tsih: info.tsih,
             served,
-            party,
+            party: owner,
             places: Vec::new(),
             worked: 0,
         };
@@ -115,44 +115,44 @@ impl Worker {
         if state.served {
             self.shared.config.services.note(state.nexus.id, &state.nexus.target.name, None);
         }
-        for place in &state.places {
+        for session_lun in &state.places {
             if logged_out {
-                place.unit.lu.logged_out(state.nexus.id);
+                session_lun.unit.lu.logged_out(state.nexus.id);
             }
-            place.end(state.nexus.id);
+            session_lun.end(state.nexus.id);
         }
         self.finish_pending_target_closes();
     }
 
     pub(super) fn update_session_luns(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
         let units = target.visible_luns(&state.nexus.initiator.name);
-        let (kept, gone): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
+        let (retained, removed): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
-        for place in gone {
+        for session_lun in removed {
             // If the LUN itself is deleted, closing it aborts its tasks. Otherwise, fail this session's I/O here.
-            if target.luns.iter().any(|&(_, handle)| handle == place.unit.handle) {
+            if target.luns.iter().any(|&(_, handle)| handle == session_lun.unit.handle) {
                 self.tasks
                     .iter_mut()
-                    .filter(|(_, t)| t.is_session_io_on(&place))
+                    .filter(|(_, t)| t.is_session_io_on(&session_lun))
                     .for_each(|(_, t)| t.mark_medium_gone());
             }
-            place.end(state.nexus.id);
+            session_lun.end(state.nexus.id);
         }
-        state.places = kept;
+        state.places = retained;
         for (&lun, &(handle, _)) in &units {
             if state.places.iter().any(|p| p.unit.handle == handle) {
                 continue;
             }
             let Some(unit) = self.shared.unit(handle) else { continue };
             let itl = RefCell::new(unit.lu.attach(&state.nexus));
-            let party = Rc::clone(&state.party);
-            state.places.push(Rc::new(SessionLun { lun, unit, party, itl, counters: RefCell::default() }));
+            let owner = Rc::clone(&state.party);
+            state.places.push(Rc::new(SessionLun { lun, unit, party: owner, itl, counters: RefCell::default() }));
         }
         state.places.sort_by_key(|p| p.lun);
-        for place in &state.places {
-            let read_only = units.get(&place.lun).is_some_and(|(_, sight)| sight.read_only);
-            place.unit.lu.set_nexus_write_protect(state.nexus.id, read_only);
+        for session_lun in &state.places {
+            let read_only = units.get(&session_lun.lun).is_some_and(|(_, access)| access.read_only);
+            session_lun.unit.lu.set_nexus_write_protect(state.nexus.id, read_only);
         }
     }
 
@@ -161,28 +161,33 @@ impl Worker {
         let Some(state) = self.sessions.get(&session) else {
             return with_machine!(self, tmf_done, tmf, TmfResponse::Rejected);
         };
-        let by = state.nexus.id;
+        let requester = state.nexus.id;
         let whole_target = matches!(function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
-        let places: Vec<Rc<SessionLun>> = if whole_target {
+        let luns: Vec<Rc<SessionLun>> = if whole_target {
             state.places.clone()
         } else {
             let at = iscsi::lun::decode(lun).ok().and_then(|n| state.place(u64::from(n)));
             at.into_iter().map(Rc::clone).collect()
         };
-        if places.is_empty() {
+        if luns.is_empty() {
             return with_machine!(self, tmf_done, tmf, TmfResponse::LunDoesNotExist);
         }
         if function == TmfFunction::AbortTaskSet {
             return with_machine!(self, tmf_done, tmf, TmfResponse::Complete);
         }
-        tracing::info!("{}: {function:?} by {}", state.nexus.target.name, state.nexus.initiator.name);
+        tracing::info!(
+            target = %state.nexus.target.name,
+            initiator = %state.nexus.initiator.name,
+            ?function,
+            "task management request"
+        );
         let close = (function == TmfFunction::TargetColdReset).then_some(state.tid);
         // The reset applies to the disk, whichever target its tasks came through.
         let units: Arc<[LunHandle]> =
-            places.iter().flat_map(|p| self.shared.luns_of_same_disk(p.unit.handle).to_vec()).collect();
+            luns.iter().flat_map(|p| self.shared.luns_of_same_disk(p.unit.handle).to_vec()).collect();
         for unit in units.iter().filter_map(|&handle| self.shared.unit(handle)) {
             match function {
-                TmfFunction::ClearTaskSet => unit.lu.tasks_cleared(by, &AbortScope::All),
+                TmfFunction::ClearTaskSet => unit.lu.tasks_cleared(requester, &AbortScope::All),
                 TmfFunction::LogicalUnitReset => unit.lu.reset(ResetKind::LogicalUnit),
                 TmfFunction::TargetColdReset => unit.lu.reset(ResetKind::TargetCold),
                 TmfFunction::TargetWarmReset | TmfFunction::AbortTaskSet => {
@@ -191,22 +196,22 @@ impl Worker {
             }
         }
         let job = self.jobs.number();
-        let wish =
+        let make_request =
             if function == TmfFunction::ClearTaskSet { ClusterRequest::Clear } else { ClusterRequest::Reset };
-        let asks_cluster = |unit: &Arc<BackedUnit>| {
-            let post = self.post.clone();
-            unit.lu.ask(wish(Box::new(move |verdict| {
-                if post
+        let send_to_cluster = |unit: &Arc<BackedUnit>| {
+            let mailbox = self.post.clone();
+            unit.lu.ask(make_request(Box::new(move |verdict| {
+                if mailbox
                     .send(WorkerMessage::Elsewhere { job, is_done: verdict == ClusterVerdict::Agreed })
                     .is_err()
                 {
-                    tracing::error!("the end of a reset got lost: the reactor's mailbox is full");
+                    tracing::error!("cannot deliver the completion of a reset: the reactor's mailbox is full");
                 }
             })))
         };
-        let asked = units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(asks_cluster).count();
+        let cluster_requests = units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(send_to_cluster).count();
         let after = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
-        self.start_job((job, AbortJob { open: asked, after }), units, None, Some(by), close);
+        self.start_job((job, AbortJob { open: cluster_requests, after }), units, None, Some(requester), close);
     }
 
     /// Records whether the other nodes have also reset a LUN.
@@ -224,10 +229,10 @@ impl Worker {
         &mut self,
         unit: LunHandle,
         victims: AbortScope,
-        underway: Arc<CompletionGuard>,
+        completion: Arc<CompletionGuard>,
     ) {
         let nexuses = if let AbortScope::Nexuses(list) = victims { Some(list.into()) } else { None };
-        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Cluster(underway) });
+        let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Cluster(completion) });
         self.start_job(job, [unit].into(), nexuses, None, None);
     }
 
@@ -240,11 +245,11 @@ impl Worker {
         unit: LunHandle,
         nexuses: Option<Arc<[NexusId]>>,
     ) {
-        let spare = self.sessions.get(&session).map(|s| s.nexus.id);
+        let skipped_nexus = self.sessions.get(&session).map(|s| s.nexus.id);
         // The tasks to abort may have come through another target.
         let units = self.shared.luns_of_same_disk(unit);
         let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Task { key, serial } });
-        self.start_job(job, units, nexuses, spare, None);
+        self.start_job(job, units, nexuses, skipped_nexus, None);
     }
 
     fn start_job(
@@ -252,47 +257,47 @@ impl Worker {
         (job, mut own): (u64, AbortJob),
         units: Arc<[LunHandle]>,
         nexuses: Option<Arc<[NexusId]>>,
-        spare: Option<NexusId>,
+        skipped_nexus: Option<NexusId>,
         close: Option<Tid>,
     ) {
         let workers = self.shared.posts().len();
         own.open += workers;
         self.jobs.own.insert(job, own);
-        let order = AbortRequest { from: self.index, job, units, nexuses, spare, close };
+        let request = AbortRequest { from: self.index, job, units, nexuses, spare: skipped_nexus, close };
         // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
         // session.
-        let is_mailed = |to: &u32| *to != self.index || close.is_some();
-        let to_all = self.shared.to_all();
+        let needs_message = |to: &u32| *to != self.index || close.is_some();
+        let broadcast_guard = self.shared.to_all();
         (0..workers as u32)
-            .filter(is_mailed)
-            .for_each(|to| self.send(to, WorkerMessage::Abort(order.clone())));
-        drop(to_all);
+            .filter(needs_message)
+            .for_each(|to| self.send(to, WorkerMessage::Abort(request.clone())));
+        drop(broadcast_guard);
         if close.is_none() {
-            self.abort_local_tasks(&order);
+            self.abort_local_tasks(&request);
         }
     }
 
     /// Aborts this worker's tasks for a job.
-    pub fn abort_local_tasks(&mut self, order: &AbortRequest) {
+    pub fn abort_local_tasks(&mut self, request: &AbortRequest) {
         let part = self.jobs.number();
         let mut wanted: Vec<(SessionId, Option<u64>)> = Vec::new();
         let mut close: Vec<SessionId> = Vec::new();
         for (&id, state) in &self.sessions {
             let nexus = state.nexus.id;
-            if order.spare == Some(nexus) || order.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus)) {
+            if request.spare == Some(nexus) || request.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus)) {
                 continue;
             }
             let hit: Vec<u64> =
-                state.places.iter().filter(|p| order.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
+                state.places.iter().filter(|p| request.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
             let fields = hit.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
             wanted.extend(fields.map(|field| (id, Some(field))));
-            if order.close == Some(state.tid) && !hit.is_empty() {
+            if request.close == Some(state.tid) && !hit.is_empty() {
                 close.push(id);
             }
         }
         self.jobs
             .parts
-            .insert(part, AbortJobPart { from: order.from, job: order.job, open: wanted.len() + 1 });
+            .insert(part, AbortJobPart { from: request.from, job: request.job, open: wanted.len() + 1 });
         for (id, lun) in wanted {
             with_machine!(self, abort_tasks, id, lun, None, part);
         }
@@ -328,20 +333,20 @@ impl Worker {
         let Some(job) = self.jobs.own.remove(&number) else { return };
         match job.after {
             JobCompletion::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
-            JobCompletion::Cluster(underway) => drop(underway),
+            JobCompletion::Cluster(completion) => drop(completion),
             JobCompletion::Task { key, serial } => self.resume_after_abort(key, serial),
         }
     }
 
     /// Closes a LUN on this worker.
-    pub fn close_unit(&mut self, unit: LunHandle, answer: ReplySender<()>) {
+    pub fn close_unit(&mut self, unit: LunHandle, reply: ReplySender<()>) {
         let mut aborts = Vec::new();
         for (&id, state) in &mut self.sessions {
             let Some(at) = state.places.iter().position(|p| p.unit.handle == unit) else { continue };
-            let place = state.places.remove(at);
-            place.end(state.nexus.id);
+            let session_lun = state.places.remove(at);
+            session_lun.end(state.nexus.id);
             aborts
-                .extend(u32::try_from(place.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)));
+                .extend(u32::try_from(session_lun.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)));
         }
         for (id, field) in aborts {
             // Nothing waits for this job number: the close waits for the tasks themselves to end.
@@ -350,7 +355,7 @@ impl Worker {
         }
         self.end_background(unit);
         self.fail_copies_using(unit);
-        self.jobs.closing_units.push((unit, answer));
+        self.jobs.closing_units.push((unit, reply));
         self.finish_pending_lun_closes();
     }
 
@@ -362,13 +367,13 @@ impl Worker {
             return;
         }
         let mut waiting = std::mem::take(&mut self.jobs.closing_units);
-        waiting.retain(|(unit, answer)| {
+        waiting.retain(|(unit, reply)| {
             if self.tasks.iter().any(|(_, t)| t.is_on(*unit)) {
                 return true;
             }
             self.channels.remove(unit);
             self.stalls.fenced.remove(unit);
-            let _ = answer.send(());
+            let _ = reply.send(());
             false
         });
         self.jobs.closing_units.append(&mut waiting);
@@ -409,8 +414,8 @@ impl Worker {
         all
     }
 
-    fn stats_of(&self, state: &WorkerSession, place: &SessionLun) -> NexusStats {
-        let mut counters = place.counters.borrow_mut();
+    fn stats_of(&self, state: &WorkerSession, session_lun: &SessionLun) -> NexusStats {
+        let mut counters = session_lun.counters.borrow_mut();
         let errors = counters.as_ref().map_or(0, |c| c.errors);
         let (read, write) = counters.as_mut().map(|c| c.view(self.now)).unwrap_or_default();
         let initiator = state.nexus.initiator.name.clone();
@@ -431,28 +436,28 @@ impl Worker {
         (true, true)
     }
 
-    pub fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>, answer: ReplySender<()>) {
-        let meant = |s: &&SessionInfo| s.tid == tid && sid.is_none_or(|sid| sid == u64::from(s.tsih));
-        let ids: Vec<SessionId> = self.machine.sessions().filter(meant).map(|s| s.id).collect();
+    pub fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>, reply: ReplySender<()>) {
+        let is_selected = |s: &&SessionInfo| s.tid == tid && sid.is_none_or(|sid| sid == u64::from(s.tsih));
+        let ids: Vec<SessionId> = self.machine.sessions().filter(is_selected).map(|s| s.id).collect();
         for id in ids {
             // A single session is dropped only when its host has lost access. End it even if the host has stopped reading.
-            let how = if sid.is_some() { CloseMode::Cut } else { CloseMode::DropNow };
-            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), how);
+            let mode = if sid.is_some() { CloseMode::Cut } else { CloseMode::DropNow };
+            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), mode);
         }
-        self.jobs.closing_targets.push((tid, sid, answer));
+        self.jobs.closing_targets.push((tid, sid, reply));
         self.finish_pending_target_closes();
     }
 
     fn finish_pending_target_closes(&mut self) {
         let mut waiting = std::mem::take(&mut self.jobs.closing_targets);
-        waiting.retain(|(tid, sid, answer)| {
-            let meant = |of: Tid, tsih: u16| of == *tid && sid.is_none_or(|sid| sid == u64::from(tsih));
-            if self.machine.sessions().any(|s| meant(s.tid, s.tsih))
-                || self.sessions.values().any(|s| meant(s.tid, s.tsih))
+        waiting.retain(|(tid, sid, reply)| {
+            let is_selected = |of: Tid, tsih: u16| of == *tid && sid.is_none_or(|sid| sid == u64::from(tsih));
+            if self.machine.sessions().any(|s| is_selected(s.tid, s.tsih))
+                || self.sessions.values().any(|s| is_selected(s.tid, s.tsih))
             {
                 return true;
             }
-            let _ = answer.send(());
+            let _ = reply.send(());
             false
         });
         self.jobs.closing_targets = waiting;

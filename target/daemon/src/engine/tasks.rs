@@ -79,10 +79,10 @@ impl WorkerSession {
     }
 }
 
-fn find_session_lun(places: &[Rc<SessionLun>], lun: u64) -> Option<&Rc<SessionLun>> {
+fn find_session_lun(luns: &[Rc<SessionLun>], lun: u64) -> Option<&Rc<SessionLun>> {
     // Most targets number their LUNs without gaps.
-    let unbroken = places.get(lun as usize).filter(|p| p.lun == lun);
-    unbroken.or_else(|| places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i)))
+    let direct_hit = luns.get(lun as usize).filter(|p| p.lun == lun);
+    direct_hit.or_else(|| luns.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| luns.get(i)))
 }
 
 /// The target's LUNs, as the session sees them.
@@ -136,10 +136,10 @@ impl RunningTask {
     }
 
     /// Whether the task is a read, write or copy by this session that involves this LUN.
-    pub fn is_session_io_on(&self, place: &SessionLun) -> bool {
-        Rc::ptr_eq(&self.place.party, &place.party)
+    pub fn is_session_io_on(&self, session_lun: &SessionLun) -> bool {
+        Rc::ptr_eq(&self.place.party, &session_lun.party)
             && (self.way != IoDirection::Other || self.cdb[0] == 0x83)
-            && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
+            && (self.place.unit.handle == session_lun.unit.handle || self.names(&session_lun.unit))
     }
 
     /// Since when the task has been waiting for its device.
@@ -186,34 +186,34 @@ impl Ord for ThrottledTask {
 impl Worker {
     pub fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: scsi::Command) {
         // A session that the engine does not know (its target was deleted during the login) has no LUNs.
-        let places = self.sessions.get(&session).map_or(&[][..], |s| &s.places);
-        let inventory = SessionInventory(places);
-        let place = iscsi::lun::decode(lun).ok().and_then(|n| find_session_lun(places, u64::from(n)));
-        let Some(place) = place.map(Rc::clone) else {
+        let luns = self.sessions.get(&session).map_or(&[][..], |s| &s.places);
+        let inventory = SessionInventory(luns);
+        let session_lun = iscsi::lun::decode(lun).ok().and_then(|n| find_session_lun(luns, u64::from(n)));
+        let Some(session_lun) = session_lun.map(Rc::clone) else {
             let reply = scsi::no_such_lun(&command, &inventory);
             with_machine!(self, task_done, id, reply);
             return;
         };
-        let (way, bytes) = data_direction_and_len(&command);
+        let (direction, bytes) = data_direction_and_len(&command);
         let mut cdb = [0; 16];
         let n = command.cdb.len().min(16);
         cdb[..n].copy_from_slice(&command.cdb[..n]);
-        let task = Task::new(&mut place.itl.borrow_mut(), command, &inventory);
-        if way != IoDirection::Other {
-            place.counters.borrow_mut().get_or_insert_default().began(way, bytes);
+        let task = Task::new(&mut session_lun.itl.borrow_mut(), command, &inventory);
+        if direction != IoDirection::Other {
+            session_lun.counters.borrow_mut().get_or_insert_default().began(direction, bytes);
         }
         self.serial += 1;
-        let throttle = way != IoDirection::Other && place.unit.throttle.is_on();
-        let start = if throttle { place.unit.throttle.reserve(self.now, bytes) } else { self.now };
+        let throttle = direction != IoDirection::Other && session_lun.unit.throttle.is_on();
+        let start = if throttle { session_lun.unit.throttle.reserve(self.now, bytes) } else { self.now };
         let key = self.tasks.insert(RunningTask {
             id: Some(id),
             session,
-            place,
+            place: session_lun,
             task,
             serial: self.serial,
             began: self.now,
             submitted: None,
-            way,
+            way: direction,
             bytes,
             aborted: false,
             busy: false,
@@ -229,7 +229,7 @@ impl Worker {
         self.by_task[index] = key;
         if start > self.now {
             self.throttled.push(ThrottledTask { at: start, key, serial: self.serial });
-        } else if way == IoDirection::Read && self.is_under_buffer_pressure() {
+        } else if direction == IoDirection::Read && self.is_under_buffer_pressure() {
             self.starved.push_back((key, self.serial));
         } else {
             self.drive(key, TaskInput::Start);
@@ -250,9 +250,9 @@ impl Worker {
     pub fn reclaim_for_starved_reads(&mut self) {
         if self.buffer_reclaim_deadline() <= self.now {
             self.last_buffer_check = self.now;
-            let lacking =
+            let excess_bytes =
                 self.ring.pool().used_bytes().saturating_sub(base::limits::REACTOR_BUFFER_BYTES_MAX);
-            with_machine!(self, reclaim_buffers, lacking.max(1));
+            with_machine!(self, reclaim_buffers, excess_bytes.max(1));
         }
     }
 
@@ -290,12 +290,12 @@ impl Worker {
         loop {
             let Some(running) = self.tasks.get_mut(key) else { return };
             let serial = running.serial;
-            let post = &self.post;
+            let mailbox = &self.post;
             let waker = || -> scsi::Waker {
-                let post = post.clone();
+                let mailbox = mailbox.clone();
                 Box::new(move || {
-                    if post.send(WorkerMessage::Wake { key, serial }).is_err() {
-                        tracing::error!("a task could not be woken: the reactor's mailbox is full");
+                    if mailbox.send(WorkerMessage::Wake { key, serial }).is_err() {
+                        tracing::error!("could not wake a task: the reactor's mailbox is full");
                     }
                 })
             };
@@ -379,8 +379,8 @@ impl Worker {
         let handle = unit.handle;
         let channel = match self.channels.entry(handle) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => match open(unit, &self.context) {
-                Some(channel) => place.insert(channel),
+            Entry::Vacant(slot) => match open(unit, &self.context) {
+                Some(channel) => slot.insert(channel),
                 None => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
@@ -420,10 +420,16 @@ impl Worker {
             return self.finish_aborted(key);
         }
         if let Err(e) = request.result {
-            let place = &running.place;
-            place.counters.borrow_mut().get_or_insert_default().errors += 1;
+            let session_lun = &running.place;
+            session_lun.counters.borrow_mut().get_or_insert_default().errors += 1;
             if !matches!(e.kind, IoErrorKind::ReadOnly | IoErrorKind::Unsupported | IoErrorKind::OutOfRange) {
-                tracing::error!("{} lun {}: {:?} failed: {e}", place.unit.target, place.lun, request.op);
+                tracing::error!(
+                    target = %session_lun.unit.target,
+                    lun = session_lun.lun,
+                    op = ?request.op,
+                    error = %e,
+                    "I/O failed"
+                );
             }
         }
         self.drive(
@@ -452,10 +458,12 @@ impl Worker {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = true;
         let unit = Arc::clone(&running.place.unit);
-        let post = self.post.clone();
+        let mailbox = self.post.clone();
         let done = move |result| {
-            if post.send(WorkerMessage::Persisted { key, serial, result }).is_err() {
-                tracing::error!("a reservation's end got lost: the reactor's mailbox is full");
+            if mailbox.send(WorkerMessage::Persisted { key, serial, result }).is_err() {
+                tracing::error!(
+                    "cannot deliver the result of persisting a reservation: the reactor's mailbox is full"
+                );
             }
         };
         unit.keep(&self.shared.writer, Box::new(done));
@@ -475,14 +483,14 @@ impl Worker {
     fn deliver(&mut self, key: usize, id: TaskId, reply: ScsiReply) {
         let took = if let Some(running) = self.tasks.get_mut(key) {
             let took = self.now.since(running.began);
-            let moved = match &reply.data_in {
+            let transferred = match &reply.data_in {
                 _ if reply.status != scsi::Status::Good => 0,
                 DataIn::None => running.bytes,
                 DataIn::Bytes(b) => b.len() as u64,
                 DataIn::Bufs(b) => b.iter().map(|b| b.len() as u64).sum(),
             };
             if let Some(counters) = running.place.counters.borrow_mut().as_mut() {
-                counters.ended(self.now, running.way, moved, took);
+                counters.ended(self.now, running.way, transferred, took);
             }
             took
         } else {
@@ -500,8 +508,8 @@ impl Worker {
         let Some(running) = self.tasks.get(key) else { return };
         let cdb = running.cdb;
         let unit = format!("{} lun {}", running.place.unit.target, running.place.lun);
-        let who = self.sessions.get(&running.session).map(|s| Arc::clone(&s.nexus.initiator));
-        self.log_slow(who.as_ref().map_or("?", |w| w.name.as_str()), &unit, &cdb, took);
+        let initiator = self.sessions.get(&running.session).map(|s| Arc::clone(&s.nexus.initiator));
+        self.log_slow(initiator.as_ref().map_or("?", |port| port.name.as_str()), &unit, &cdb, took);
     }
 
     /// Aborts a task. A request in the kernel cannot be cancelled, so the abort waits for it.
@@ -571,8 +579,12 @@ fn request(op: IoOp, pool: &Pool) -> Request {
 /// Opens this worker's channel to the LUN's device.
 #[cold]
 fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
-    let complain = |e: &_| tracing::error!("{}: no channel to its device: {e}", unit.name());
-    unit.device()?.open(context).inspect_err(complain).ok()
+    let log_error = |e: &_| tracing::error!(
+        lun = %unit.name(),
+        error = %e,
+        "cannot open a channel to the LUN's device"
+    );
+    unit.device()?.open(context).inspect_err(log_error).ok()
 }
 
 fn failed(kind: IoErrorKind) -> TaskInput {

@@ -104,11 +104,11 @@ macro_rules! with_machine {
 pub(super) use with_machine;
 
 impl Worker {
-    /// Creates worker `index` on the reactor `home`.
-    pub fn new(index: u32, shared: &Arc<EngineShared>, home: &ReactorContext, lane: u8) -> Self {
-        let ring = Rc::clone(home.ring());
+    /// Creates worker `index` on the reactor `reactor_context`.
+    pub fn new(index: u32, shared: &Arc<EngineShared>, reactor_context: &ReactorContext, lane: u8) -> Self {
+        let ring = Rc::clone(reactor_context.ring());
         ring.set_busy_polling(shared.config.spin);
-        let alive = Handle::new(&ring, shared.admission.alive());
+        let lock_file = Handle::new(&ring, shared.admission.alive());
         let mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
         let share = |all: usize| all.div_ceil(shared.load.len()).max(1);
         let machine = SessionMachine::new(MachineConfig {
@@ -150,7 +150,7 @@ impl Worker {
             load: LoadTracker::default(),
             last_balance_check: Mono::ZERO,
             leaving: None,
-            _daemon_lock_file: alive,
+            _daemon_lock_file: lock_file,
             slow_log_rate: (0, 0),
         }
     }
@@ -193,94 +193,103 @@ impl Worker {
         }
     }
 
-    pub fn mail(&mut self, mail: WorkerMessage) {
-        match mail {
+    pub fn mail(&mut self, message: WorkerMessage) {
+        match message {
             WorkerMessage::Connection { socket, peer } => self.accept_connection(socket, peer),
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
-            WorkerMessage::Session(traveller) => self.migrate_in(*traveller),
+            WorkerMessage::Session(migrating) => self.migrate_in(*migrating),
             WorkerMessage::HowBusy { from } => self.report_load(from),
             WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
                 self.wake(key, serial, scsi::TaskInput::Persisted(result));
             }
-            WorkerMessage::Abort(order) => self.abort_local_tasks(&order),
+            WorkerMessage::Abort(request) => self.abort_local_tasks(&request),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
             WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
-            WorkerMessage::Order { unit, order, underway } => self.carry_out(unit, order, underway),
-            WorkerMessage::Refresh { targets, answer } => {
+            WorkerMessage::Order { unit, order: operation, underway: completion } => self.carry_out(unit, operation, completion),
+            WorkerMessage::Refresh { targets, answer: reply } => {
                 self.refresh_sessions(&targets);
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
-            WorkerMessage::Listen { socket, address, tag, answer } => {
+            WorkerMessage::Listen { socket, address, tag, answer: reply } => {
                 self.listen(socket, address, tag);
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
-            WorkerMessage::Unlisten { address, answer } => {
+            WorkerMessage::Unlisten { address, answer: reply } => {
                 self.unlisten(address);
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
-            WorkerMessage::CountTasks { unit, answer } => {
-                let _ = answer.send(self.count_lun_tasks(unit));
+            WorkerMessage::CountTasks { unit, answer: reply } => {
+                let _ = reply.send(self.count_lun_tasks(unit));
             }
-            WorkerMessage::CloseUnit { unit, answer } => self.close_unit(unit, answer),
-            WorkerMessage::ReopenUnit { unit, answer } => {
+            WorkerMessage::CloseUnit { unit, answer: reply } => self.close_unit(unit, reply),
+            WorkerMessage::ReopenUnit { unit, answer: reply } => {
                 self.reopen_unit(unit);
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
-            WorkerMessage::UnitStats { unit, answer } => {
-                let _ = answer.send(self.unit_stats(unit));
+            WorkerMessage::UnitStats { unit, answer: reply } => {
+                let _ = reply.send(self.unit_stats(unit));
             }
-            WorkerMessage::AllStats { answer } => {
-                let _ = answer.send(self.all_stats());
+            WorkerMessage::AllStats { answer: reply } => {
+                let _ = reply.send(self.all_stats());
             }
-            WorkerMessage::Sessions { tid, answer } => {
-                let _ = answer.send(self.session_views(tid));
+            WorkerMessage::Sessions { tid, answer: reply } => {
+                let _ = reply.send(self.session_views(tid));
             }
-            WorkerMessage::DropConnection { tid, sid, cid, answer } => {
-                let _ = answer.send(self.drop_connection(tid, sid, cid));
+            WorkerMessage::DropConnection { tid, sid, cid, answer: reply } => {
+                let _ = reply.send(self.drop_connection(tid, sid, cid));
             }
-            WorkerMessage::DropSessions { tid, sid, answer } => self.drop_sessions(tid, sid, answer),
-            WorkerMessage::AskAway { connections, answer } => {
-                let _ = answer.send(self.ask_away(&connections));
+            WorkerMessage::DropSessions { tid, sid, answer: reply } => self.drop_sessions(tid, sid, reply),
+            WorkerMessage::AskAway { connections, answer: reply } => {
+                let _ = reply.send(self.ask_away(&connections));
             }
-            WorkerMessage::Fence { closing, index, answer } => {
+            WorkerMessage::Fence { closing: fence, index, answer: reply } => {
                 // The requester may have timed out.
-                let _ = answer.send((index, self.fence(&closing)));
+                let _ = reply.send((index, self.fence(&fence)));
             }
         }
     }
 
-    /// Sends `mail` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
+    /// Sends `message` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
     /// worker, so it will drain.
-    pub fn send(&self, to: u32, mail: WorkerMessage) {
-        let Some(post) = self.shared.posts().get(to as usize) else { return };
-        let mut mail = mail;
+    pub fn send(&self, to: u32, message: WorkerMessage) {
+        let Some(mailbox) = self.shared.posts().get(to as usize) else { return };
+        let mut message = message;
         for _ in 0..1000 {
-            match post.send(mail) {
+            match mailbox.send(message) {
                 Ok(()) => return,
                 // The engine is shutting down.
-                Err(_) if !post.is_open() => return,
-                Err(full) => mail = full.0,
+                Err(_) if !mailbox.is_open() => return,
+                Err(full) => message = full.0,
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        tracing::error!("reactor {to} does not take its mail");
+        tracing::error!(reactor = to, "dropping a message: the reactor's mailbox stays full");
     }
 
     /// Logs a slow command, at most a few per second.
-    pub fn log_slow(&mut self, who: &str, unit: &str, cdb: &[u8], took: Duration) {
+    pub fn log_slow(&mut self, initiator: &str, unit: &str, cdb: &[u8], took: Duration) {
         const A_SECOND: u32 = 10;
         let second = self.now.as_nanos() / 1_000_000_000;
         if self.slow_log_rate.0 != second {
             if self.slow_log_rate.1 > A_SECOND {
-                tracing::warn!("{} more slow commands in that second", self.slow_log_rate.1 - A_SECOND);
+                tracing::warn!(
+                    suppressed = self.slow_log_rate.1 - A_SECOND,
+                    "more slow commands in the same second were not logged"
+                );
             }
             self.slow_log_rate = (second, 0);
         }
         self.slow_log_rate.1 += 1;
         if self.slow_log_rate.1 <= A_SECOND {
-            tracing::warn!("slow command: {unit} from {who}: CDB {cdb:02x?} took {} ms", took.as_millis());
+            tracing::warn!(
+                lun = %unit,
+                %initiator,
+                cdb = %format_args!("{cdb:02x?}"),
+                elapsed_ms = %took.as_millis(),
+                "slow command"
+            );
         }
     }
 }
@@ -295,8 +304,8 @@ impl Handler for Worker {
             // A target makes no outgoing connections.
             Event::Connected { .. } | Event::Ready { .. } => {}
             Event::Woken => {
-                while let Some(mail) = self.mailbox.take() {
-                    self.mail(mail);
+                while let Some(message) = self.mailbox.take() {
+                    self.mail(message);
                 }
             }
         }
@@ -327,12 +336,12 @@ impl Handler for Worker {
     fn deadline(&self) -> Mono {
         let throttled = self.throttled.peek().map_or(Mono::NEVER, |t| t.at);
         let accept = self.paused_listeners.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
-        let departure = self.leaving.as_ref().map_or(Mono::NEVER, |departure| departure.until);
+        let migration = self.leaving.as_ref().map_or(Mono::NEVER, |migration| migration.until);
         self.machine
             .next_deadline()
             .min(throttled)
             .min(accept)
-            .min(departure)
+            .min(migration)
             .min(self.buffer_reclaim_deadline())
             .min(self.stall_check_deadline())
             .min(self.late_writes.deadline())

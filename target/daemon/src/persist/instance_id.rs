@@ -15,26 +15,30 @@ const MACHINE_ID: &str = "/etc/machine-id";
 /// file could not be written at the first start. Without a machine ID it is random, and must be stored.
 pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     let path = root.join(STATE_DIR).join("instance-id");
-    let refused = |what, source| PersistError::Io { path: path.clone(), what, source };
+    let io_error = |what, source| PersistError::Io { path: path.clone(), what, source };
     match fs::read_to_string(&path) {
         Ok(text) => {
-            let wrong = || refused("take it for 32 hexadecimal digits", io::ErrorKind::InvalidData.into());
-            return parse(text.trim()).ok_or_else(wrong);
+            let invalid = || io_error("parse the instance ID as 32 hexadecimal digits", io::ErrorKind::InvalidData.into());
+            return parse(text.trim()).ok_or_else(invalid);
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(refused("read it", e)),
+        Err(e) => return Err(io_error("read the instance ID", e)),
     }
     let derived = machine(&root.join(MACHINE_ID));
     let mut id = derived.unwrap_or_default();
     if derived.is_none() {
-        getrandom::fill(&mut id).map_err(|e| refused("make it", io::Error::other(e)))?;
+        getrandom::fill(&mut id).map_err(|e| io_error("generate an instance ID", io::Error::other(e)))?;
     }
     let text = base::hex::encode(&id);
     let dir = path.parent().map_or(Ok(()), state::make_dir);
     match dir.and_then(|()| state::write_durably(&path, format!("{text}\n").as_bytes(), 0o600)) {
-        Err(e) if derived.is_none() => Err(refused("write it", e)),
+        Err(e) if derived.is_none() => Err(io_error("write the instance ID", e)),
         Err(e) => {
-            tracing::warn!("{}: {e}; until it is there, serial numbers hang on {MACHINE_ID}", path.display());
+            tracing::warn!(
+                path = %path.display(),
+                error = %e,
+                "cannot write the instance ID; until it is written, serial numbers depend on {MACHINE_ID}"
+            );
             Ok(id)
         }
         Ok(()) => Ok(id),
@@ -98,6 +102,6 @@ mod tests {
         assert_eq!(instance_id(&root).unwrap(), first);
         assert!(dir.path().join("var/lib/plinth/instance-id").exists());
         fs::write(dir.path().join("etc/machine-id"), "another").unwrap();
-        assert_eq!(instance_id(&root).unwrap(), first, "kept is kept");
+        assert_eq!(instance_id(&root).unwrap(), first, "the stored ID must take precedence over the machine ID");
     }
 }

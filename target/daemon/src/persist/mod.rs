@@ -25,7 +25,7 @@ use writer::ConfigWriter;
 
 const STATE_DIR: &str = "/var/lib/plinth";
 const ID_BYTES: usize = 16;
-const REPAIR_HINT: &str = "The file was left as it is: repair it, or move it away to start without it";
+const REPAIR_HINT: &str = "The file was left unchanged: repair it, or move it away to start without it";
 
 /// An error with a state file.
 #[derive(Debug, thiserror::Error)]
@@ -94,24 +94,24 @@ impl ConfigManager {
         control.start_driver_options(iscsi, backend).map_err(PersistError::Portal)?;
         if let (Some(saved), Some(store)) = (&saved, &store) {
             let restored = control.restore(saved, backend);
-            let wrong = |source| PersistError::Content { path: store.path().to_owned(), source };
-            warnings.extend(restored.map_err(wrong)?);
+            let content_error = |source| PersistError::Content { path: store.path().to_owned(), source };
+            warnings.extend(restored.map_err(content_error)?);
         }
         control.start_default_portal(backend).map_err(PersistError::Portal)?;
-        let keeper =
+        let config_writer =
             store.map(|store| ConfigWriter::start(store, writer::CONFIG_WRITE_TIMEOUT)).transpose()?;
-        Ok((ConfigManager { control, keeper }, warnings))
+        Ok((ConfigManager { control, keeper: config_writer }, warnings))
     }
 
     /// Applies one request, persisting its change before it takes effect. The flag is true if the daemon must exit after
     /// replying.
     pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> (MgmtResponse, bool) {
-        let keeper = &mut self.keeper;
+        let config_writer = &mut self.keeper;
         let outcome = self.control.apply_and_persist(request, backend, &mut |change| {
-            let kept = keeper.as_mut().map_or(Ok(()), |keeper| keeper.keep(change));
-            kept.map_err(|e| MgmtError::new(TgtError::Unknown, format!("{e}; nothing was changed")))
+            let result = config_writer.as_mut().map_or(Ok(()), |config_writer| config_writer.keep(change));
+            result.map_err(|e| MgmtError::new(TgtError::Unknown, format!("{e}; nothing was changed")))
         });
-        self.keeper.iter_mut().for_each(|keeper| keeper.holds(&self.control));
+        self.keeper.iter_mut().for_each(|config_writer| config_writer.holds(&self.control));
         (outcome.response, outcome.shutdown)
     }
 
@@ -119,10 +119,10 @@ impl ConfigManager {
     pub fn serve(
         &mut self,
         name: &str,
-        what: &ServiceTargetOp,
+        operation: &ServiceTargetOp,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        self.control.serve(name, what, backend)
+        self.control.serve(name, operation, backend)
     }
 
     /// The control state.
@@ -132,8 +132,8 @@ impl ConfigManager {
 
     /// Compacts the state at shutdown, so that a person can read and edit the file.
     pub fn finish(&mut self) {
-        if let Some(Err(e)) = self.keeper.as_mut().map(|keeper| keeper.gather(&self.control)) {
-            tracing::warn!("{e}; what was configured is kept all the same");
+        if let Some(Err(e)) = self.keeper.as_mut().map(|config_writer| config_writer.gather(&self.control)) {
+            tracing::warn!(error = %e, "cannot compact the configuration; it is still persisted");
         }
     }
 }
@@ -215,7 +215,7 @@ mod tests {
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
         assert!(show.contains("Online: No") && show.contains("path: /missing"), "{show}");
         let lun = |payload: &str| MgmtRequest { lun: 1, ..request(Mode::Device, Op::Update, 1, payload) };
-        assert!(m.apply(&lun("targetOps online=1,"), &mut b).0.is_err(), "still missing");
+        assert!(m.apply(&lun("targetOps online=1,"), &mut b).0.is_err(), "the backing store is still missing");
         m.apply(&lun("targetOps path=/there,"), &mut b).0.unwrap();
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
         assert!(show.contains("path: /there") && !show.contains("Online: No"), "{show}");
@@ -225,7 +225,7 @@ mod tests {
     fn corrupt_state_file_is_an_error_and_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
-        for (text, why) in [
+        for (text, expected) in [
             ("{ \"version\": 1", "EOF"),
             ("{ \"version\": 7 }", "version 7"),
             ("{ \"version\": 1 }", "missing field"),
@@ -233,7 +233,7 @@ mod tests {
         ] {
             fs::write(&path, text).unwrap();
             let e = start(&path).unwrap_err().to_string();
-            assert!(e.contains(why) && e.contains("state.json"), "{e}");
+            assert!(e.contains(expected) && e.contains("state.json"), "{e}");
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
     }
@@ -277,7 +277,7 @@ mod tests {
         ] {
             m.apply(&r, &mut b).0.unwrap();
         }
-        assert!(m.apply(&end, &mut b).0.is_err(), "targets exist, and are served");
+        assert!(m.apply(&end, &mut b).0.is_err(), "shutdown must be refused while targets are served");
         for r in [system("offline"), offline(1), offline(2)] {
             m.apply(&r, &mut b).0.unwrap();
         }

@@ -44,7 +44,7 @@ impl ConfigStore {
     pub fn new(path: impl Into<PathBuf>) -> Result<Self, PersistError> {
         let path = path.into();
         if let Some(dir) = path.parent() {
-            let what = "make the directory";
+            let what = "create the directory";
             state::make_dir(dir).map_err(|source| PersistError::Io { path: dir.to_owned(), what, source })?;
         }
         let changes_path = path.with_extension("changes");
@@ -73,21 +73,21 @@ impl ConfigStore {
                     let whole = self.replay(records, &mut state)?;
                     let whole = (changes.len() - records.len() + whole) as u64;
                     if whole < changes.len() as u64 {
-                        let text = "the last change was cut off when it was written; it is left out";
+                        let text = "ignoring the last change, which was only partially written";
                         warnings.push(format!("{}: {text}", self.changes_path.display()));
                     }
                     let open = ChangeLog::open(&self.changes_path, whole);
-                    self.changes = Some(open.map_err(|e| refused(&self.changes_path, "open it", e))?);
+                    self.changes = Some(open.map_err(|e| refused(&self.changes_path, "open the file", e))?);
                 }
                 None => {
-                    let text = "follows another state, and is left out";
+                    let text = "ignoring this change log, which belongs to a different state file";
                     warnings.push(format!("{}: {text}", self.changes_path.display()));
                 }
             }
         }
         // Never log changes on top of a file in an older format: an earlier release would take that file for the latest state.
-        let is_ours = bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
-        self.base = is_ours.then_some((base, bytes.len() as u64));
+        let is_current_format = bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
+        self.base = is_current_format.then_some((base, bytes.len() as u64));
         Ok(Some(state))
     }
 
@@ -100,7 +100,7 @@ impl ConfigStore {
             let record = ends.nth(1).and_then(|end| rest.get(..end));
             let change = match record {
                 Some(record) => state::from_bytes::<StateDelta>(record),
-                None => Err(DecodeError::Content("it ends too early".to_owned())),
+                None => Err(DecodeError::Content("the record is truncated".to_owned())),
             };
             match change {
                 Ok(change) => change.apply(state),
@@ -117,9 +117,9 @@ impl ConfigStore {
     /// Prepares the write that makes `change` durable. If the write fails, it leaves the files unchanged.
     pub(super) fn plan(&self, change: &PendingChange<'_>) -> StoreOperation {
         let used = self.changes.as_ref().map_or(0, |changes| changes.bytes);
-        let room = self.base.as_ref().map(|(_, bytes)| CHANGE_LOG_ALLOWANCE.max(*bytes));
-        let (delta, all) = (change.delta(), room.is_none_or(|room| used > room).then(|| change.state()));
-        Box::new(move |store: &mut ConfigStore| match (all, room) {
+        let log_limit = self.base.as_ref().map(|(_, bytes)| CHANGE_LOG_ALLOWANCE.max(*bytes));
+        let (delta, all) = (change.delta(), log_limit.is_none_or(|log_limit| used > log_limit).then(|| change.state()));
+        Box::new(move |store: &mut ConfigStore| match (all, log_limit) {
             (Some(state), None) => store.write(&state),
             // If there is no space for the whole state, there may still be space for the change.
             (Some(state), Some(_)) => store.write(&state).or_else(|_| store.add(&delta)),
@@ -145,13 +145,17 @@ impl ConfigStore {
             state::write_durably(&self.path, &bytes, MODE)?;
             Ok(bytes)
         });
-        let bytes = bytes.map_err(|e| refused(&self.path, "write it", e))?;
+        let bytes = bytes.map_err(|e| refused(&self.path, "write the file", e))?;
         self.base = Some((checksum(&bytes), bytes.len() as u64));
         self.changes = None;
         // The log belongs to the previous state, and would be ignored.
         match fs::remove_file(&self.changes_path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!("{}: {e}", self.changes_path.display());
+                tracing::warn!(
+                    path = %self.changes_path.display(),
+                    error = %e,
+                    "cannot remove the obsolete change log"
+                );
             }
             _ => {}
         }
@@ -165,11 +169,11 @@ impl ConfigStore {
                 (None, Some((base, _))) => {
                     self.changes = Some(ChangeLog::begin(&self.changes_path, base, &record)?);
                 }
-                (None, None) => return Err(io::Error::other("there is no state that it could follow")),
+                (None, None) => return Err(io::Error::other("there is no state file for the change log to build on")),
             }
             Ok(())
         });
-        added.map_err(|e| refused(&self.changes_path, "write it", e))
+        added.map_err(|e| refused(&self.changes_path, "write the file", e))
     }
 }
 
@@ -197,8 +201,8 @@ impl ChangeLog {
         self.file.set_len(self.bytes)?;
         let written = self.file.write_all_at(record, self.bytes).and_then(|()| self.file.sync_data());
         if let Err(e) = written {
-            let gone = self.file.set_len(self.bytes).and_then(|()| self.file.sync_data());
-            return Err(gone.err().unwrap_or(e));
+            let rollback = self.file.set_len(self.bytes).and_then(|()| self.file.sync_data());
+            return Err(rollback.err().unwrap_or(e));
         }
         self.bytes += record.len() as u64;
         Ok(())
@@ -215,7 +219,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
     match File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(bytes)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(refused(path, "read it", e)),
+        Err(e) => Err(refused(path, "read the file", e)),
     }
 }
 
@@ -242,16 +246,16 @@ mod tests {
         fn target(&mut self, tid: i32) -> Result<(), PersistError> {
             let payload = format!("targetname=iqn.{tid}");
             let request = MgmtRequest { tid, payload, ..MgmtRequest::new(Mode::Target, Op::New) };
-            let mut kept = Ok(());
-            let keep = &mut |change: &PendingChange<'_>| {
-                kept = self.store.plan(change)(&mut self.store);
-                kept.as_ref().map_err(|e| target_control::error::MgmtError::invalid(e.to_string())).copied()
+            let mut result = Ok(());
+            let persist = &mut |change: &PendingChange<'_>| {
+                result = self.store.plan(change)(&mut self.store);
+                result.as_ref().map_err(|e| target_control::error::MgmtError::invalid(e.to_string())).copied()
             };
             assert_eq!(
-                self.control.apply_and_persist(&request, &mut self.backend, keep).changed,
-                kept.is_ok()
+                self.control.apply_and_persist(&request, &mut self.backend, persist).changed,
+                result.is_ok()
             );
-            kept
+            result
         }
 
         fn changes(&self) -> PathBuf {
@@ -275,8 +279,8 @@ mod tests {
             rig.target(tid).unwrap();
             let after = fs::metadata(rig.store.path()).unwrap().len();
             let changes = fs::metadata(rig.changes()).map_or(0, |m| m.len());
-            assert!(before == after || changes == 0, "both were written for target {tid}");
-            assert!(changes < 2 * CHANGE_LOG_ALLOWANCE.max(after), "{changes} bytes of changes");
+            assert!(before == after || changes == 0, "both the state file and the change log were written for target {tid}");
+            assert!(changes < 2 * CHANGE_LOG_ALLOWANCE.max(after), "the change log has grown to {changes} bytes");
         }
         assert!(rig.changes().exists());
         assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));

@@ -50,9 +50,9 @@ pub(super) struct ConfigWriter {
 impl ConfigWriter {
     pub fn start(store: ConfigStore, wait: Duration) -> Result<ConfigWriter, PersistError> {
         let path = store.path().to_owned();
-        let (jobs, to_do) = channel();
-        let thread = task::detach("keeper", move || serve(&to_do));
-        thread.map_err(|e| refused(&path, "start the thread that writes it", e))?;
+        let (jobs, job_rx) = channel();
+        let thread = task::detach("keeper", move || serve(&job_rx));
+        thread.map_err(|e| refused(&path, "start the writer thread", e))?;
         Ok(ConfigWriter { path, wait, place: StoreSlot::Here(Box::new(store)), jobs, instead: None })
     }
 
@@ -78,53 +78,56 @@ impl ConfigWriter {
         &mut self,
         plan: impl FnOnce(&ConfigStore) -> Option<StoreOperation>,
     ) -> Result<(), PersistError> {
-        let late =
-            |why: String| refused(&self.path, "write it", io::Error::new(io::ErrorKind::TimedOut, why));
-        if let StoreSlot::Away(home) = &self.place
-            && let Ok(store) = home.try_recv()
+        let timeout_error =
+            |reason: String| refused(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason));
+        if let StoreSlot::Away(store_return) = &self.place
+            && let Ok(store) = store_return.try_recv()
         {
             self.place = StoreSlot::Here(Box::new(store));
         }
         let StoreSlot::Here(store) = &self.place else {
-            return Err(late("the disk does not answer; an earlier write has not ended yet".into()));
+            return Err(timeout_error("the disk is not responding; an earlier write has not finished yet".into()));
         };
         let Some(write) = plan(store) else { return Ok(()) };
-        let (home, away) = channel();
-        let StoreSlot::Here(store) = std::mem::replace(&mut self.place, StoreSlot::Away(away)) else {
+        let (store_return, store_rx) = channel();
+        let StoreSlot::Here(store) = std::mem::replace(&mut self.place, StoreSlot::Away(store_rx)) else {
             return Ok(());
         };
         // A rendezvous channel, so that the thread knows if the result was not received in time.
-        let (told, answer) = sync_channel(0);
-        let (instead, held) = channel();
-        let job = StoreWrite { store: *store, write, told, instead: held, home };
+        let (result_tx, result_rx) = sync_channel(0);
+        let (instead, replacement_rx) = channel();
+        let job = StoreWrite { store: *store, write, told: result_tx, instead: replacement_rx, home: store_return };
         if self.jobs.send(job).is_err() {
-            return Err(late("its thread has ended".into()));
+            return Err(timeout_error("the writer thread has exited".into()));
         }
-        match answer.recv_timeout(self.wait) {
+        match result_rx.recv_timeout(self.wait) {
             Ok((store, result)) => {
                 self.place = StoreSlot::Here(Box::new(store));
                 result
             }
             Err(_) => {
                 self.instead = Some(instead);
-                Err(late(format!("the disk has not answered for {} s", self.wait.as_secs())))
+                Err(timeout_error(format!("the disk has not responded for {} s", self.wait.as_secs())))
             }
         }
     }
 }
 
 fn serve(jobs: &Receiver<StoreWrite>) {
-    for StoreWrite { mut store, write, told, instead, home } in jobs {
+    for StoreWrite { mut store, write, told: result_tx, instead, home: store_return } in jobs {
         let result = write(&mut store);
-        let Err(unheard) = told.send((store, result)) else { continue };
-        let (mut store, _) = unheard.0;
+        let Err(undelivered) = result_tx.send((store, result)) else { continue };
+        let (mut store, _) = undelivered.0;
         if let Ok(state) = instead.recv()
             && let Err(e) = store.replace(&state)
         {
-            tracing::error!("{e}; it may have a change that was refused, until the next one");
+            tracing::error!(
+                error = %e,
+                "cannot roll back the configuration file; it may contain a refused change until the next change is written"
+            );
         }
         // The daemon may be exiting.
-        let _ = home.send(store);
+        let _ = store_return.send(store);
     }
 }
 
@@ -138,21 +141,21 @@ mod tests {
     fn config_writer_times_out_on_hung_disk_and_recovers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tgtd.0.json");
-        let mut keeper =
+        let mut writer =
             ConfigWriter::start(ConfigStore::new(&path).unwrap(), Duration::from_millis(20)).unwrap();
         let control = ControlState::new([1; 16]);
-        let (answers, disk) = channel::<()>();
+        let (unblock, disk) = channel::<()>();
         let hangs: StoreOperation = Box::new(move |store: &mut ConfigStore| {
             disk.recv().unwrap();
             fs::write(store.path(), "what was refused").unwrap();
             Ok(())
         });
         let text = |result: Result<(), PersistError>| result.unwrap_err().to_string();
-        assert!(text(keeper.write(|_| Some(hangs))).contains("has not answered"));
-        keeper.holds(&control);
-        assert!(text(keeper.write(|_| Some(Box::new(|_| Ok(()))))).contains("an earlier write"));
-        answers.send(()).unwrap();
-        while keeper.write(|_| Some(Box::new(|_| Ok(())))).is_err() {
+        assert!(text(writer.write(|_| Some(hangs))).contains("has not answered"));
+        writer.holds(&control);
+        assert!(text(writer.write(|_| Some(Box::new(|_| Ok(()))))).contains("an earlier write"));
+        unblock.send(()).unwrap();
+        while writer.write(|_| Some(Box::new(|_| Ok(())))).is_err() {
             std::thread::sleep(Duration::from_millis(1));
         }
         let found = ConfigStore::new(&path).unwrap().load(&mut Vec::new()).unwrap();

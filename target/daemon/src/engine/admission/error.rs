@@ -25,22 +25,22 @@ pub enum FenceError {
     #[error(transparent)]
     ReplicatedTable(#[from] StateError),
     /// The target has shut down, so it is unknown what it had in flight.
-    #[error("the target has ended")]
+    #[error("the target has shut down")]
     ShutDown,
     /// A worker exited without replying.
-    #[error("a thread of the target has ended")]
+    #[error("a worker thread of the target has exited")]
     WorkerExited,
     /// The node still has commands in flight on these LUNs.
-    #[error("node {} of {} is not fenced yet: its commands have not ended on {}; its logins are refused", .0.node, .0.cluster, summarize(.1))]
+    #[error("node {} of cluster {} is not fenced yet: it still has commands in flight on {}; its logins are refused", .0.node, .0.cluster, summarize(.1))]
     CommandsInFlight(NodeIncarnation, Vec<String>),
     /// The table's file cannot be written.
-    #[error("{}: what is fenced could not be kept: {}", .0.display(), .1)]
+    #[error("{}: could not write the table of fenced nodes: {}", .0.display(), .1)]
     WriteFailed(PathBuf, IoError),
     /// The table's file has not reached stable storage in time.
-    #[error("{}: what is fenced is not on the disk yet", .0.display())]
+    #[error("{}: the table of fenced nodes has not reached stable storage yet", .0.display())]
     WritePending(PathBuf),
     /// I/O of a killed previous daemon still holds this lock file.
-    #[error("the kernel still works on what the target had under way that was killed before this one started: {} is locked", .0.display())]
+    #[error("the kernel is still processing I/O of a previous target daemon that was killed: {} is locked", .0.display())]
     PredecessorActive(PathBuf),
 }
 

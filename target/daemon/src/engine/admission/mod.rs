@@ -88,38 +88,41 @@ impl Admission {
         limit: Duration,
     ) -> Result<(), FenceError> {
         let began = Instant::now();
-        let mut closing = FenceParams::new(last, initiators)?;
-        let kept = self.book.close(&mut closing)?;
-        let keeper = self.keeper();
-        let shared =
-            keeper.as_ref().map(|keeper| keeper.broadcast_fence(FenceChange::Close(closing.entry())));
-        let closing = Arc::new(closing);
-        let swept = self.drain(&closing, began + limit)?;
-        kept.wait(began + limit)?;
+        let mut fence = FenceParams::new(last, initiators)?;
+        let table_write = self.book.close(&mut fence)?;
+        let ledger = self.keeper();
+        let broadcast =
+            ledger.as_ref().map(|ledger| ledger.broadcast_fence(FenceChange::Close(fence.entry())));
+        let fence = Arc::new(fence);
+        let progress = self.drain(&fence, began + limit)?;
+        table_write.wait(began + limit)?;
         self.book.wait_for_predecessor(began + limit)?;
-        if let Some((keeper, confirmation)) = keeper.zip(shared.transpose()?.flatten()) {
-            keeper.await_fence(&confirmation, began + limit)?;
+        if let Some((ledger, confirmation)) = ledger.zip(broadcast.transpose()?.flatten()) {
+            ledger.await_fence(&confirmation, began + limit)?;
         }
         tracing::info!(
-            "fence: node {} of {}: {} sessions closed, {} commands drained in {} ms",
-            last.node,
-            last.cluster,
-            swept.sessions,
-            swept.commands,
-            began.elapsed().as_millis()
+            node = %last.node,
+            cluster = %last.cluster,
+            sessions_closed = progress.sessions,
+            commands_drained = progress.commands,
+            elapsed_ms = %began.elapsed().as_millis(),
+            "fenced a node"
         );
         Ok(())
     }
 
-    /// Unfences a node that has rejoined the cluster as `back`: initiators that were refused by name are admitted again. Its
+    /// Unfences a node that has rejoined the cluster as `rejoined`: initiators that were refused by name are admitted again. Its
     /// fenced incarnations stay refused.
-    pub fn open(&self, back: &NodeIncarnation) -> Result<(), FenceError> {
-        self.book.unfence_node(back)?;
-        if let Some(keeper) = self.keeper()
-            && let Some(confirmation) = keeper.broadcast_fence(FenceChange::Open(back.clone()))?
-            && keeper.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
+    pub fn open(&self, rejoined: &NodeIncarnation) -> Result<(), FenceError> {
+        self.book.unfence_node(rejoined)?;
+        if let Some(ledger) = self.keeper()
+            && let Some(confirmation) = ledger.broadcast_fence(FenceChange::Open(rejoined.clone()))?
+            && ledger.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
         {
-            tracing::warn!("unfence of {back}: not all nodes of this target's cluster have confirmed it yet");
+            tracing::warn!(
+                incarnation = %rejoined,
+                "unfence is not yet confirmed by all nodes of this target's cluster"
+            );
         }
         Ok(())
     }
@@ -129,8 +132,8 @@ impl Admission {
     pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
         let Some(stored) = self.book.add(entries) else { return Ok(()) };
-        for closing in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
-            self.drain(&Arc::new(closing), until)?;
+        for fence in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
+            self.drain(&Arc::new(fence), until)?;
         }
         stored.wait(until)?;
         self.book.wait_for_predecessor(until)
@@ -141,14 +144,14 @@ impl Admission {
     }
 
     /// Why logins of this incarnation are refused. `None` if they are not.
-    pub fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
-        let last = self.book.refuses(life)?;
+    pub fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String> {
+        let last = self.book.refuses(incarnation)?;
         let until = if last.incarnation.0 == u64::MAX {
             String::new()
         } else {
             format!("incarnation {} and ", last.incarnation.0)
         };
-        Some(format!("node {} of {} is fenced up to {until}epoch {}", last.node, last.cluster, last.epoch))
+        Some(format!("node {} of cluster {} is fenced up to {until}epoch {}", last.node, last.cluster, last.epoch))
     }
 
     /// All nodes that are or were fenced.
@@ -162,62 +165,62 @@ impl Admission {
     }
 
     /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
-    fn drain(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
+    fn drain(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let mut first = None;
         let mut pause = DRAIN_POLL_BACKOFF.0;
         loop {
-            let swept = self.sweep(closing, until)?;
-            if swept.over {
-                return Ok(first.unwrap_or(swept));
+            let progress = self.sweep(fence, until)?;
+            if progress.over {
+                return Ok(first.unwrap_or(progress));
             }
             if Instant::now() >= until {
-                return Err(FenceError::CommandsInFlight(closing.last.clone(), swept.units));
+                return Err(FenceError::CommandsInFlight(fence.last.clone(), progress.units));
             }
-            first.get_or_insert(swept);
+            first.get_or_insert(progress);
             std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
             pause = (pause * 2).min(DRAIN_POLL_BACKOFF.1);
         }
     }
 
     /// Sends the fence to every thread once, and collects their progress.
-    fn sweep(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
+    fn sweep(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let shared = self.shared.upgrade().ok_or(FenceError::ShutDown)?;
-        let posts = shared.posts();
-        let (answer, answers): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
-            sync_channel(posts.len().max(1));
-        let to_all = shared.to_all();
-        for (index, post) in posts.iter().enumerate() {
-            let mut mail =
-                WorkerMessage::Fence { closing: Arc::clone(closing), index, answer: answer.clone() };
-            while let Err(full) = post.send(mail) {
-                if !post.is_open() {
+        let mailboxes = shared.posts();
+        let (reply, replies): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
+            sync_channel(mailboxes.len().max(1));
+        let broadcast_guard = shared.to_all();
+        for (index, mailbox) in mailboxes.iter().enumerate() {
+            let mut message =
+                WorkerMessage::Fence { closing: Arc::clone(fence), index, answer: reply.clone() };
+            while let Err(full) = mailbox.send(message) {
+                if !mailbox.is_open() {
                     return Err(FenceError::ShutDown);
                 }
                 if Instant::now() >= until {
-                    return Err(FenceError::CommandsInFlight(closing.last.clone(), shared.held_by(&[index])));
+                    return Err(FenceError::CommandsInFlight(fence.last.clone(), shared.held_by(&[index])));
                 }
-                mail = full.0;
+                message = full.0;
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        drop((answer, to_all));
-        let mut silent: Vec<usize> = (0..posts.len()).collect();
+        drop((reply, broadcast_guard));
+        let mut pending_workers: Vec<usize> = (0..mailboxes.len()).collect();
         let mut all = FenceProgress { over: true, ..FenceProgress::default() };
-        while !silent.is_empty() {
+        while !pending_workers.is_empty() {
             // A thread replies within one loop iteration unless a backing store blocks it, so allow a moment even after the
             // deadline.
-            let left = until.saturating_duration_since(Instant::now()).max(DRAIN_POLL_BACKOFF.1);
-            match answers.recv_timeout(left) {
+            let timeout = until.saturating_duration_since(Instant::now()).max(DRAIN_POLL_BACKOFF.1);
+            match replies.recv_timeout(timeout) {
                 Ok((index, part)) => {
-                    silent.retain(|&i| i != index);
+                    pending_workers.retain(|&i| i != index);
                     all.sessions += part.sessions;
                     all.commands += part.commands;
                     all.over &= part.over;
                     all.units.extend(part.units);
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    all.units.extend(shared.held_by(&silent));
-                    return Err(FenceError::CommandsInFlight(closing.last.clone(), all.units));
+                    all.units.extend(shared.held_by(&pending_workers));
+                    return Err(FenceError::CommandsInFlight(fence.last.clone(), all.units));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),
             }

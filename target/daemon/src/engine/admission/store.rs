@@ -54,8 +54,8 @@ impl PendingTableWrite {
     /// Waits until the table is on stable storage.
     pub fn wait(self, until: Instant) -> Result<(), FenceError> {
         // Even if the deadline has passed, the write may already have finished.
-        let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        match self.done.recv_timeout(left) {
+        let timeout = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        match self.done.recv_timeout(timeout) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(e)) => Err(FenceError::WriteFailed(self.path, e)),
             Err(_) => Err(FenceError::WritePending(self.path)),
@@ -73,7 +73,7 @@ impl AdmissionStore {
         let path = dir.join(format!("gate.{port}.lock"));
         let lock = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
         let lock = lock.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
-        let book = AdmissionStore {
+        let store = AdmissionStore {
             table: Arc::new(Mutex::new(table)),
             name,
             writer: StateWriter::start_reserved(dir)?,
@@ -82,8 +82,8 @@ impl AdmissionStore {
             alone: AtomicBool::new(false),
             ended: AtomicBool::new(false),
         };
-        book.is_alone();
-        Ok(book)
+        store.is_alone();
+        Ok(store)
     }
 
     fn table(&self) -> MutexGuard<'_, AdmissionTable> {
@@ -96,12 +96,12 @@ impl AdmissionStore {
     }
 
     /// Unfences a node as in [`AdmissionTable::open`]. The change is durable when this returns.
-    pub fn unfence_node(&self, back: &NodeIncarnation) -> Result<(), FenceError> {
-        let kept = self.change(|table| {
-            table.open(back);
+    pub fn unfence_node(&self, rejoined_as: &NodeIncarnation) -> Result<(), FenceError> {
+        let table_write = self.change(|table| {
+            table.open(rejoined_as);
             Ok(())
         });
-        kept?.wait(Instant::now() + TABLE_WRITE_TIMEOUT)
+        table_write?.wait(Instant::now() + TABLE_WRITE_TIMEOUT)
     }
 
     /// Adopts the fences of the cluster's other targets. Returns `None` if the daemon has shut down.
@@ -117,51 +117,51 @@ impl AdmissionStore {
 
     fn change(
         &self,
-        how: impl FnOnce(&mut AdmissionTable) -> Result<(), FenceTableError>,
+        modify: impl FnOnce(&mut AdmissionTable) -> Result<(), FenceTableError>,
     ) -> Result<PendingTableWrite, FenceError> {
         let mut table = self.table();
         if self.ended.load(Ordering::Relaxed) {
             return Err(FenceError::ShutDown);
         }
-        how(&mut table)?;
+        modify(&mut table)?;
         // Queue the write under the lock, so that no write of this daemon can follow its final one.
         Ok(self.keep())
     }
 
     fn keep(&self) -> PendingTableWrite {
-        let (tell, done) = sync_channel(1);
+        let (result_tx, done) = sync_channel(1);
         let table = Arc::clone(&self.table);
         // Serialize when the write starts, so that the last write has the latest state.
         let state = move || table.lock().unwrap_or_else(PoisonError::into_inner).to_bytes();
-        let told = move |result| {
+        let on_result = move |result| {
             // The requester may have timed out.
-            let _ = tell.send(result);
+            let _ = result_tx.send(result);
         };
-        self.writer.write(&self.name, Box::new(state), Box::new(told));
+        self.writer.write(&self.name, Box::new(state), Box::new(on_result));
         PendingTableWrite { path: self.writer.path(&self.name), done }
     }
 
     /// Checks whether a login is admitted.
-    pub fn admits(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
+    pub fn admits(&self, login: &LoginInitiator) -> Result<(), FenceScope> {
         let mut table = self.table();
-        let answer = table.admits(who.life.as_ref(), &who.initiator);
-        if answer.is_err() {
+        let verdict = table.admits(login.life.as_ref(), &login.initiator);
+        if verdict.is_err() {
             self.refused.fetch_add(1, Ordering::Relaxed);
-        } else if who.life.as_ref().is_some_and(|life| table.record_admitted(life))
+        } else if login.life.as_ref().is_some_and(|incarnation| table.record_admitted(incarnation))
             && !self.ended.load(Ordering::Relaxed)
         {
             // The login does not wait for the disk. This costs one write each time a node restarts.
             self.keep();
         }
-        answer.map_err(|by| match by {
+        verdict.map_err(|fenced_by| match fenced_by {
             FencedReason::Life => FenceScope::Life,
             FencedReason::Initiator => FenceScope::Initiator,
         })
     }
 
-    /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
-    pub fn refuses(&self, life: &NodeIncarnation) -> Option<NodeIncarnation> {
-        self.table().refuses(life)
+    /// If `incarnation` is fenced, returns the latest incarnation that the matching fence covers.
+    pub fn refuses(&self, incarnation: &NodeIncarnation) -> Option<NodeIncarnation> {
+        self.table().refuses(incarnation)
     }
 
     /// The number of refused logins.
@@ -195,14 +195,14 @@ impl AdmissionStore {
 
     /// Whether all I/O of the previous daemon has ended.
     fn is_alone(&self) -> bool {
-        let had = self.alone.load(Ordering::Acquire)
+        let has_lock = self.alone.load(Ordering::Acquire)
             || match rustix::fs::flock(&*self.alive, FlockOperation::NonBlockingLockExclusive) {
                 Err(e) if e == rustix::io::Errno::WOULDBLOCK || e == rustix::io::Errno::INTR => false,
                 // Some network file systems have no locks at all.
                 _ => true,
             };
-        self.alone.store(had, Ordering::Release);
-        had
+        self.alone.store(has_lock, Ordering::Release);
+        has_lock
     }
 
     /// Waits until the kernel has finished all I/O that a killed previous daemon submitted.
@@ -221,17 +221,18 @@ impl AdmissionStore {
 
 fn adopt(table: &mut AdmissionTable, closed: &FencedNode, rejoined: Option<(u64, u64)>) {
     // If the incarnation that rejoined is refused, this target has a later fence than the entry.
-    if let Some(back) = rejoined.map(|back| closed.life(back)).filter(|back| table.refuses(back).is_none()) {
-        table.open(&back);
+    let rejoined = rejoined.map(|numbers| closed.life(numbers));
+    if let Some(incarnation) = rejoined.filter(|incarnation| table.refuses(incarnation).is_none()) {
+        table.open(&incarnation);
     }
     table.add(closed);
 }
 
 fn load(path: &Path) -> io::Result<AdmissionTable> {
-    let bad = |why: String| {
+    let load_error = |reason: String| {
         let text = format!(
-            "{}: {why}. It says which fenced nodes of clusters this target refuses. Make sure that none of them runs or \
-             reaches the target, then move the file away and start again",
+            "cannot load {}: {reason}. This file lists the fenced cluster nodes that this target refuses. Make sure that none of them is \
+             running or can reach the target, then move the file away and start again",
             path.display()
         );
         io::Error::new(io::ErrorKind::InvalidData, text)
@@ -239,11 +240,11 @@ fn load(path: &Path) -> io::Result<AdmissionTable> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(AdmissionTable::default()),
-        Err(e) => return Err(bad(e.to_string())),
+        Err(e) => return Err(load_error(e.to_string())),
     };
     let mut bytes = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| bad(e.to_string()))?;
-    AdmissionTable::from_bytes(&bytes).map_err(|e| bad(e.to_string()))
+    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| load_error(e.to_string()))?;
+    AdmissionTable::from_bytes(&bytes).map_err(|e| load_error(e.to_string()))
 }
 
 #[cfg(test)]
@@ -262,12 +263,12 @@ mod tests {
     fn fences_are_durable_and_corrupt_file_fails_to_open() {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
-        let book = AdmissionStore::open(&root, 0).unwrap();
-        book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap();
-        book.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
-        drop(book);
+        let store = AdmissionStore::open(&root, 0).unwrap();
+        store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap();
+        store.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
+        drop(store);
         assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
-        assert!(AdmissionStore::open(&root, 1).unwrap().closed().is_empty(), "another daemon's");
+        assert!(AdmissionStore::open(&root, 1).unwrap().closed().is_empty(), "another daemon must not see this daemon's fences");
         let path = dir.path().join("var/lib/plinth/gate.0.json");
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("17", "16")).unwrap();
@@ -284,8 +285,8 @@ mod tests {
     fn a_replayed_rejoin_does_not_lift_a_later_fence() {
         const INITIATOR: &str = "iqn.2001-04.com.example:web4";
         let fence = |last: &str| FenceParams::new(&last.parse().unwrap(), &[INITIATOR.into()]).unwrap();
-        let (mut table, back) = (AdmissionTable::default(), "c/4/13/18".parse().unwrap());
-        let rejoined = fence("c/4/12/17").entry().opened(&back);
+        let (mut table, rejoined_as) = (AdmissionTable::default(), "c/4/13/18".parse().unwrap());
+        let rejoined = fence("c/4/12/17").entry().opened(&rejoined_as);
         for (last, is_admitted) in [("c/4/12/17", true), ("c/4/13/18", false)] {
             table.close(&mut fence(last)).unwrap();
             adopt(&mut table, &rejoined, Some((13, 18)));
@@ -300,12 +301,12 @@ mod tests {
     #[test]
     fn fence_that_cannot_be_persisted_is_not_confirmed() {
         let dir = tempfile::tempdir().unwrap();
-        let book = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
+        let store = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
         // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
-        let e = book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
+        let e = store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
         assert!(e.contains("could not be kept"), "{e}");
-        assert!(book.refuses(&"c/4/12/17".parse().unwrap()).is_some(), "it is refused all the same");
+        assert!(store.refuses(&"c/4/12/17".parse().unwrap()).is_some(), "the node must be refused although the write failed");
     }
 
     #[test]
@@ -315,12 +316,12 @@ mod tests {
         let killed = AdmissionStore::open(&root, 0).unwrap();
         let ring = killed.alive();
         drop(killed);
-        let book = AdmissionStore::open(&root, 0).unwrap();
-        let e = book.wait_for_predecessor(Instant::now()).unwrap_err().to_string();
+        let store = AdmissionStore::open(&root, 0).unwrap();
+        let e = store.wait_for_predecessor(Instant::now()).unwrap_err().to_string();
         assert!(e.contains("gate.0.lock"), "{e}");
         drop(ring);
-        book.wait_for_predecessor(soon()).unwrap();
-        book.let_go();
+        store.wait_for_predecessor(soon()).unwrap();
+        store.let_go();
         AdmissionStore::open(&root, 0).unwrap().wait_for_predecessor(Instant::now()).unwrap();
     }
 }
