@@ -41,8 +41,8 @@ impl SlowStartReason {
 
     pub(crate) fn why(self) -> &'static str {
         match self {
-            SlowStartReason::Boots => "its machine answers",
-            SlowStartReason::Stopped => "it was not lost before this start",
+            SlowStartReason::Boots => "its host is reachable",
+            SlowStartReason::Stopped => "it did not fail before this start",
         }
     }
 }
@@ -185,23 +185,23 @@ pub struct DrillCheck {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FenceRefusal {
     /// This node does not have the cluster's fencing state yet.
-    #[error("this node is not in a quorate view yet: fencing runs only there")]
+    #[error("this node has not joined a quorate view yet, and fencing requires quorum")]
     NotThere,
     /// The node is not being fenced.
-    #[error("{0} is not being fenced: there is nothing to acknowledge")]
+    #[error("{0} is not being fenced, so there is nothing to acknowledge")]
     NoVictim(String),
     /// The node is not a member.
-    #[error("{0} is not a member: nothing of it is left to fence")]
+    #[error("{0} is not a cluster member, so there is nothing to fence")]
     NoMember(String),
     /// The node is in the view, but has not announced itself yet.
     #[error("cannot fence {0} while it is joining the cluster: try again in a moment")]
     Joining(String),
     /// No other member would be left to fence the node.
     #[error(
-        "nobody would be left to fence {0}: another member has to be there that is not being fenced itself"
+        "cannot fence {0}: fencing requires another member that is not being fenced itself"
     )]
     NobodyLeft(String),
     /// A drill is already running.
-    #[error("a drill is already running: wait for its end")]
+    #[error("a fence drill is already running; wait for it to finish")]
     Drilling,
 }

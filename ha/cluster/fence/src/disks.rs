@@ -48,14 +48,14 @@ impl Fence {
             disks.insert(0);
         }
         if self.disks.known.get(&self.me) != Some(&disks) {
-            self.say(FenceBroadcast::Disks { node: self.me, disks });
+            self.send_broadcast(FenceBroadcast::Disks { node: self.me, disks });
         }
     }
 
     /// Repeats the reports about other nodes, for a node that is joining.
     pub(crate) fn resend_disk_reports(&mut self) {
         for (node, disks) in self.other_disks() {
-            self.say(FenceBroadcast::Disks { node, disks });
+            self.send_broadcast(FenceBroadcast::Disks { node, disks });
         }
     }
 

@@ -48,9 +48,9 @@ impl Fence {
     /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
     pub(crate) fn advance_drill(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
-        let late = drill.asked.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
-        for (id, limit) in late.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
-            drill.end(cx, id, Err(format!("no answer within {} s", limit.as_secs())));
+        let timed_out = drill.asked.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
+        for (id, limit) in timed_out.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
+            drill.end(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
         }
         let epoch = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
         for (node, method, device, step) in std::mem::take(&mut drill.waiting) {
@@ -103,8 +103,8 @@ impl Fence {
     }
 
     pub(crate) fn drill_deadline(&self) -> Mono {
-        let asked = self.drill.iter().flat_map(|d| d.asked.values());
-        asked.map(|a| a.since + a.limit).min().unwrap_or(Mono::NEVER)
+        let requests = self.drill.iter().flat_map(|d| d.asked.values());
+        requests.map(|a| a.since + a.limit).min().unwrap_or(Mono::NEVER)
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         let mut now = Cx { now: Mono::ZERO, unix: 0 };
         let mut fence = Fence::new(now, NodeId(1), &ha_conf::parse(&text).unwrap());
         fence.drill(now).unwrap();
-        let (mut asked, mut open) = (0, Vec::new());
+        let (mut requests, mut open) = (0, Vec::new());
         loop {
             while let Some(output) = fence.poll_output() {
                 match output {
@@ -144,14 +144,14 @@ mod tests {
                         assert_eq!(limit, Duration::from_secs(30));
                         open.push(id);
                     }
-                    FenceOutput::Drilled(checks) => return assert_eq!((checks.len(), asked), (9, 9)),
+                    FenceOutput::Drilled(checks) => return assert_eq!((checks.len(), requests), (9, 9)),
                     _ => {}
                 }
             }
             assert!((1..=CONCURRENT_CHECKS_MAX).contains(&open.len()), "{open:?}");
             now.now = now.now + Duration::from_secs(1);
             fence.device_done(now, open.remove(0), Ok(()));
-            asked += 1;
+            requests += 1;
         }
     }
 }

@@ -23,42 +23,42 @@ impl Fence {
         if able.first() != Some(&self.me) {
             return;
         }
-        let mut words = Vec::new();
-        let here = |id: NodeId, incarnation| {
+        let mut broadcasts = Vec::new();
+        let is_present = |id: NodeId, incarnation| {
             let member = view.member(id).filter(|m| m.standing != MemberStanding::Stale);
             member.is_some_and(|m| m.incarnation == incarnation)
         };
-        let told = |id: NodeId, life| {
+        let is_reported = |id: NodeId, life| {
             self.flight.iter().any(
                 |w| matches!(w, FenceBroadcast::Lost { lives, .. } if lives.iter().any(|l| (l.0, l.1) == (id, life))),
             )
         };
-        let gone =
-            shared.members.iter().filter(|(id, k)| !here(**id, k.life.incarnation) && !told(**id, k.life));
+        let departed =
+            shared.members.iter().filter(|(id, k)| !is_present(**id, k.life.incarnation) && !is_reported(**id, k.life));
         let mut lives: Vec<_> =
-            gone.map(|(&id, k)| (id, k.life, self.clean.contains(&(id, k.life)))).collect();
+            departed.map(|(&id, k)| (id, k.life, self.clean.contains(&(id, k.life)))).collect();
         lives.extend(self.strangers());
         if !lives.is_empty() {
-            words.push(FenceBroadcast::Lost { epoch: view.id.epoch, lives, race: self.is_in_race() });
+            broadcasts.push(FenceBroadcast::Lost { epoch: view.id.epoch, lives, race: self.is_in_race() });
         }
         let orphans = shared.victims.iter().filter(|(id, v)| {
             (**id != self.me || v.back)
                 && !v.carrier.is_some_and(|c| able.contains(&c))
                 && !self.is_proven(**id)
         });
-        words.extend(orphans.map(|(&node, v)| FenceBroadcast::Begin { node, life: v.life }));
+        broadcasts.extend(orphans.map(|(&node, v)| FenceBroadcast::Begin { node, life: v.life }));
         let asleep = shared.asleep.iter().filter(|(_, a)| !able.contains(&a.carrier));
-        words.extend(asleep.map(|(&node, _)| FenceBroadcast::Wake(node)));
+        broadcasts.extend(asleep.map(|(&node, _)| FenceBroadcast::Wake(node)));
         let unseen = shared.victims.iter().filter(|(_, victim)| victim.life.is_none() && !victim.back);
         let confirmed = unseen.filter_map(|(node, _)| self.confirmed_off.get(node).cloned());
-        words.extend(confirmed.map(|record| FenceBroadcast::Done { life: None, record, wake: None }));
+        broadcasts.extend(confirmed.map(|record| FenceBroadcast::Done { life: None, record, wake: None }));
         if !shared.screened && cx.now >= self.screening() {
             let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.seen.contains(id));
             let missing = missing.filter(|_| !self.conf.fence_daemon.clean_start || self.alone.is_some());
-            words.push(FenceBroadcast::Unseen(missing.collect()));
+            broadcasts.push(FenceBroadcast::Unseen(missing.collect()));
         }
-        for word in words {
-            self.say(word);
+        for broadcast in broadcasts {
+            self.send_broadcast(broadcast);
         }
     }
 
@@ -80,12 +80,12 @@ impl Fence {
     /// Returns the deadline for nodes that were absent at cluster startup to join.
     fn screening(&self) -> Mono {
         let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
-        let all_here =
+        let all_accounted_for =
             self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
         let delay = self.conf.fence_daemon.post_join_delay;
         // An operator may want to confirm that a node is off, even though no member will fence it.
-        let waits_for_ever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
-        if all_here || self.conf.fence_daemon.clean_start || waits_for_ever {
+        let waits_forever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
+        if all_accounted_for || self.conf.fence_daemon.clean_start || waits_forever {
             return self.synced;
         }
         self.synced + Duration::from_secs(delay.into())
@@ -108,7 +108,7 @@ impl Fence {
         };
         let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
         left.into_iter().for_each(|node| self.track_abandoned_request(node));
-        let wakes = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
+        let powers_on = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
         let unfences =
             members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
         let off = &mut self.off;
@@ -122,8 +122,8 @@ impl Fence {
                 None if !job.proven && job.is_method_in_progress() => job.undo(cx.now),
                 None => job.proven,
             };
-            let told = !victims.contains_key(node) && !wakes(node);
-            let stays = wanted && !(job.stage == JobStage::Over && told);
+            let is_announced = !victims.contains_key(node) && !powers_on(node);
+            let stays = wanted && !(job.stage == JobStage::Finished && is_announced);
             off.extend(job.power_restore_method().filter(|_| !stays).map(|method| (*node, method)));
             stays
         });
@@ -132,7 +132,7 @@ impl Fence {
                 self.start_fence_job(cx, node, victim, 0);
             }
         }
-        for (&node, left) in asleep.iter().filter(|(node, _)| wakes(node)) {
+        for (&node, left) in asleep.iter().filter(|(node, _)| powers_on(node)) {
             if !self.jobs.contains_key(&node) {
                 self.wake(cx, node, &left.method);
             }
@@ -155,10 +155,10 @@ impl Fence {
                 || self.called(cx, *node).is_some()
         };
         let off = self.off.iter().filter(|(node, _)| !busy(node));
-        let word =
+        let broadcast =
             |(node, method): &(NodeId, String)| FenceBroadcast::Off { node: *node, method: method.clone() };
-        let words: Vec<FenceBroadcast> = off.map(word).collect();
-        words.into_iter().for_each(|word| self.say(word));
+        let broadcasts: Vec<FenceBroadcast> = off.map(broadcast).collect();
+        broadcasts.into_iter().for_each(|broadcast| self.send_broadcast(broadcast));
     }
 
     fn start_fence_job(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
@@ -169,16 +169,16 @@ impl Fence {
             return;
         }
         if ways.is_empty() && victim.back {
-            let by = "it is back without state".to_owned();
+            let by = "it rejoined without state".to_owned();
             let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
-            self.say(FenceBroadcast::Done { life: victim.life, record, wake: None });
+            self.send_broadcast(FenceBroadcast::Done { life: victim.life, record, wake: None });
             return;
         }
         let patience = self.alone.map(|alone| self.patience(alone));
         if patience.is_some() {
             // The peer in a two-node cluster may be quorate until it is powered off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
-            ways.retain(|way| patience.flatten().is_some() && way.powers_node_off(unfence));
+            ways.retain(|method_plan| patience.flatten().is_some() && method_plan.powers_node_off(unfence));
         }
         self.reject_stale_key_methods(&mut ways);
         let victim_known_since = self.victim_known_since.get(&node).copied().unwrap_or(cx.now);
@@ -189,12 +189,12 @@ impl Fence {
         let stage = match victim.cause {
             _ if ways.is_empty() => {
                 let name = self.name(node);
-                let why = match patience {
-                    None => format!("fence {name:?} has no method"),
-                    Some(None) => format!("{name} is not here, and may be running: it is waited for"),
-                    Some(_) => format!("{name} is not here, and has no method that turns it off"),
+                let reason = match patience {
+                    None => format!("no fence method is configured for {name:?}"),
+                    Some(None) => format!("waiting for {name}, which is absent and may still be running"),
+                    Some(_) => format!("{name} is absent and has no fence method that powers it off"),
                 };
-                self.log(format!("{why}: make sure that it is off, then say so: fence_ack_manual {name}"));
+                self.log(format!("{reason}; make sure that it is powered off, then run: fence_ack_manual {name}"));
                 JobStage::Pause(Mono::NEVER, DelayReason::Manual)
             }
             FenceCause::Unseen => match patience {
@@ -204,8 +204,8 @@ impl Fence {
                 None => self.startup_fence_delay(cx, node, victim_known_since, victim.back),
             },
             FenceCause::Lost(_) => {
-                let acts = self.acting.get(&node).copied().unwrap_or_default();
-                let begin = acts.max(victim_known_since + post_fail);
+                let lease_expiry = self.acting.get(&node).copied().unwrap_or_default();
+                let begin = lease_expiry.max(victim_known_since + post_fail);
                 match self.rejoin_deadline(node).filter(|&until| until > begin) {
                     Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
                     _ => JobStage::Pause(begin, DelayReason::PostFail),
@@ -214,12 +214,12 @@ impl Fence {
             FenceCause::Requested(_) => JobStage::Pause(cx.now, DelayReason::PostFail),
         };
         if !matches!(victim.cause, FenceCause::Requested(_)) {
-            let stood_still = self.resumed_from_stall_at.is_some_and(|resumed_from_stall_at| {
+            let has_stalled = self.resumed_from_stall_at.is_some_and(|resumed_from_stall_at| {
                 cx.now.since(resumed_from_stall_at) < plan::RACE_HEAD_START
             });
             // The other node may be turning this one off right now.
             let is_wanted = self.shared.as_ref().is_some_and(|shared| shared.is_wanted(self.me));
-            let head_start = plan::race(&self.conf, self.me, node, stood_still || is_wanted);
+            let head_start = plan::race(&self.conf, self.me, node, has_stalled || is_wanted);
             for step in ways.iter_mut().filter_map(|w| w.steps.first_mut()) {
                 step.delay += head_start;
             }
@@ -236,15 +236,16 @@ impl Fence {
     /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
     fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
         let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
-        let Some(&slower) = self.slower.get(&node).filter(|why| waits && since + why.patience() > cx.now)
+        let Some(&slow_start) = self.slower.get(&node).filter(|reason| waits && since + reason.patience() > cx.now)
         else {
             return JobStage::Pause(cx.now, DelayReason::PostJoin);
         };
-        let (name, why, seconds) = (self.name(node), slower.why(), slower.patience().as_secs());
+        let (name, reason, seconds) = (self.name(node), slow_start.why(), slow_start.patience().as_secs());
         self.log(format!(
-            "{name} may only be slower, since {why}: it has {seconds} s more; if it is off, say so: fence_ack_manual {name}"
+            "waiting {seconds} s longer for {name}, which may still be starting because {reason}; if it is powered off, run: \
+             fence_ack_manual {name}"
         ));
-        JobStage::Pause(since + slower.patience(), DelayReason::PostJoin)
+        JobStage::Pause(since + slow_start.patience(), DelayReason::PostJoin)
     }
 
     /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
@@ -255,17 +256,17 @@ impl Fence {
 
     /// Powers a fenced node on again, if another member left that unfinished or there was no quorum to do it.
     fn wake(&mut self, cx: Cx, node: NodeId, method: &str) {
-        let way = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
-        match way.filter(|w| w.proof < w.steps.len()) {
-            Some(way) => {
-                let mut job = FenceJob::new(None, false, vec![way], 0, JobStage::Ready);
+        let method_plan = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
+        match method_plan.filter(|w| w.proof < w.steps.len()) {
+            Some(method_plan) => {
+                let mut job = FenceJob::new(None, false, vec![method_plan], 0, JobStage::Ready);
                 (job.step, job.begun) = (job.ways[0].proof, cx.now);
                 (job.proven, job.undone) = (true, true);
                 self.jobs.insert(node, job);
             }
             None => {
                 self.off.remove(&(node, method.to_owned()));
-                self.say(FenceBroadcast::Awake(node));
+                self.send_broadcast(FenceBroadcast::Awake(node));
             }
         }
     }
@@ -303,25 +304,25 @@ impl Fence {
                     }
                     let called = self.called(cx, node);
                     let Some(job) = self.jobs.get_mut(&node) else { return };
-                    let several = job.current().is_some_and(|w| w.proof > 1);
+                    let has_multiple_steps = job.current().is_some_and(|w| w.proof > 1);
                     let patience = job.ways.iter().map(MethodPlan::patience).max().unwrap_or_default();
                     let woken = self.woken.get(&node).map_or(now, |&last| last + patience);
                     if let Some(until) = called.filter(|_| untouched && !job.unfences) {
                         job.stage = JobStage::Pause(until, DelayReason::Asked);
-                    } else if untouched && several && !job.unfences && now < woken {
+                    } else if untouched && has_multiple_steps && !job.unfences && now < woken {
                         job.stage = JobStage::Pause(woken, DelayReason::Waking);
                     } else if !(untouched && self.is_returning(node)) {
                         self.ask(cx, node);
                     }
                     return;
                 }
-                JobStage::Over => match job.current().and_then(|w| w.fault.clone()) {
+                JobStage::Finished => match job.current().and_then(|w| w.fault.clone()) {
                     Some(fault) => self.failed(cx, node, &fault),
                     None if job.unfences => return,
                     None => {
                         let asleep = self.shared.as_ref().is_some_and(|s| s.asleep.contains_key(&node));
                         if asleep {
-                            self.say(FenceBroadcast::Awake(node));
+                            self.send_broadcast(FenceBroadcast::Awake(node));
                         }
                         return;
                     }
@@ -347,14 +348,14 @@ impl Fence {
         let Some(victim) = self.shared.as_ref().and_then(|s| s.victims.get(&node)) else { return };
         let (post_fail, post_join) =
             (self.conf.fence_daemon.post_fail_delay, self.conf.fence_daemon.post_join_delay);
-        let why = match victim.cause {
-            FenceCause::Requested(by) => format!("{name} is fenced by hand, on {}", self.name(by)),
+        let reason = match victim.cause {
+            FenceCause::Requested(by) => format!("fencing of {name} was requested manually on {}", self.name(by)),
             FenceCause::Lost(_) if pause == DelayReason::PostFail => {
                 format!("{name} not a cluster member after {post_fail} sec post_fail_delay")
             }
             _ => format!("{name} not a cluster member after {post_join} sec post_join_delay"),
         };
-        self.log(why);
+        self.log(reason);
         self.log(format!("fencing node {name:?}"));
     }
 
@@ -379,7 +380,7 @@ impl Fence {
         }
         if step.verb == DeviceAction::On && !job.unfences {
             self.woken.insert(node, cx.now);
-            let method = job.current().map(|way| way.name.clone()).unwrap_or_default();
+            let method = job.current().map(|method_plan| method_plan.name.clone()).unwrap_or_default();
             self.off.remove(&(node, method));
         }
         self.last_id += 1;
@@ -404,7 +405,7 @@ impl Fence {
     /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that storage
     /// is just the witness of two nodes, no such write can interfere with a takeover, and the victim's return is proof enough, as
     /// with power fencing.
-    pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, why: String) {
+    pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, reason: String) {
         let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
             let is_back = job.back && victim.is_some_and(|victim| victim.back && victim.life == job.life);
@@ -413,11 +414,11 @@ impl Fence {
         let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.life));
         if let Some((node, life)) = moot.filter(|_| self.flows() && !self.is_in_race()) {
             self.jobs.remove(&node);
-            let by = "it is back without state, and the witness is unreachable".to_owned();
+            let by = "it rejoined without state, and the witness is unreachable".to_owned();
             let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
-            self.say(FenceBroadcast::Done { life, record, wake: None });
+            self.send_broadcast(FenceBroadcast::Done { life, record, wake: None });
         }
-        self.device_done(cx, id, Err(why));
+        self.device_done(cx, id, Err(reason));
     }
 
     /// Reports the result of an [`FenceOutput::Run`]. Pass `Ok` only if the device reported success. An agent that was killed after a
@@ -430,8 +431,8 @@ impl Fence {
             {
                 job.stage = JobStage::Pause(cx.now, DelayReason::Asked);
             }
-            let goes_on = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
-            if result.is_ok() && !goes_on {
+            let continues = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
+            if result.is_ok() && !continues {
                 self.record_powered_off(call);
             }
         }
@@ -443,7 +444,7 @@ impl Fence {
         let node = job.map(|(&node, _)| node);
         match (node, result) {
             (Some(node), Ok(())) => self.succeeded(cx, node),
-            (Some(node), Err(why)) => self.failed(cx, node, &why),
+            (Some(node), Err(reason)) => self.failed(cx, node, &reason),
             (None, result) => self.drill_check_done(cx, id, result),
         }
         self.report_late_successes(cx);
@@ -479,8 +480,8 @@ impl Fence {
         }
         self.off.extend(late.wake.clone().map(|method| (late.node, method)));
         let took = u64::try_from(cx.now.since(late.begun).as_millis()).unwrap_or(u64::MAX);
-        let record = self.success(cx, late.node, FenceProof::Devices, format!("{}, late", late.by), took);
-        self.say(FenceBroadcast::Done { life: late.life, record, wake: late.wake.clone() });
+        let record = self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
+        self.send_broadcast(FenceBroadcast::Done { life: late.life, record, wake: late.wake.clone() });
     }
 
     fn succeeded(&mut self, cx: Cx, node: NodeId) {
@@ -499,27 +500,27 @@ impl Fence {
         }
         let took = u64::try_from(cx.now.since(begun).as_millis()).unwrap_or(u64::MAX);
         let record = self.success(cx, node, FenceProof::Devices, by, took);
-        self.say(FenceBroadcast::Done { life, record, wake });
+        self.send_broadcast(FenceBroadcast::Done { life, record, wake });
     }
 
     /// Describes the fencing node, and the job's current method and devices.
     pub(crate) fn by(&self, node: NodeId) -> String {
-        let way = self.jobs.get(&node).and_then(FenceJob::current);
-        way.map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices())).unwrap_or_default()
+        let method_plan = self.jobs.get(&node).and_then(FenceJob::current);
+        method_plan.map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices())).unwrap_or_default()
     }
 
-    fn failed(&mut self, cx: Cx, node: NodeId, why: &str) {
+    fn failed(&mut self, cx: Cx, node: NodeId, reason: &str) {
         let by = self.by(node);
         let name = self.name(node);
         let Some(job) = self.jobs.get_mut(&node) else { return };
         let device = job.next_step().map(|s| format!("{}: ", s.device)).unwrap_or_default();
-        let why: String = format!("{device}{why}").chars().take(ERROR_CHARS_MAX).collect();
+        let reason: String = format!("{device}{reason}").chars().take(ERROR_CHARS_MAX).collect();
         if job.proven {
             // The node is fenced but stays off, which an operator has to investigate.
-            let reason_to_skip_on = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
+            let is_power_on_step = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
             job.succeed(cx.now);
-            if reason_to_skip_on {
-                self.log(format!("{name:?} may be without power: it could not be turned on again: {why}"));
+            if is_power_on_step {
+                self.log(format!("{name:?} may still be powered off: it could not be powered on again: {reason}"));
             }
             return;
         }
@@ -528,8 +529,8 @@ impl Fence {
         self.off.extend(job.power_restore_method().map(|method| (node, method)));
         job.fail(cx.now);
         if unfences {
-            self.log(format!("unfence {name:?} failed: {why}"));
-            self.unfencing.error = Some(why);
+            self.log(format!("unfence {name:?} failed: {reason}"));
+            self.unfencing.error = Some(reason);
             return;
         }
         let record = FenceRecord {
@@ -539,17 +540,17 @@ impl Fence {
             proof: FenceProof::Devices,
             by,
             success: false,
-            why: Some(why),
+            why: Some(reason),
             took_ms,
         };
-        self.say(FenceBroadcast::Failed { life, record });
+        self.send_broadcast(FenceBroadcast::Failed { life, record });
     }
 
     /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
     pub(crate) fn expire(&mut self, cx: Cx) {
-        let over: Vec<u64> =
+        let expired: Vec<u64> =
             self.calls.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
-        for id in over {
+        for id in expired {
             if let Some(call) = self.calls.remove(&id) {
                 self.record_powered_off(call);
             }
@@ -562,7 +563,7 @@ impl Fence {
         for node in late.map(|(&node, _)| node).collect::<Vec<_>>() {
             self.track_abandoned_request(node);
             let limit = self.jobs.get(&node).and_then(FenceJob::next_step).map_or(0, |s| s.limit.as_secs());
-            self.failed(cx, node, &format!("no answer within {limit} s"));
+            self.failed(cx, node, &format!("timed out after {limit} s"));
         }
     }
 
@@ -585,9 +586,9 @@ impl Fence {
         self.jobs.retain(|_, job| !job.unfences && (job.proven || job.is_method_in_progress()));
         let off = &mut self.off;
         self.jobs.retain(|node, job| {
-            let goes_on = job.proven || job.undo(cx.now);
-            off.extend(job.power_restore_method().filter(|_| !goes_on).map(|method| (*node, method)));
-            goes_on
+            let continues = job.proven || job.undo(cx.now);
+            off.extend(job.power_restore_method().filter(|_| !continues).map(|method| (*node, method)));
+            continues
         });
     }
 
@@ -600,11 +601,11 @@ impl Fence {
             _ => Mono::NEVER,
         });
         let screened = self.shared.as_ref().is_none_or(|s| s.screened);
-        let said = self.flight.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
+        let is_unseen_pending = self.flight.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
         let leads = |s: &crate::state::AgreedFenceState| {
             self.view.as_ref().is_some_and(|v| s.able(v).first() == Some(&self.me))
         };
-        let screens = flows && !screened && !said && self.shared.as_ref().is_some_and(leads);
+        let screens = flows && !screened && !is_unseen_pending && self.shared.as_ref().is_some_and(leads);
         let screening = if screens { self.screening() } else { Mono::NEVER };
         let calls = self.calls.values().map(|c| c.until);
         jobs.chain(calls)

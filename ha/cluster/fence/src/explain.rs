@@ -106,60 +106,60 @@ impl Fence {
     }
 
     fn state(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
-        let doing = self.doing(cx, node, victim);
+        let activity = self.doing(cx, node, victim);
         match &victim.last {
-            Some(last) => format!("{doing}; the last failure: {last}"),
-            None => doing,
+            Some(last) => format!("{activity}; last failure: {last}"),
+            None => activity,
         }
     }
 
     fn doing(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
         let name = self.name(node);
         if !self.flows() {
-            return "waits for quorum: fencing runs only in a quorate view".into();
+            return "waiting for quorum; fencing requires a quorate view".into();
         }
         if plan::fencing(&self.conf, node, victim.back).is_empty() && !victim.back {
             return format!(
-                "waits for a person: no method is configured; when it is off, fence_ack_manual {name}"
+                "waiting for manual confirmation because no fence method is configured; once it is powered off, run fence_ack_manual {name}"
             );
         }
-        let Some(carrier) = victim.carrier else { return "waits for a member to begin".into() };
-        let Some(job) = self.jobs.get(&node) else { return format!("{} fences it", self.name(carrier)) };
-        let left = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
+        let Some(carrier) = victim.carrier else { return "waiting for a member to start fencing".into() };
+        let Some(job) = self.jobs.get(&node) else { return format!("being fenced by {}", self.name(carrier)) };
+        let seconds_until = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
         match job.stage {
             JobStage::Pause(until, DelayReason::PostFail) => {
-                format!("may come back by itself for {} s more (post_fail_delay)", left(until))
+                format!("waiting {} s more for it to rejoin (post_fail_delay)", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::PostJoin) if self.alone.is_some() => {
-                format!("may still come, for {} s more", left(until))
+                format!("waiting {} s more for it to join", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::Unseen => {
-                format!("may still come, for {} s more; if it is off, fence_ack_manual {name}", left(until))
+                format!("waiting {} s more for it to join; if it is powered off, run fence_ack_manual {name}", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::PostJoin) => {
-                format!("others just came back, and it has {} s more for that (post_join_delay)", left(until))
+                format!("waiting {} s more for it to rejoin, because other nodes just did (post_join_delay)", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::Delay) => {
                 let device = job.next_step().map_or("", |s| &s.device);
-                format!("waits {} s more before {device} is asked (delay)", left(until))
+                format!("waiting {} s more before running {device} (delay)", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::Asked) => {
-                format!("waits for the answer of a device that was asked before, {} s at most", left(until))
+                format!("waiting up to {} s for an earlier fence device request to complete", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::Waking) => {
-                format!("waits {} s: it may still be being turned on after the last time", left(until))
+                format!("waiting {} s because the power-on after the previous fence may still be in progress", seconds_until(until))
             }
             JobStage::Pause(_, DelayReason::Manual) => {
-                format!("waits for a person: when it is off, fence_ack_manual {name}")
+                format!("waiting for manual confirmation; once it is powered off, run fence_ack_manual {name}")
             }
             JobStage::Pause(until, DelayReason::Retry) => {
-                format!("all methods failed: again in {} s", left(until))
+                format!("all fence methods failed; retrying in {} s", seconds_until(until))
             }
             JobStage::Asked { until, .. } => {
                 let device = job.next_step().map_or("", |s| &s.device);
-                format!("waits for {device}, {} s at most: {}", left(until), self.by(node))
+                format!("waiting for {device} for up to {} s: {}", seconds_until(until), self.by(node))
             }
-            JobStage::Ready | JobStage::Over => format!("{} fences it", self.name(carrier)),
+            JobStage::Ready | JobStage::Finished => format!("being fenced by {}", self.name(carrier)),
         }
     }
 
@@ -168,62 +168,62 @@ impl Fence {
         let name = self.name(node);
         let Some(shared) = &self.shared else {
             return vec![format!(
-                "This node is in no quorate view and does not know whether {name} was fenced."
+                "This node has not joined a quorate view, so it does not know whether {name} was fenced."
             )];
         };
-        let mut said = Vec::new();
+        let mut lines = Vec::new();
         let member = shared.members.get(&node);
         match shared.victims.get(&node) {
             Some(victim) => {
-                said.push(match victim.cause {
+                lines.push(match victim.cause {
                     FenceCause::Lost(epoch) => format!(
-                        "{name} was lost without a clean leave (it is missing since epoch {epoch}), and may still write."
+                        "{name} left the cluster uncleanly (missing since epoch {epoch}) and may still be writing."
                     ),
                     FenceCause::Unseen => format!(
-                        "{name} was never seen since the cluster started, and may still run from before."
+                        "{name} has not been seen since the cluster started, and may still be running from before."
                     ),
-                    FenceCause::Requested(by) => format!("Somebody on {} asked for {name} to be fenced.", self.name(by)),
+                    FenceCause::Requested(by) => format!("Fencing of {name} was requested on {}.", self.name(by)),
                 });
                 if victim.back {
-                    said.push(
-                        "It is back in another life: only the storage is asked to refuse the old one.".into(),
+                    lines.push(
+                        "It has rejoined as a new incarnation, so only the old incarnation is being fenced, at the storage.".into(),
                     );
                 }
-                said.push(format!("It is not proven harmless yet: {}.", self.state(cx, node, victim)));
+                lines.push(format!("It is not fenced yet: {}.", self.state(cx, node, victim)));
             }
             None if member.is_some_and(|k| k.usable) => {
-                said.push(format!("{name} is a member and in use: there is no reason to fence it."));
+                lines.push(format!("{name} is an active member and does not need to be fenced."));
             }
             None if member.is_some() => {
-                said.push(format!("{name} is a member, and waits to be let in by its devices (unfencing)."));
+                lines.push(format!("{name} is a member and is waiting to be unfenced by its devices."));
             }
             None if !shared.seen.contains(&node) && self.conf.fence_daemon.clean_start => {
-                said.push(format!("{name} was never seen, and is taken to be off (clean_start)."));
+                lines.push(format!("{name} has never been seen and is assumed to be powered off (clean_start)."));
             }
             None if !shared.seen.contains(&node) && !shared.screened => {
                 let delay = self.conf.fence_daemon.post_join_delay;
-                said.push(format!("{name} was not seen yet; it has {delay} s to come (post_join_delay)."));
-                said.push(format!("If it is off, `fence_ack_manual {name}` ends the wait."));
+                lines.push(format!("{name} has not been seen yet; it has {delay} s to join (post_join_delay)."));
+                lines.push(format!("If it is powered off, run `fence_ack_manual {name}` to skip the wait."));
             }
-            None => said.push(format!("{name} is not a member, and nothing of it is left to fence.")),
+            None => lines.push(format!("{name} is not a member and does not need to be fenced.")),
         }
         match self.history().iter().rfind(|r| r.node == node) {
             Some(r) if r.success && r.proof == FenceProof::Returned => {
-                said.push(format!("The last time it was not fenced: {}.", r.by));
+                lines.push(format!("The last fence was averted: {}.", r.by));
             }
             Some(r) if r.success => {
-                said.push(format!("It was fenced last by {}, in {} ms.", r.by, r.took_ms));
+                lines.push(format!("It was last fenced by {}, in {} ms.", r.by, r.took_ms));
             }
             Some(r) => {
-                let why = r.why.as_deref().unwrap_or("no reason given");
-                said.push(format!("The last attempt, by {}, failed: {why}.", r.by));
+                let reason = r.why.as_deref().unwrap_or("no reason given");
+                lines.push(format!("The last attempt, by {}, failed: {reason}.", r.by));
             }
             None if member.is_none() && !shared.victims.contains_key(&node) => {
-                said.push("It was not fenced: it left cleanly, or never was let in.".into());
+                lines.push("It was not fenced because it left cleanly or was never admitted.".into());
             }
             None => {}
         }
-        said
+        lines
     }
 }
 
@@ -237,7 +237,7 @@ mod tests {
     /// Switch output also arrives from other members, which may run a release that does not sanitize it.
     #[test]
     fn fence_output_from_peers_is_sanitized() {
-        let why = |text: &str| FenceRecord {
+        let record = |text: &str| FenceRecord {
             node: NodeId(2),
             master: NodeId(3),
             unix: 1,
@@ -247,7 +247,7 @@ mod tests {
             why: Some(text.into()),
             took_ms: 1,
         };
-        let (bad, good) = (why("\u{1b}[2Jred\u{7}\nfence web2 success"), why("red; fence web2 success"));
+        let (bad, good) = (record("\u{1b}[2Jred\u{7}\nfence web2 success"), record("red; fence web2 success"));
         let failed = |record| FenceBroadcast::Failed { life: None, record };
         assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
         let state = |record| {

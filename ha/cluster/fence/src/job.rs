@@ -4,7 +4,7 @@
 //! ```text
 //!   Pause(PostFail) ──▶ Ready ◀──▶ Pause(Delay)
 //!                        │  ▲
-//!                request ▼  │ success: next device ───▶ Over
+//!                request ▼  │ success: next device ───▶ Finished
 //!                       Asked
 //!                        │ failure or timeout: next method, first device
 //!                        ▼
@@ -51,7 +51,7 @@ pub(crate) enum JobStage {
         id: u64,
         until: Mono,
     },
-    Over,
+    Finished,
 }
 
 #[derive(Clone, Debug)]
@@ -133,20 +133,20 @@ impl FenceJob {
 
     /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
     pub fn power_restore_method(&self) -> Option<String> {
-        let way =
-            self.current().filter(|way| !self.unfences && self.step > 0 && self.step < way.steps.len())?;
-        way.wakes()
+        let method_plan =
+            self.current().filter(|method_plan| !self.unfences && self.step > 0 && self.step < method_plan.steps.len())?;
+        method_plan.wakes()
     }
 
     /// Whether the job is waiting for the result of request `id`.
     pub fn waits_for(&self, id: u64) -> bool {
-        matches!(self.stage, JobStage::Asked { id: asked, .. } if asked == id)
+        matches!(self.stage, JobStage::Asked { id: pending_id, .. } if pending_id == id)
     }
 
     /// Enters the current step, starting with its delay.
     pub fn arrive(&mut self, now: Mono) {
         self.stage = match self.next_step() {
-            None => JobStage::Over,
+            None => JobStage::Finished,
             Some(step) if step.delay > Duration::ZERO => {
                 JobStage::Pause(now + step.delay, DelayReason::Delay)
             }
@@ -156,8 +156,8 @@ impl FenceJob {
 
     /// Records that the current step succeeded. Returns true if that proves the node fenced.
     pub fn succeed(&mut self, now: Mono) -> bool {
-        let wake = self.current().filter(|_| self.proven).map_or(0, |w| w.proof);
-        self.step = wake.max(self.step + 1);
+        let first_power_on_step = self.current().filter(|_| self.proven).map_or(0, |w| w.proof);
+        self.step = first_power_on_step.max(self.step + 1);
         let proof = !self.proven && self.current().is_some_and(|w| w.proof <= self.step);
         self.proven |= proof;
         self.arrive(now);
@@ -167,7 +167,7 @@ impl FenceJob {
     /// Switches to restoring power, because the victim or the quorum is gone. Returns false if the job must not do that on its
     /// own: with several supplies, one could come on while another member turns off the rest and takes that as proof.
     pub fn undo(&mut self, now: Mono) -> bool {
-        if self.current().is_none_or(|way| way.proof > 1) {
+        if self.current().is_none_or(|method_plan| method_plan.proof > 1) {
             return false;
         }
         (self.proven, self.undone) = (true, true);
@@ -194,7 +194,7 @@ impl FenceJob {
     /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
     pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
         let JobStage::Asked { id, .. } = self.stage else { return None };
-        let way = self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
-        Some((id, AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: way.wakes() }))
+        let method_plan = self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
+        Some((id, AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: method_plan.wakes() }))
     }
 }

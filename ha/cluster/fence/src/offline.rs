@@ -24,7 +24,7 @@ impl OfflineFencing {
     pub fn next_deadline(&self) -> Mono {
         let deadline = |(job, _): &(FenceJob, Epoch)| match job.stage {
             JobStage::Pause(until, _) | JobStage::Asked { until, .. } => until,
-            JobStage::Ready | JobStage::Over => Mono::NEVER,
+            JobStage::Ready | JobStage::Finished => Mono::NEVER,
         };
         self.jobs.values().map(deadline).min().unwrap_or(Mono::NEVER)
     }
@@ -49,7 +49,7 @@ impl Fence {
         let mut job = FenceJob::new(None, false, ways, 0, JobStage::Ready);
         job.begun = cx.now;
         job.arrive(cx.now);
-        self.log(format!("fencing node {:?}, which is not a member, by request", self.name(node)));
+        self.log(format!("fencing node {:?} on request, although it is not a member", self.name(node)));
         self.offline.jobs.entry(node).or_insert((job, epoch));
         self.work(cx);
         Ok(())
@@ -62,7 +62,7 @@ impl Fence {
                 match job.stage {
                     JobStage::Pause(until, _) | JobStage::Asked { until, .. } if cx.now < until => break,
                     JobStage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
-                    JobStage::Pause(..) | JobStage::Ready | JobStage::Over => self.run_offline_step(cx, node),
+                    JobStage::Pause(..) | JobStage::Ready | JobStage::Finished => self.run_offline_step(cx, node),
                 }
             }
         }
@@ -73,9 +73,9 @@ impl Fence {
         let may_run = may_run && !self.is_in_race();
         let Some((job, epoch)) = self.offline.jobs.get_mut(&node) else { return };
         let Some(step) = job.next_step().filter(|_| may_run).cloned() else {
-            let fault = job.current().and_then(|way| way.fault.clone());
-            let why = fault.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
-            return self.offline_step_ended(cx, node, Err(why));
+            let fault = job.current().and_then(|method_plan| method_plan.fault.clone());
+            let error = fault.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
+            return self.offline_step_ended(cx, node, Err(error));
         };
         self.last_id += 1;
         let (id, limit) = (self.last_id, step.limit);
@@ -103,7 +103,7 @@ impl Fence {
     fn offline_step_ended(&mut self, cx: Cx, node: NodeId, result: Result<(), String>) {
         let (own_name, name) = (self.name(self.me), self.name(node));
         let Some((job, _)) = self.offline.jobs.get_mut(&node) else { return };
-        let by = job.current().map(|way| format!("{own_name}, {} ({})", way.name, way.devices()));
+        let by = job.current().map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
         // The members power a node on again once it is listed in `off`.
         let (has_ended, wake) = if result.is_ok() {
@@ -119,12 +119,12 @@ impl Fence {
             return;
         }
         self.offline.jobs.remove(&node);
-        let why = result.err().map(|why| ha_conf::fence_agent::plain(&why));
-        self.log(match &why {
+        let error = result.err().map(|error| ha_conf::fence_agent::plain(&error));
+        self.log(match &error {
             None => format!("fence {name:?} success"),
-            Some(why) => format!("fence {name:?} failed: {why}"),
+            Some(error) => format!("fence {name:?} failed: {error}"),
         });
-        let (by, success) = (by.unwrap_or_default(), why.is_none());
+        let (by, success) = (by.unwrap_or_default(), error.is_none());
         let record = FenceRecord {
             node,
             master: self.me,
@@ -132,7 +132,7 @@ impl Fence {
             proof: FenceProof::Devices,
             by,
             success,
-            why,
+            why: error,
             took_ms,
         };
         self.offline.results.insert(node, record);

@@ -53,8 +53,8 @@ impl MethodPlan {
     /// among the node's `unfence` devices counts as only cutting it off. For other agents of unknown type, the metadata is
     /// checked when they run ([`crate::FenceOutput::Run`]).
     pub fn powers_node_off(&self, unfence: &[MethodDevice]) -> bool {
-        let lets_in = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
-        self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !lets_in(s))
+        let unfences = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
+        self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !unfences(s))
     }
 
     /// Returns the method's name if it powers the node on again.
@@ -83,13 +83,13 @@ impl MethodPlan {
 pub(crate) enum MethodError {
     #[error(transparent)]
     Device(#[from] FenceDeviceError),
-    #[error("no device of it turns anything off")]
+    #[error("no device in this method powers off or isolates the node")]
     NothingOff,
-    #[error("no method is configured: fencing would wait for fence_ack_manual")]
+    #[error("no fence method is configured, so fencing would wait for fence_ack_manual")]
     NoMethod,
-    #[error("it has no device")]
+    #[error("this method has no device")]
     NoDevice,
-    #[error("it is a person: fencing would wait for fence_ack_manual")]
+    #[error("this method is manual, so fencing would wait for fence_ack_manual")]
     Manual,
 }
 
@@ -101,29 +101,29 @@ fn step(
     verb: Option<DeviceAction>,
 ) -> Result<(DeviceStep, bool), MethodError> {
     let mut request = conf.request(device)?;
-    let given = request.action.filter(|_| verb.is_none()).map(|action| match action {
+    let configured_action = request.action.filter(|_| verb.is_none()).map(|action| match action {
         FenceAction::On => DeviceAction::On,
         FenceAction::Reboot => DeviceAction::Reboot,
         _ => DeviceAction::Off,
     });
     request.parameters.entry("nodename".into()).or_insert_with(|| name.to_owned());
-    let usual =
+    let default_action =
         if cuts_off(agent_name(&request.parameters)) { DeviceAction::Off } else { DeviceAction::Reboot };
-    let verb = verb.or(given).unwrap_or(usual);
+    let verb = verb.or(configured_action).unwrap_or(default_action);
     let delay = if verb == DeviceAction::On { Duration::ZERO } else { request.delay };
     let limit = if verb == DeviceAction::Status { STATUS_TIMEOUT + request.more } else { request.limit };
     let step = DeviceStep { device: device.name.clone(), parameters: request.parameters, verb, delay, limit };
-    Ok((step, given.is_some()))
+    Ok((step, configured_action.is_some()))
 }
 
 /// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
 /// counts as fenced once the last supply is off, without waiting for the remaining steps.
-fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, MethodError> {
+fn plan_method(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, MethodError> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
-        let (mut step, given) = step(conf, &node.name, device, None)?;
-        if step.verb == DeviceAction::Reboot && (!given || method.devices.len() > 1) {
+        let (mut step, is_action_configured) = step(conf, &node.name, device, None)?;
+        if step.verb == DeviceAction::Reboot && (!is_action_configured || method.devices.len() > 1) {
             step.verb = DeviceAction::Off;
             wake.push(DeviceStep { verb: DeviceAction::On, delay: Duration::ZERO, ..step.clone() });
         }
@@ -139,40 +139,40 @@ fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Resu
 /// that cannot harm that incarnation.
 pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<MethodPlan> {
     let Some(node) = conf.node(node) else { return Vec::new() };
-    let one_life = |m: &&ha_conf::Method| {
+    let is_applicable = |m: &&ha_conf::Method| {
         let storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT);
         conf.is_automatic(m) && (!back || m.devices.iter().all(storage))
     };
-    let methods = node.methods.iter().filter(one_life);
+    let methods = node.methods.iter().filter(is_applicable);
     let faulty =
         |name: &str, fault| MethodPlan { name: name.to_owned(), fault: Some(fault), ..MethodPlan::default() };
-    methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string()))).collect()
+    methods.map(|m| plan_method(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string()))).collect()
 }
 
 /// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
 pub(crate) fn uses_only_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
-    let asks_witness = |step: &DeviceStep| {
+    let targets_witness = |step: &DeviceStep| {
         agent_name(&step.parameters) == STORAGE_AGENT
             && !step.parameters.contains_key("initiator")
             && step.parameters.get("ipaddr").and_then(host) == witness
     };
-    conf.nodes.len() == 2 && witness.is_some() && ways.iter().flat_map(|way| &way.steps).all(asks_witness)
+    conf.nodes.len() == 2 && witness.is_some() && ways.iter().flat_map(|method_plan| &method_plan.steps).all(targets_witness)
 }
 
 /// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
 pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> MethodPlan {
     let Some(node) = conf.node(node) else { return MethodPlan::default() };
-    let mut way = MethodPlan { name: "unfence".into(), ..MethodPlan::default() };
+    let mut method_plan = MethodPlan { name: "unfence".into(), ..MethodPlan::default() };
     for device in &node.unfence {
         match step(conf, &node.name, device, Some(DeviceAction::On)) {
-            Ok((step, _)) => way.steps.push(step),
+            Ok((step, _)) => method_plan.steps.push(step),
             Err(fault) => return MethodPlan { fault: Some(fault.to_string()), ..MethodPlan::default() },
         }
     }
-    way.proof = way.steps.len();
-    way
+    method_plan.proof = method_plan.steps.len();
+    method_plan
 }
 
 /// Returns the head start that `me` gives its peer in a two-node cluster. Both nodes are quorate when they lose contact, so the
@@ -181,14 +181,14 @@ pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> MethodPlan {
 ///
 /// A configured `delay`, even of 0, replaces this rule. Storage fencing needs no delay, because the storage rejects requests from
 /// a node that it has fenced.
-pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, stood_still: bool) -> Duration {
+pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, has_stalled: bool) -> Duration {
     let devices = || conf.nodes.iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
-    let decided = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
+    let has_delay = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
     let storage = devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT));
-    if !conf.cman.two_node || decided || storage {
+    if !conf.cman.two_node || has_delay || storage {
         return Duration::ZERO;
     }
-    RACE_HEAD_START * (u32::from(me > victim) + u32::from(stood_still))
+    RACE_HEAD_START * (u32::from(me > victim) + u32::from(has_stalled))
 }
 
 /// One check of a drill: the node, the method, the device, and its step or configuration error.
@@ -205,15 +205,15 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
             let fault = match method.devices.is_empty() {
                 true => Some(MethodError::NoDevice),
                 false if !conf.is_automatic(method) => Some(MethodError::Manual),
-                false => way(conf, node, method).err(),
+                false => plan_method(conf, node, method).err(),
             };
-            let mut asked: Vec<&MethodDevice> = Vec::new();
+            let mut checked: Vec<&MethodDevice> = Vec::new();
             for device in &method.devices {
                 let same = |d: &&MethodDevice| d.name == device.name && port(d) == port(device);
-                if asked.iter().any(same) {
+                if checked.iter().any(same) {
                     continue;
                 }
-                asked.push(device);
+                checked.push(device);
                 let step = match &fault {
                     Some(fault) => Err(fault.clone()),
                     None => step(conf, &node.name, device, Some(DeviceAction::Status)).map(|s| s.0),
@@ -230,8 +230,8 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
 
 /// Returns the attributes that distinguish two outlets of one device.
 fn port(device: &MethodDevice) -> Parameters {
-    let told = |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
-    device.parameters.iter().filter(told).map(|(k, v)| (k.clone(), v.clone())).collect()
+    let identifies_outlet = |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
+    device.parameters.iter().filter(identifies_outlet).map(|(k, v)| (k.clone(), v.clone())).collect()
 }
 
 #[cfg(test)]
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(steps("agent=\"/opt/fence_brocade\"", ""), [(DeviceAction::Off, 60)]);
         let agent = |device| ways(device, "")[0].steps[0].parameters["agent"].clone();
         assert_eq!(agent("agent=\"/usr/local/sbin/fence_of_us\""), "/usr/local/sbin/fence_of_us");
-        assert_eq!(agent("agent=\"/sbin/fence_scsi\""), "fence_scsi", "part of the daemon");
-        assert_eq!(ways("agent=\"fence_manual\"", ""), [], "a person is waited for");
+        assert_eq!(agent("agent=\"/sbin/fence_scsi\""), "fence_scsi", "built into the daemon");
+        assert_eq!(ways("agent=\"fence_manual\"", ""), [], "manual fencing has no automatic method");
     }
 }

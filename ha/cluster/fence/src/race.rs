@@ -13,8 +13,8 @@ impl Fence {
     /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. It is fenced again.
     pub(crate) fn abandon_broadcasts(&mut self) -> Vec<FenceBroadcast> {
         let mut proofs = Vec::new();
-        for word in std::mem::take(&mut self.flight) {
-            match &word {
+        for broadcast in std::mem::take(&mut self.flight) {
+            match &broadcast {
                 FenceBroadcast::Lost { .. } | FenceBroadcast::Unseen(_) | FenceBroadcast::Begin { .. } => {
                     continue;
                 }
@@ -22,9 +22,9 @@ impl Fence {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
                     let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
-                    let is_off = job.and_then(|job| job.current()).map(|way| way.powers_node_off(unfence));
+                    let is_off = job.and_then(|job| job.current()).map(|method_plan| method_plan.powers_node_off(unfence));
                     if record.proof == FenceProof::Acknowledged || is_off == Some(true) {
-                        proofs.push(word.clone());
+                        proofs.push(broadcast.clone());
                     } else {
                         if is_off == Some(false) {
                             self.jobs.remove(&record.node);
@@ -34,7 +34,7 @@ impl Fence {
                 }
                 _ => {}
             }
-            self.flight.push(word);
+            self.flight.push(broadcast);
         }
         proofs
     }

@@ -123,7 +123,7 @@ impl FenceBroadcast {
 
     pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {
         match postcard::take_from_bytes::<FenceBroadcast>(bytes) {
-            Ok((word, [])) => Some(word.readable()),
+            Ok((broadcast, [])) => Some(broadcast.readable()),
             _ => None,
         }
     }
@@ -149,8 +149,8 @@ impl AgreedFenceState {
             shared.seen.insert(id);
         }
         for &(node, incarnation) in hellos.values().flat_map(|h| &h.1) {
-            let here = shared.members.get(&node);
-            if here.is_none() && shared.victims.len() < NODES_MAX {
+            let present = shared.members.get(&node);
+            if present.is_none() && shared.victims.len() < NODES_MAX {
                 shared.seen.insert(node);
                 shared.lose(
                     node,
@@ -175,8 +175,8 @@ impl AgreedFenceState {
     pub fn able(&self, view: &View) -> Vec<NodeId> {
         let all = self.members.iter().filter(|(id, known)| known.synced && self.is_here(view, **id));
         let all: Vec<NodeId> = all.map(|(&id, _)| id).collect();
-        let fit: Vec<NodeId> = all.iter().copied().filter(|&id| !self.is_wanted(id)).collect();
-        if fit.is_empty() { all } else { fit }
+        let non_victims: Vec<NodeId> = all.iter().copied().filter(|&id| !self.is_wanted(id)).collect();
+        if non_victims.is_empty() { all } else { non_victims }
     }
 
     /// Whether the member's current incarnation must be fenced.
@@ -214,8 +214,8 @@ impl AgreedFenceState {
     }
 
     /// Applies a message. The result is the same on every member.
-    pub fn apply(&mut self, view: &View, from: NodeId, word: FenceBroadcast) -> Vec<FenceEffect> {
-        match word {
+    pub fn apply(&mut self, view: &View, from: NodeId, broadcast: FenceBroadcast) -> Vec<FenceEffect> {
+        match broadcast {
             FenceBroadcast::Hello { epoch, incarnation, .. } => {
                 self.hello(view, from, MemberIncarnation { incarnation, since: epoch })
             }
@@ -273,8 +273,8 @@ impl AgreedFenceState {
             FenceBroadcast::Request { node, life } => self.request(view, from, node, life),
             FenceBroadcast::Usable(life) => {
                 let known = self.members.get_mut(&from).filter(|k| k.life == life && !k.usable);
-                let let_in = known.map(|k| k.usable = true).is_some();
-                if let_in { vec![FenceEffect::Unfenced(from, life)] } else { Vec::new() }
+                let was_admitted = known.map(|k| k.usable = true).is_some();
+                if was_admitted { vec![FenceEffect::Unfenced(from, life)] } else { Vec::new() }
             }
             FenceBroadcast::Leave(life) => {
                 if self.members.get(&from).is_some_and(|k| k.life == life) {
@@ -287,9 +287,9 @@ impl AgreedFenceState {
     }
 
     fn hello(&mut self, view: &View, from: NodeId, life: MemberIncarnation) -> Vec<FenceEffect> {
-        let here = view.active_members().any(|m| m.id == from && m.incarnation == life.incarnation);
+        let present = view.active_members().any(|m| m.id == from && m.incarnation == life.incarnation);
         let known = self.members.get(&from).copied();
-        if life.since != view.id.epoch || !here || known.is_some_and(|k| k.life == life) {
+        if life.since != view.id.epoch || !present || known.is_some_and(|k| k.life == life) {
             return Vec::new();
         }
         self.members.insert(from, FenceMember { life, synced: false, usable: false });
@@ -390,8 +390,8 @@ impl AgreedFenceState {
         node: NodeId,
         life: MemberIncarnation,
     ) -> Vec<FenceEffect> {
-        let somebody = self.able(view).iter().any(|&id| id != node && !self.is_wanted(id));
-        if !somebody || self.members.get(&node).is_none_or(|k| k.life != life) {
+        let has_other_executor = self.able(view).iter().any(|&id| id != node && !self.is_wanted(id));
+        if !has_other_executor || self.members.get(&node).is_none_or(|k| k.life != life) {
             return Vec::new();
         }
         self.lose(node, Some(life), FenceCause::Requested(from))

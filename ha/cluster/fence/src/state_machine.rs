@@ -24,7 +24,7 @@ const BACKLOG_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct JoinProgress {
     /// Whether this node has sent its hello in this view.
-    said: bool,
+    is_hello_sent: bool,
     /// The hellos received in this view.
     heard: BTreeMap<NodeId, Hello>,
     /// The messages delivered since this node's own hello.
@@ -258,8 +258,8 @@ impl Fence {
     /// the same moment, and the first ones may already form a quorum.
     fn track_missing_members(&mut self, cx: Cx, view: &View) {
         let (Some(before), Some(shared)) = (&self.view, &self.shared) else { return };
-        let came = view.members.iter().any(|m| before.member(m.id).is_none());
-        if view.quorate && !before.quorate && came {
+        let has_new_member = view.members.iter().any(|m| before.member(m.id).is_none());
+        if view.quorate && !before.quorate && has_new_member {
             self.awaited = Some((cx.now, shared.members.keys().copied().collect()));
         }
         if let Some((_, missing)) = &mut self.awaited {
@@ -274,8 +274,8 @@ impl Fence {
     }
 
     /// Extends the wait for `node` if it is missing at cluster startup.
-    pub fn expect(&mut self, node: NodeId, why: SlowStartReason) {
-        self.slower.entry(node).and_modify(|known| *known = why.max(*known)).or_insert(why);
+    pub fn expect(&mut self, node: NodeId, reason: SlowStartReason) {
+        self.slower.entry(node).and_modify(|known| *known = reason.max(*known)).or_insert(reason);
     }
 
     /// Reports a change in the members of the group `fence`.
@@ -305,19 +305,19 @@ impl Fence {
         let Some(view) = self.view.as_ref().filter(|v| v.quorate && !self.interrupted) else { return };
         let all = view.active_members().all(|m| self.group.contains(&m.id));
         let me = view.active_members().find(|m| m.id == self.me);
-        if let (Some(me), true, false, None) = (me, all, self.greeting.said, &self.shared) {
+        if let (Some(me), true, false, None) = (me, all, self.greeting.is_hello_sent, &self.shared) {
             let gone = self.greeting.gone.iter().copied().collect();
-            let word = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, gone };
-            self.greeting.said = true;
-            self.say(word);
+            let broadcast = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, gone };
+            self.greeting.is_hello_sent = true;
+            self.send_broadcast(broadcast);
         }
     }
 
     /// Broadcasts a message, unless an identical one is in flight.
-    pub(crate) fn say(&mut self, word: FenceBroadcast) {
-        if !self.flight.contains(&word) {
-            self.outputs.push_back(FenceOutput::Broadcast(word.encode()));
-            self.flight.push(word);
+    pub(crate) fn send_broadcast(&mut self, broadcast: FenceBroadcast) {
+        if !self.flight.contains(&broadcast) {
+            self.outputs.push_back(FenceOutput::Broadcast(broadcast.encode()));
+            self.flight.push(broadcast);
         }
     }
 
@@ -339,29 +339,29 @@ impl Fence {
     }
 
     fn hear(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
-        let (Some(mut word), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
-            self.log(format!("a message of {} is not understood: another version?", self.name(from)));
+        let (Some(mut broadcast), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
+            self.log(format!("cannot decode a message from {}; it may be running a different version", self.name(from)));
             return;
         };
         if from == self.me
-            && let Some(n) = self.flight.iter().position(|w| *w == word)
+            && let Some(n) = self.flight.iter().position(|w| *w == broadcast)
         {
             self.flight.remove(n);
         }
-        if let FenceBroadcast::Lost { race, .. } = &mut word {
+        if let FenceBroadcast::Lost { race, .. } = &mut broadcast {
             // The flag is valid only during the race, when no other node receives the message.
             *race &= self.is_in_race();
         }
         if self.shared.is_some() {
-            self.apply(cx, &view, from, word);
+            self.apply(cx, &view, from, broadcast);
         } else {
-            self.listen(cx, &view, from, word);
+            self.listen(cx, &view, from, broadcast);
         }
     }
 
     /// Applies a message to the shared state, and sends that state to joining nodes.
-    fn apply(&mut self, cx: Cx, view: &View, from: NodeId, word: FenceBroadcast) {
-        match &word {
+    fn apply(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
+        match &broadcast {
             FenceBroadcast::Disks { node, disks } => self.record_disks(from, *node, disks),
             // Report again for the joining node.
             FenceBroadcast::Hello { .. } => drop(self.disks.known.remove(&self.me)),
@@ -369,8 +369,8 @@ impl Fence {
         }
         let Some(shared) = &mut self.shared else { return };
         self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
-        let asks = matches!(word, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
-        match &word {
+        let requests_state = matches!(broadcast, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
+        match &broadcast {
             FenceBroadcast::Unfenced { life, config_version } => {
                 self.unfencing.report(from, *life, *config_version);
             }
@@ -381,13 +381,13 @@ impl Fence {
             }
             _ => {}
         }
-        let events = shared.apply(view, from, word);
+        let events = shared.apply(view, from, broadcast);
         let known = shared.members.get(&from).is_some_and(|k| k.synced);
-        if asks && !known && shared.able(view).first() == Some(&self.me) {
+        if requests_state && !known && shared.able(view).first() == Some(&self.me) {
             let shared = Box::new(shared.clone());
             self.report_disks();
             self.resend_disk_reports();
-            self.say(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
+            self.send_broadcast(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
         }
         for event in events {
             self.happened(cx, event);
@@ -395,15 +395,15 @@ impl Fence {
     }
 
     /// Handles a message while this node does not have the shared state yet.
-    fn listen(&mut self, cx: Cx, view: &View, from: NodeId, word: FenceBroadcast) {
-        match word {
+    fn listen(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
+        match broadcast {
             FenceBroadcast::Hello { epoch, incarnation, ref gone } if epoch == view.id.epoch => {
                 let life = MemberIncarnation { incarnation, since: epoch };
                 self.greeting.heard.insert(from, (life, gone.clone()));
                 if from == self.me {
                     self.greeting.backlog = Some(Vec::new());
                 } else if let Some(backlog) = &mut self.greeting.backlog {
-                    backlog.push((from, word));
+                    backlog.push((from, broadcast));
                 }
                 // Every member has sent a hello, so none of them has existing state.
                 if view.active_members().all(|m| self.greeting.heard.contains_key(&m.id)) {
@@ -414,20 +414,20 @@ impl Fence {
             FenceBroadcast::State { epoch, to, shared } if (epoch, to) == (view.id.epoch, self.me) => {
                 let Some(backlog) = self.greeting.backlog.take() else { return };
                 self.know(cx, *shared);
-                for (from, word) in backlog {
-                    self.apply(cx, view, from, word);
+                for (from, broadcast) in backlog {
+                    self.apply(cx, view, from, broadcast);
                 }
                 self.apply(cx, view, from, FenceBroadcast::State { epoch, to, shared: Box::default() });
             }
-            word => {
+            broadcast => {
                 if let Some(backlog) = &mut self.greeting.backlog {
-                    backlog.push((from, word));
+                    backlog.push((from, broadcast));
                 }
             }
         }
         if self.greeting.backlog.as_ref().is_some_and(|b| b.len() > BACKLOG_MAX) {
             self.greeting.backlog = None;
-            self.log("nobody answers, and too much is said: waits for the next view".into());
+            self.log("no member sent the fencing state before the message backlog overflowed; waiting for the next view".into());
         }
     }
 
@@ -457,8 +457,8 @@ impl Fence {
             FenceEffect::Begun(..) => {}
             FenceEffect::Failed(record) => {
                 self.offline.results.remove(&record.node);
-                let (name, why) = (self.name(record.node), record.why.unwrap_or_default());
-                self.log(format!("fence {name:?} failed: {}: {why}", record.by));
+                let (name, reason) = (self.name(record.node), record.why.unwrap_or_default());
+                self.log(format!("fence {name:?} failed: {}: {reason}", record.by));
             }
             FenceEffect::Fenced(life, record) => {
                 let node = record.node;
@@ -483,8 +483,8 @@ impl Fence {
                     incarnation,
                     epoch: epoch.unwrap_or_default(),
                 });
-                let here = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
-                if node == self.me && !here {
+                let is_member = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
+                if node == self.me && !is_member {
                     self.outputs.push_back(FenceOutput::Evicted);
                 }
             }
@@ -515,7 +515,7 @@ impl Fence {
             why: None,
             took_ms: self.waited_ms(cx, node),
         };
-        self.say(FenceBroadcast::Done { life, record, wake: None });
+        self.send_broadcast(FenceBroadcast::Done { life, record, wake: None });
         Ok(())
     }
 
@@ -532,7 +532,7 @@ impl Fence {
             return Err(FenceRefusal::NobodyLeft(self.name(node)));
         }
         let life = known.life;
-        self.say(FenceBroadcast::Request { node, life });
+        self.send_broadcast(FenceBroadcast::Request { node, life });
         self.work(cx);
         Ok(())
     }
@@ -541,7 +541,7 @@ impl Fence {
     pub fn leave(&mut self, _cx: Cx) {
         let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.life);
         match own {
-            Some(life) => self.say(FenceBroadcast::Leave(life)),
+            Some(life) => self.send_broadcast(FenceBroadcast::Leave(life)),
             None => self.outputs.push_back(FenceOutput::Released),
         }
     }

@@ -71,8 +71,8 @@ impl Unfencing {
     }
 }
 
-fn uses_reservations(way: &MethodPlan) -> bool {
-    way.steps.iter().any(|step| agent_name(&step.parameters) == SCSI_AGENT)
+fn uses_reservations(method_plan: &MethodPlan) -> bool {
+    method_plan.steps.iter().any(|step| agent_name(&step.parameters) == SCSI_AGENT)
 }
 
 impl Fence {
@@ -126,7 +126,7 @@ impl Fence {
                 .into_iter()
                 .chain([plan::unfencing(&self.conf, node.id)])
         });
-        if has_changed && is_agreed && ways.any(|way| uses_reservations(&way)) {
+        if has_changed && is_agreed && ways.any(|method_plan| uses_reservations(&method_plan)) {
             self.replan(cx);
         }
         has_changed
@@ -134,10 +134,10 @@ impl Fence {
 
     /// Marks the methods that could remove an outdated key as faulty.
     pub(crate) fn reject_stale_key_methods(&self, ways: &mut [MethodPlan]) {
-        for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
+        for method_plan in ways.iter_mut().filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan)) {
             let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
-            *way = MethodPlan { name: way.name.clone(), fault: Some(fault.into()), ..MethodPlan::default() };
+            *method_plan = MethodPlan { name: method_plan.name.clone(), fault: Some(fault.into()), ..MethodPlan::default() };
         }
     }
 
@@ -160,10 +160,10 @@ impl Fence {
         self.record_keys();
         self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
         for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
-            let (way, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));
-            if way.steps.is_empty() && way.fault.is_none() {
+            let (method_plan, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));
+            if method_plan.steps.is_empty() && method_plan.fault.is_none() {
                 self.unfencing.required.remove(&node);
-            } else if way != before {
+            } else if method_plan != before {
                 self.unfencing.required.insert(node, (known.life, next.version));
             }
         }
@@ -176,21 +176,23 @@ impl Fence {
 
     /// Starts this node's unfencing, unless it is running or its result is being broadcast.
     pub(crate) fn unfence(&mut self, cx: Cx, life: MemberIncarnation) {
-        let is_result = |word: &FenceBroadcast| matches!(word, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life);
+        let is_result = |broadcast: &FenceBroadcast| {
+            matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life)
+        };
         if self.flight.iter().any(is_result) || self.jobs.contains_key(&self.me) {
             return;
         }
         self.unfencing.attempt = self.conf.version;
-        let way = plan::unfencing(&self.conf, self.me);
-        if way.steps.is_empty() && way.fault.is_none() {
+        let method_plan = plan::unfencing(&self.conf, self.me);
+        if method_plan.steps.is_empty() && method_plan.fault.is_none() {
             self.report_unfenced(life);
-        } else if !(uses_reservations(&way)
+        } else if !(uses_reservations(&method_plan)
             && (self.awaits_startup_fence(life) || self.unfencing.is_conf_in_doubt))
         {
             let job = FenceJob::new(
                 Some(life),
                 false,
-                vec![way],
+                vec![method_plan],
                 0,
                 JobStage::Pause(cx.now, DelayReason::PostFail),
             );
@@ -217,9 +219,9 @@ impl Fence {
         self.unfencing.error = None;
         self.jobs.remove(&self.me);
         if self.unfencing.is_pending(self.me, life) {
-            self.say(FenceBroadcast::Unfenced { life, config_version: self.unfencing.attempt });
+            self.send_broadcast(FenceBroadcast::Unfenced { life, config_version: self.unfencing.attempt });
         }
-        self.say(FenceBroadcast::Usable(life));
+        self.send_broadcast(FenceBroadcast::Usable(life));
     }
 
     /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
@@ -235,8 +237,8 @@ impl Fence {
         }
         let unfence = plan::unfencing(&self.conf, node);
         let delay: Duration = (lost + unfence.patience()).since(cx.now);
-        for way in ways {
-            let mut steps = way.steps.iter_mut();
+        for method_plan in ways {
+            let mut steps = method_plan.steps.iter_mut();
             if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
                 step.delay += delay;
             }

@@ -193,9 +193,9 @@ pub enum LinkSendError {
     #[error("node {0} is not connected")]
     Down(NodeId),
     /// The peer's send queue is full.
-    #[error("too much waits for node {0}")]
+    #[error("the send queue for node {0} is full")]
     Full(NodeId),
     /// The message is longer than [`MESSAGE_BYTES_MAX`].
-    #[error("a message of {0} bytes is longer than {MESSAGE_BYTES_MAX}")]
+    #[error("message of {0} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
 }

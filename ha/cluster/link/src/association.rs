@@ -78,19 +78,19 @@ pub(crate) struct Association {
 }
 
 impl Association {
-    /// Creates an association with `paths` paths, of which `path` carried the handshake. `theirs` holds the timers for both ends.
+    /// Creates an association with `paths` paths, of which `path` carried the handshake. `peer_hello` holds the timers for both ends.
     pub fn new(
         now: Mono,
         id: u64,
         peer: NodeId,
         keys: SessionKeys,
-        theirs: Hello,
+        peer_hello: Hello,
         path: usize,
         paths: usize,
     ) -> Self {
         Association {
             id,
-            incarnation: theirs.incarnation,
+            incarnation: peer_hello.incarnation,
             peer,
             calls: false,
             keys,
@@ -111,7 +111,7 @@ impl Association {
             ack_path: path,
             late: false,
             echoed: 0,
-            timers: theirs.timers,
+            timers: peer_hello.timers,
         }
     }
 
@@ -165,19 +165,19 @@ impl Association {
         body: &[u8],
     ) -> Result<(), CloseCause> {
         let body = DatagramBody::parse(body).ok_or(ProtocolViolation)?;
-        if let Some(why) = body.farewell {
-            return Err(CloseCause::Said(why));
+        if let Some(reason) = body.farewell {
+            return Err(CloseCause::Said(reason));
         }
         self.late = false;
         self.paths.iter_mut().for_each(Path::revive);
-        if let Some(at) = self.paths.get_mut(path) {
-            let worked = at.works;
-            at.heard(cx.now, &self.timers, &body);
-            self.echoed = self.echoed.max(at.echo());
+        if let Some(path_state) = self.paths.get_mut(path) {
+            let worked = path_state.works;
+            path_state.heard(cx.now, &self.timers, &body);
+            self.echoed = self.echoed.max(path_state.echo());
             // The peer does not know yet that its datagrams arrive on this path.
-            at.owed |= body.echo == 0 || (at.works && !worked);
-            if at.works != worked {
-                shared.event(LinkEvent::Path { peer: self.peer, path, works: at.works });
+            path_state.owed |= body.echo == 0 || (path_state.works && !worked);
+            if path_state.works != worked {
+                shared.event(LinkEvent::Path { peer: self.peer, path, works: path_state.works });
             }
             self.choose(false);
         }
@@ -200,13 +200,13 @@ impl Association {
         bytes: &[u8],
     ) -> Result<(), CloseCause> {
         let (peer, mut rekeying) = (self.peer, None);
-        let sort_in_lvm2_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
+        let is_in_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
             RecordKind::Message => shared.event(LinkEvent::Message { peer, bytes }),
             RecordKind::Begin | RecordKind::Accept => rekeying = Some((kind, bytes)),
         })?;
         self.unacknowledged += 1;
         self.ack_path = path;
-        self.ack_now |= !sort_in_lvm2_order || self.incoming.has_gap() || self.unacknowledged > 1;
+        self.ack_now |= !is_in_order || self.incoming.has_gap() || self.unacknowledged > 1;
         self.ack_at = self.ack_at.min(cx.now + ACK_DELAY);
         match rekeying {
             Some((kind, message)) => self.rekey(cx, shared, kind, &message),
@@ -229,11 +229,11 @@ impl Association {
         let message = message.try_into().map_err(|_| ProtocolViolation)?;
         if kind == RecordKind::Begin && !self.calls && self.future.is_none() {
             let own = shared.hello();
-            let purpose = self.purpose(shared);
-            let (keys, _, answer) =
-                shared.secret.accept(cx.entropy, purpose, own, message).ok_or(ProtocolViolation)?;
+            let context = self.purpose(shared);
+            let (keys, _, reply) =
+                shared.secret.accept(cx.entropy, context, own, message).ok_or(ProtocolViolation)?;
             self.future = Some(keys);
-            self.outgoing.push(RecordKind::Accept, &answer);
+            self.outgoing.push(RecordKind::Accept, &reply);
         } else if kind == RecordKind::Accept {
             let (keys, _) =
                 self.begun.take().and_then(|begun| begun.finish(message)).ok_or(ProtocolViolation)?;
@@ -250,13 +250,13 @@ impl Association {
 
     /// Switches from a path that no longer carries messages to the first one that does. If none does, the paths are tried in
     /// turn, each after the previous one has timed out.
-    fn choose(&mut self, given_up: bool) {
+    fn choose(&mut self, has_timed_out: bool) {
         if self.paths.get(self.active).is_some_and(Path::is_good) {
             return;
         }
         match self.paths.iter().position(Path::is_good) {
             Some(good) => self.switch_to_path(good),
-            None if given_up && !self.paths.is_empty() => {
+            None if has_timed_out && !self.paths.is_empty() => {
                 self.switch_to_path((self.active + 1) % self.paths.len());
             }
             None => {}
@@ -324,11 +324,11 @@ impl Association {
                 path.keepalive_at = now + timers.keepalive;
             }
         }
-        let given_up = self.outgoing.tick(now);
-        if given_up && let Some(path) = self.paths.get_mut(self.active) {
+        let has_timed_out = self.outgoing.tick(now);
+        if has_timed_out && let Some(path) = self.paths.get_mut(self.active) {
             path.doubt(now);
         }
-        self.choose(given_up);
+        self.choose(has_timed_out);
         self.go_back(now);
         if now >= self.ack_at {
             (self.ack_now, self.ack_at) = (true, Mono::NEVER);
@@ -336,8 +336,8 @@ impl Association {
         self.past.take_if(|(_, until)| *until <= now);
         if now >= self.rekey_at() {
             let own = shared.hello();
-            let purpose = self.purpose(shared);
-            let (begun, message) = shared.secret.begin(cx.entropy, purpose, own).ok_or(ProtocolViolation)?;
+            let context = self.purpose(shared);
+            let (begun, message) = shared.secret.begin(cx.entropy, context, own).ok_or(ProtocolViolation)?;
             self.begun = Some(begun);
             self.outgoing.push(RecordKind::Begin, &message);
         }
@@ -396,13 +396,13 @@ impl Association {
     }
 
     /// Builds the datagram that tells the peer that the association has ended.
-    pub fn farewell(&mut self, now: Mono, why: CloseReason) -> Option<Vec<u8>> {
+    pub fn farewell(&mut self, now: Mono, reason: CloseReason) -> Option<Vec<u8>> {
         let there = SelectiveAck { next: 0, ..SelectiveAck::default() };
         let body = DatagramBody {
             stamp: now.as_nanos(),
             echo: 0,
             held_us: 0,
-            farewell: Some(why),
+            farewell: Some(reason),
             there,
             segment: None,
         };

@@ -139,14 +139,14 @@ impl Links {
 
     /// Replaces the set of peers. Associations with the remaining peers continue, even if their addresses change.
     pub fn set_peers(&mut self, cx: &mut Cx<'_>, peers: Vec<crate::PeerConfig>) {
-        let (stay, gone) = std::mem::take(&mut self.peers)
+        let (retained, removed) = std::mem::take(&mut self.peers)
             .into_iter()
             .partition(|old| peers.iter().any(|new| new.id == old.id));
-        self.peers = stay;
-        for mut peer in gone {
+        self.peers = retained;
+        for mut peer in removed {
             peer.part(cx.now, &mut self.shared, CloseReason::Removed);
             if peer.association.is_some() {
-                let why = "the configuration does not name it any more".into();
+                let why = "it was removed from the configuration".into();
                 self.shared.event(LinkEvent::Down { peer: peer.id, why });
             }
         }

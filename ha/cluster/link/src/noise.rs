@@ -28,8 +28,8 @@ struct EphemeralSeed(Option<[u8; 32]>);
 
 impl Random for EphemeralSeed {
     fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), snow::Error> {
-        let drawn = self.0.take().ok_or(snow::Error::Rng)?;
-        out.copy_from_slice(drawn.get(..out.len()).ok_or(snow::Error::Rng)?);
+        let seed = self.0.take().ok_or(snow::Error::Rng)?;
+        out.copy_from_slice(seed.get(..out.len()).ok_or(snow::Error::Rng)?);
         Ok(())
     }
 }
@@ -49,20 +49,20 @@ impl CryptoResolver for EphemeralSeed {
     }
 }
 
-/// Creates one end of a handshake in which both ends prove that they have `key`. `begins` selects the initiator. Both ends must
+/// Creates one end of a handshake in which both ends prove that they have `key`. `is_initiator` selects the initiator. Both ends must
 /// use the same `prologue`. Returns `None` only if `entropy` has nothing to give.
 pub fn handshake(
     key: &ClusterKey,
     entropy: &mut dyn Entropy,
     prologue: &[u8],
-    begins: bool,
+    is_initiator: bool,
 ) -> Option<HandshakeState> {
-    let mut drawn = [0; 32];
-    entropy.fill(&mut drawn);
+    let mut seed = [0; 32];
+    entropy.fill(&mut seed);
     let params: NoiseParams = PATTERN.parse().ok()?;
-    let builder = Builder::with_resolver(params, Box::new(EphemeralSeed(Some(drawn))));
+    let builder = Builder::with_resolver(params, Box::new(EphemeralSeed(Some(seed))));
     let builder = builder.prologue(prologue).and_then(|b| b.psk(0, &key.0)).ok()?;
-    if begins { builder.build_initiator() } else { builder.build_responder() }.ok()
+    if is_initiator { builder.build_initiator() } else { builder.build_responder() }.ok()
 }
 
 /// The payload that each end sends in the handshake.
@@ -124,7 +124,7 @@ pub(crate) struct ClusterSecret {
 
 impl std::fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Secret(***)")
+        f.write_str("ClusterSecret(***)")
     }
 }
 
@@ -152,26 +152,26 @@ impl ClusterSecret {
     fn build(
         &self,
         entropy: &mut dyn Entropy,
-        purpose: HandshakeContext,
-        begins: bool,
+        context: HandshakeContext,
+        is_initiator: bool,
     ) -> Option<HandshakeState> {
         let mut prologue = LABEL.to_vec();
-        prologue.extend(purpose.from.0.to_le_bytes());
-        prologue.extend(purpose.to.0.to_le_bytes());
-        prologue.extend(purpose.association.to_le_bytes());
-        prologue.extend(purpose.generation.to_le_bytes());
+        prologue.extend(context.from.0.to_le_bytes());
+        prologue.extend(context.to.0.to_le_bytes());
+        prologue.extend(context.association.to_le_bytes());
+        prologue.extend(context.generation.to_le_bytes());
         prologue.extend(self.cluster.as_bytes());
-        handshake(&self.key, entropy, &prologue, begins)
+        handshake(&self.key, entropy, &prologue, is_initiator)
     }
 
     /// Builds the first handshake message.
     pub fn begin(
         &self,
         entropy: &mut dyn Entropy,
-        purpose: HandshakeContext,
+        context: HandshakeContext,
         own: Hello,
     ) -> Option<(PendingHandshake, [u8; NOISE_MESSAGE_BYTES])> {
-        let mut noise = self.build(entropy, purpose, true)?;
+        let mut noise = self.build(entropy, context, true)?;
         let mut message = [0; NOISE_MESSAGE_BYTES];
         let n = noise.write_message(&own.bytes(), &mut message).ok()?;
         (n == NOISE_MESSAGE_BYTES).then_some((PendingHandshake { noise, own: own.index }, message))
@@ -181,18 +181,18 @@ impl ClusterSecret {
     pub fn accept(
         &self,
         entropy: &mut dyn Entropy,
-        purpose: HandshakeContext,
+        context: HandshakeContext,
         own: Hello,
         first: &[u8; NOISE_MESSAGE_BYTES],
     ) -> Option<(SessionKeys, Hello, [u8; NOISE_MESSAGE_BYTES])> {
-        let mut noise = self.build(entropy, purpose, false)?;
-        let mut theirs = [0; HELLO_BYTES];
-        noise.read_message(first, &mut theirs).ok().filter(|n| *n == HELLO_BYTES)?;
-        let theirs = Hello::parse(&theirs);
+        let mut noise = self.build(entropy, context, false)?;
+        let mut peer_hello = [0; HELLO_BYTES];
+        noise.read_message(first, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
+        let peer_hello = Hello::parse(&peer_hello);
         let mut message = [0; NOISE_MESSAGE_BYTES];
         noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
         let noise = noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: own.index, theirs: theirs.index }, theirs, message))
+        Some((SessionKeys { noise, own: own.index, theirs: peer_hello.index }, peer_hello, message))
     }
 }
 
@@ -205,18 +205,18 @@ pub(crate) struct PendingHandshake {
 
 impl std::fmt::Debug for PendingHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Begun(***)")
+        f.write_str("PendingHandshake(***)")
     }
 }
 
 impl PendingHandshake {
     /// Completes the handshake with the second message.
     pub fn finish(mut self, second: &[u8; NOISE_MESSAGE_BYTES]) -> Option<(SessionKeys, Hello)> {
-        let mut theirs = [0; HELLO_BYTES];
-        self.noise.read_message(second, &mut theirs).ok().filter(|n| *n == HELLO_BYTES)?;
-        let theirs = Hello::parse(&theirs);
+        let mut peer_hello = [0; HELLO_BYTES];
+        self.noise.read_message(second, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
+        let peer_hello = Hello::parse(&peer_hello);
         let noise = self.noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: self.own, theirs: theirs.index }, theirs))
+        Some((SessionKeys { noise, own: self.own, theirs: peer_hello.index }, peer_hello))
     }
 }
 
@@ -230,7 +230,7 @@ pub(crate) struct SessionKeys {
 
 impl std::fmt::Debug for SessionKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Keys(***)")
+        f.write_str("SessionKeys(***)")
     }
 }
 

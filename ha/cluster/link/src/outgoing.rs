@@ -230,16 +230,16 @@ impl Outgoing {
     }
 
     fn overtaken(&mut self, newest: u64) {
-        let mut answered = true;
+        let mut is_window_reduced = true;
         for segment in &mut self.segments {
             if segment.state == SegmentState::Flying && segment.order + REORDER_THRESHOLD <= newest {
                 segment.state = SegmentState::Lost;
                 self.flying -= 1;
                 self.lost += 1;
-                answered &= segment.order <= self.recovery;
+                is_window_reduced &= segment.order <= self.recovery;
             }
         }
-        if !answered {
+        if !is_window_reduced {
             self.recovery = self.order;
             self.threshold = (self.window * 7 / 10).max(WINDOW_MIN);
             self.window = self.threshold;

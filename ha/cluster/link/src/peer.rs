@@ -89,7 +89,7 @@ impl Peer {
             HandshakePacket::Knock
         };
         for (path, to) in self.addresses.iter().enumerate() {
-            shared.say(self.id, path, *to, &said);
+            shared.send_handshake(self.id, path, *to, &said);
         }
         self.last_connect_at = now;
         self.wait(now, shared);
@@ -119,7 +119,7 @@ impl Peer {
                 let held = self.candidate.as_ref().or(self.association.as_ref()).map_or(0, |a| a.id);
                 let ready =
                     HandshakePacket::Ready { nonce: *nonce, token: self.challenge, association: held };
-                shared.say(self.id, path, to, &ready);
+                shared.send_handshake(self.id, path, to, &ready);
             }
             (HandshakePacket::Ready { nonce, token, association }, true) if *nonce == self.challenge => {
                 self.challenge = cx.entropy.next_u64();
@@ -129,37 +129,37 @@ impl Peer {
                 }
                 let own = shared.hello();
                 shared.handshakes += 1;
-                let purpose =
+                let context =
                     HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
-                if let Some((begun, noise)) = shared.secret.begin(cx.entropy, purpose, own) {
+                if let Some((begun, noise)) = shared.secret.begin(cx.entropy, context, own) {
                     self.begun = Some((begun, *token));
-                    shared.say(self.id, path, to, &HandshakePacket::Begin { token: *token, noise });
+                    shared.send_handshake(self.id, path, to, &HandshakePacket::Begin { token: *token, noise });
                     self.wait(cx.now, shared);
                 }
             }
             (HandshakePacket::Begin { token, noise }, false) if *token == self.challenge => {
                 let own = shared.hello();
                 shared.handshakes += 1;
-                let purpose =
+                let context =
                     HandshakeContext { from: self.id, to: shared.me, association: *token, generation: 0 };
-                let accepted = shared.secret.accept(cx.entropy, purpose, own, noise);
-                let Some((keys, theirs, noise)) = accepted else { return };
+                let accepted = shared.secret.accept(cx.entropy, context, own, noise);
+                let Some((keys, peer_hello, noise)) = accepted else { return };
                 self.challenge = cx.entropy.next_u64();
-                if self.is_current(shared, (path, to), theirs.incarnation) {
+                if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
-                    let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
-                    let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
+                    let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
+                    let new = Association::new(cx.now, *token, self.id, keys, peer_hello, path, paths);
                     self.candidate = Some(Box::new(new));
-                    shared.say(self.id, path, to, &HandshakePacket::Accept { token: *token, noise });
+                    shared.send_handshake(self.id, path, to, &HandshakePacket::Accept { token: *token, noise });
                 }
             }
             (HandshakePacket::Accept { token, noise }, true) => {
-                let Some((begun, _)) = self.begun.take_if(|(_, asked)| asked == token) else { return };
-                let Some((keys, theirs)) = begun.finish(noise) else { return };
-                if self.is_current(shared, (path, to), theirs.incarnation) {
+                let Some((begun, _)) = self.begun.take_if(|(_, pending_token)| pending_token == token) else { return };
+                let Some((keys, peer_hello)) = begun.finish(noise) else { return };
+                if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
-                    let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
-                    let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
+                    let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
+                    let new = Association::new(cx.now, *token, self.id, keys, peer_hello, path, paths);
                     self.establish(shared, Box::new(new.into_initiator()));
                 }
             }
@@ -185,7 +185,7 @@ impl Peer {
         }
         // While the later incarnation is connected, the caller is a second host with the same ID, and must not overtake it.
         if !current && self.association.is_none() {
-            shared.say(self.id, path, to, &HandshakePacket::Outdated { latest: self.highest.0 });
+            shared.send_handshake(self.id, path, to, &HandshakePacket::Outdated { latest: self.highest.0 });
         }
         current
     }
@@ -193,9 +193,9 @@ impl Peer {
     fn establish(&mut self, shared: &mut LinkShared, new: Box<Association>) {
         if let Some(old) = self.association.take() {
             let why = if old.incarnation == new.incarnation {
-                "it had lost the connection and began a new one"
+                "the peer lost the connection and reconnected"
             } else {
-                "it was started again"
+                "the peer restarted"
             };
             shared.event(LinkEvent::Down { peer: self.id, why: why.into() });
         }
@@ -222,44 +222,44 @@ impl Peer {
     ) {
         let mut out = [0; DATAGRAM_BYTES_MAX];
         let is_candidate = self.candidate.as_ref().is_some_and(|a| a.owns(index));
-        let of = if is_candidate { &mut self.candidate } else { &mut self.association };
-        let Some(association) = of else { return };
+        let slot = if is_candidate { &mut self.candidate } else { &mut self.association };
+        let Some(association) = slot else { return };
         let opened = association.open(cx.now, (index, number), (head, sealed), &mut out);
         let Some(body) = opened else { return };
         if is_candidate && let Some(new) = self.candidate.take() {
             self.establish(shared, new);
         }
         let Some(association) = &mut self.association else { return };
-        if let Err(over) = association.handle(cx, shared, path, body) {
-            self.over(cx, shared, over);
+        if let Err(cause) = association.handle(cx, shared, path, body) {
+            self.over(cx, shared, cause);
         }
     }
 
     /// Reports that nothing listens at the peer's address on `path`, according to its host.
     pub fn refused(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, path: usize) {
         if let Some(association) = &mut self.association
-            && let Err(over) = association.refused(cx.now, path)
+            && let Err(cause) = association.refused(cx.now, path)
         {
-            self.over(cx, shared, over);
+            self.over(cx, shared, cause);
         }
     }
 
-    fn over(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, over: CloseCause) {
-        let (why, farewell) = match over {
+    fn over(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
+        let (why, farewell) = match cause {
             CloseCause::Silent(silent) => {
-                (format!("it was not heard for {} ms", silent.as_millis()), Some(CloseReason::Unheard))
+                (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::Unheard))
             }
             CloseCause::Closed => {
-                ("its machine answers, and it has ended there".into(), Some(CloseReason::Unheard))
+                ("its host is reachable, but the daemon has exited".into(), Some(CloseReason::Unheard))
             }
-            CloseCause::Breach => ("it broke the protocol of the link".into(), Some(CloseReason::Breach)),
-            CloseCause::Said(CloseReason::Closing) => ("it said good-bye".into(), None),
-            CloseCause::Said(CloseReason::Unheard) => ("it does not hear this node".into(), None),
+            CloseCause::Breach => ("the peer violated the link protocol".into(), Some(CloseReason::Breach)),
+            CloseCause::Said(CloseReason::Closing) => ("the peer closed the connection".into(), None),
+            CloseCause::Said(CloseReason::Unheard) => ("the peer receives no heartbeats from this node".into(), None),
             CloseCause::Said(CloseReason::Removed) => {
-                ("its configuration does not name this node".into(), None)
+                ("this node is not in the peer's configuration".into(), None)
             }
             CloseCause::Said(CloseReason::Breach) => {
-                ("it says that this node broke the protocol of the link".into(), None)
+                ("the peer reports that this node violated the link protocol".into(), None)
             }
         };
         if let Some(farewell) = farewell {
@@ -299,9 +299,9 @@ impl Peer {
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) {
         self.candidate.take_if(|a| a.dead_at() <= cx.now);
         if let Some(association) = &mut self.association
-            && let Err(over) = association.tick(cx, shared)
+            && let Err(cause) = association.tick(cx, shared)
         {
-            self.over(cx, shared, over);
+            self.over(cx, shared, cause);
         }
         self.call(cx.now, shared);
     }

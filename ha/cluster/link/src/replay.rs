@@ -50,7 +50,7 @@ mod tests {
     fn replay_window_rejects_duplicate_and_old_numbers() {
         let mut random = SeededRandom::new(1);
         let (mut replay, mut seen, mut top) = (ReplayWindow::default(), BTreeSet::new(), 0_u64);
-        let mut taken = 0;
+        let mut accepted = 0;
         for _ in 0..200_000 {
             let number = match random.below(1000) {
                 0 => top + random.below(5000),
@@ -58,19 +58,19 @@ mod tests {
                 _ => top.saturating_sub(random.below(2500)),
             };
             let new = replay.is_new(number);
-            assert!(!new || !seen.contains(&number), "{number} twice, the top is {top}");
+            assert!(!new || !seen.contains(&number), "{number} was accepted twice; the highest is {top}");
             assert!(
                 new || seen.contains(&number) || top - number >= WINDOW_SIZE - 64,
-                "{number} refused at {top}"
+                "{number} was rejected; the highest is {top}"
             );
             if new {
                 replay.mark(number);
                 seen.insert(number);
                 top = top.max(number);
-                taken += 1;
+                accepted += 1;
             }
         }
-        assert!(taken > 50_000);
+        assert!(accepted > 50_000);
     }
 
     #[test]

@@ -78,7 +78,7 @@ impl LinkShared {
     }
 
     /// Queues a handshake datagram.
-    pub fn say(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &HandshakePacket) {
+    pub fn send_handshake(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &HandshakePacket) {
         let mut bytes = wire::plain(self.me, peer, said);
         let code = self.secret.code(&bytes);
         bytes.extend(code);
@@ -113,9 +113,9 @@ impl LinkShared {
     pub fn tick(&mut self, now: Mono) {
         let mut close_notifications = std::mem::take(&mut self.close_notifications);
         close_notifications.retain(|p| now < p.until);
-        for parting in close_notifications.iter_mut().filter(|p| p.again <= now) {
-            parting.again = now + self.timers.keepalive;
-            for datagram in &parting.datagrams {
+        for notification in close_notifications.iter_mut().filter(|p| p.again <= now) {
+            notification.again = now + self.timers.keepalive;
+            for datagram in &notification.datagrams {
                 self.queue(datagram.clone());
             }
         }

@@ -234,8 +234,8 @@ impl<'a> DatagramBody<'a> {
 
     /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
-        let beside = self.segment.map_or(0, |(_, bytes)| 8 + bytes.len());
-        let words = self.there.len.min(BODY_BYTES_MAX.saturating_sub(BODY_MIN + beside) / 8);
+        let segment_bytes = self.segment.map_or(0, |(_, bytes)| 8 + bytes.len());
+        let words = self.there.len.min(BODY_BYTES_MAX.saturating_sub(BODY_MIN + segment_bytes) / 8);
         let flag = |on, flag| if on { flag } else { 0 };
         out.clear();
         out.extend(self.stamp.to_le_bytes());
@@ -243,7 +243,7 @@ impl<'a> DatagramBody<'a> {
         out.extend(self.held_us.to_le_bytes());
         out.extend(self.there.next.to_le_bytes());
         out.push(words as u8 | flag(self.farewell.is_some(), BYE) | flag(self.segment.is_some(), SEGMENT));
-        out.extend(self.farewell.map(|why| why as u8));
+        out.extend(self.farewell.map(|reason| reason as u8));
         self.there.words[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));
         if let Some((sequence, bytes)) = self.segment {
             out.extend(sequence.to_le_bytes());

@@ -180,10 +180,10 @@ pub enum MembershipOutput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BroadcastError {
     /// Too many of this node's messages are undelivered.
-    #[error("{PENDING_MAX} messages of this node are not delivered yet")]
+    #[error("this node already has {PENDING_MAX} undelivered messages")]
     Full,
     /// The message exceeds the maximum size.
-    #[error("a message of {0} bytes is longer than {BROADCAST_BYTES_MAX}")]
+    #[error("message of {0} bytes exceeds the limit of {BROADCAST_BYTES_MAX}")]
     TooLong(usize),
     /// This node is not in the group.
     #[error("this node has not joined the group")]

@@ -25,19 +25,19 @@ struct BaseView {
     cut: Option<u64>,
 }
 
-/// Decides the standings and the log cut. `told` is the latest quorate view that any node has ever claimed to hold. If no
+/// Decides the standings and the log cut. `latest_claimed` is the latest quorate view that any node has ever claimed to hold. If no
 /// participant has accepted that view, other nodes continued without all of them, and every participant that holds state must
 /// discard it.
 pub(crate) fn decide(
     participants: &[MemberIncarnation],
     promises: &BTreeMap<NodeId, Promise>,
-    told: Option<ViewId>,
+    latest_claimed: Option<ViewId>,
 ) -> ViewDecision {
     let Some(ground) = ground(participants, promises) else {
         let standing = participants.iter().map(|p| (p.0, MemberStanding::Fresh)).collect();
         return ViewDecision { standing, ..ViewDecision::default() };
     };
-    let missed = told.is_some_and(|told| told > ground.view);
+    let missed = latest_claimed.is_some_and(|claimed| claimed > ground.view);
     let mut standing = BTreeMap::new();
     let mut shortest = u64::MAX;
     for &(id, _) in participants {
@@ -45,7 +45,7 @@ pub(crate) fn decide(
         let installed = promise.held.as_ref().filter(|h| h.view == ground.view).map(|h| h.have);
         // A node that accepted the view but did not install it has none of its log.
         let accepted = promise.attempts.iter().find(|a| a.view == ground.view).map(|a| a.cut);
-        let stands = match (&promise.held, installed.or(accepted)) {
+        let member_standing = match (&promise.held, installed.or(accepted)) {
             (None, _) => MemberStanding::Fresh,
             (Some(_), None) => MemberStanding::Stale,
             (Some(_), Some(have)) => {
@@ -53,12 +53,12 @@ pub(crate) fn decide(
                 if missed { MemberStanding::Stale } else { MemberStanding::Continuing }
             }
         };
-        standing.insert(id, stands);
+        standing.insert(id, member_standing);
     }
     let cut = ground.cut.unwrap_or(shortest);
     // If no participant has state, the missing nodes do not count as lost from this partition.
-    let somebody = promises.values().any(|p| p.held.is_some());
-    let before = if somebody { ground.members } else { Vec::new() };
+    let has_state = promises.values().any(|p| p.held.is_some());
+    let before = if has_state { ground.members } else { Vec::new() };
     ViewDecision { standing, cut, before }
 }
 
@@ -75,11 +75,11 @@ fn ground(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promis
     for attempt in promises.values().flat_map(seen).filter(|a| a.view > latest) {
         attempts.insert(attempt.view, attempt);
     }
-    let here: BTreeSet<MemberIncarnation> = participants.iter().copied().collect();
+    let present: BTreeSet<MemberIncarnation> = participants.iter().copied().collect();
     for (view, attempt) in attempts.into_iter().rev() {
         let accepted = |id: NodeId| promises.get(&id).is_some_and(|p| seen(p).any(|a| a.view == view));
         // If a member of the view is present and has not accepted it, no node can have installed it.
-        let void = attempt.members.iter().any(|m| here.contains(m) && !accepted(m.0));
+        let void = attempt.members.iter().any(|m| present.contains(m) && !accepted(m.0));
         if !void {
             let members = attempt.members.iter().chain(&attempt.lost).copied().collect();
             return Some(BaseView { view, members, cut: Some(attempt.cut) });
@@ -101,10 +101,10 @@ mod tests {
 
     #[test]
     fn node_loss_is_reported_even_if_its_view_was_never_installed() {
-        let life = |id| (NodeId(id), Incarnation(1));
-        let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+        let member = |id| (NodeId(id), Incarnation(1));
+        let all: Vec<MemberIncarnation> = (1..=3).map(member).collect();
         let two = all[..2].to_vec();
-        let attempt = AcceptedView { view: view(2), members: two.clone(), lost: vec![life(3)], cut: 5 };
+        let attempt = AcceptedView { view: view(2), members: two.clone(), lost: vec![member(3)], cut: 5 };
         let promise = Promise {
             held: Some(InstalledView { view: view(1), members: all, have: 5 }),
             attempts: vec![attempt],
@@ -115,14 +115,14 @@ mod tests {
         };
         let promises = two.iter().map(|m| (m.0, promise.clone())).collect();
         let decision = decide(&two, &promises, Some(view(2)));
-        assert!(decision.before.contains(&life(3)), "{decision:?}");
+        assert!(decision.before.contains(&member(3)), "{decision:?}");
         assert_eq!((decision.cut, decision.standing.len()), (5, 2));
         assert!(decision.standing.values().all(|s| *s == MemberStanding::Continuing));
 
         let decision = decide(&two, &promises, Some(view(3)));
         assert!(
             decision.standing.values().all(|s| *s == MemberStanding::Stale),
-            "others went on without them"
+            "the other nodes continued without them"
         );
     }
 }

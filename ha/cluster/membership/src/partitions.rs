@@ -34,9 +34,9 @@ fn best(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -
         return if is_better(weight, before, other, one) { other } else { one };
     }
     let reaches_all = |n: &usize| rest & 1 << n != 0 && rest & !(1 << n) & !mutual[*n] == 0;
-    let sure = (0..mutual.len()).filter(reaches_all).fold(0, |set: NodeMask, n| set | 1 << n);
-    if sure != 0 {
-        return sure | best(mutual, weight, before, rest & !sure);
+    let universal = (0..mutual.len()).filter(reaches_all).fold(0, |set: NodeMask, n| set | 1 << n);
+    if universal != 0 {
+        return universal | best(mutual, weight, before, rest & !universal);
     }
     best_maximal_clique(mutual, weight, before, rest)
 }
@@ -86,18 +86,18 @@ fn best_maximal_clique(mutual: &[NodeMask], weight: &[u32], before: NodeMask, re
 fn grow(
     mutual: &[NodeMask],
     (set, mut open, mut done): (NodeMask, NodeMask, NodeMask),
-    whole: &mut impl FnMut(NodeMask),
+    on_clique: &mut impl FnMut(NodeMask),
 ) {
     if open | done == 0 {
-        whole(set);
+        on_clique(set);
         return;
     }
     // Every maximal clique contains the pivot node or a node that the pivot does not reach.
     let near = |n: &usize| (mutual[*n] & open).count_ones();
-    let middle = (0..mutual.len()).filter(|n| (open | done) & 1 << n != 0).max_by_key(near);
-    let skipped = middle.map_or(0, |n| mutual[n]);
+    let pivot = (0..mutual.len()).filter(|n| (open | done) & 1 << n != 0).max_by_key(near);
+    let skipped = pivot.map_or(0, |n| mutual[n]);
     for n in (0..mutual.len()).filter(|n| open & !skipped & 1 << n != 0).collect::<Vec<_>>() {
-        grow(mutual, (set | 1 << n, open & mutual[n], done & mutual[n]), whole);
+        grow(mutual, (set | 1 << n, open & mutual[n], done & mutual[n]), on_clique);
         open &= !(1 << n);
         done |= 1 << n;
     }
@@ -120,8 +120,8 @@ mod tests {
     fn split_yields_fully_connected_partitions() {
         let one = |reach: &[NodeMask]| split(reach, &vec![1; reach.len()], 0);
         assert_eq!(one(&mesh(5, &[])), [0b11111]);
-        assert_eq!(one(&mesh(3, &[(0, 1), (0, 2)])), [0b110, 0b001], "deaf in one direction is not there");
-        assert_eq!(one(&mesh(3, &[(0, 2)])), [0b011, 0b100], "the middle one stays with the lower");
+        assert_eq!(one(&mesh(3, &[(0, 1), (0, 2)])), [0b110, 0b001], "a one-way link does not count");
+        assert_eq!(one(&mesh(3, &[(0, 2)])), [0b011, 0b100], "the middle node stays with the lower one");
         let halves: Vec<_> = [0, 1].iter().flat_map(|&a| [2, 3, 4].map(|b| (a, b))).collect();
         assert_eq!(one(&mesh(5, &halves)), [0b11100, 0b00011]);
         assert_eq!(one(&mesh(16, &[])), [0xffff]);
@@ -142,18 +142,18 @@ mod tests {
         rest: NodeMask,
     ) -> NodeMask {
         // Indexed by set: 0 if it is not fully connected, or else its weight plus one.
-        let mut heavy = vec![0u64; usize::from(rest) + 1];
-        heavy[0] = 1;
+        let mut set_weights = vec![0u64; usize::from(rest) + 1];
+        set_weights[0] = 1;
         let mut found = (0, (0, 0));
         for set in 1..=rest {
             let lowest = set.trailing_zeros() as usize;
             let others = set & (set - 1);
-            let rest_of_it = heavy[usize::from(others)];
-            if set & !rest != 0 || rest_of_it == 0 || others & !mutual[lowest] != 0 {
+            let others_weight = set_weights[usize::from(others)];
+            if set & !rest != 0 || others_weight == 0 || others & !mutual[lowest] != 0 {
                 continue;
             }
-            heavy[usize::from(set)] = rest_of_it + own(weight, lowest);
-            let score = (heavy[usize::from(set)], (set & before).count_ones());
+            set_weights[usize::from(set)] = others_weight + own(weight, lowest);
+            let score = (set_weights[usize::from(set)], (set & before).count_ones());
             let differs: NodeMask = set ^ found.0;
             let lower = differs != 0 && set & 1 << differs.trailing_zeros() != 0;
             if score > found.1 || score == found.1 && lower {
@@ -178,11 +178,11 @@ mod tests {
             }
             let weight: Vec<u32> = (0..n).map(|_| next(3) as u32).collect();
             let (before, all) = (next(256) as NodeMask, ((1u32 << n) - 1) as NodeMask);
-            let (short, long) = (
+            let (fast, exhaustive) = (
                 best(&mutual, &weight, before, all),
                 best_by_exhaustive_search(&mutual, &weight, before, all),
             );
-            assert_eq!(short, long, "{mutual:?} {weight:?} {before:b}");
+            assert_eq!(fast, exhaustive, "{mutual:?} {weight:?} {before:b}");
         }
     }
 }

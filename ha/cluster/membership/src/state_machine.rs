@@ -149,10 +149,10 @@ impl Membership {
 
     /// Handles a message from `peer`'s link. Its content may be arbitrary.
     pub fn handle_message(&mut self, cx: &mut Cx<'_>, peer: NodeId, bytes: &[u8]) {
-        let (true, Some(wire)) = (self.links.contains_key(&peer), MembershipMessage::decode(bytes)) else {
+        let (true, Some(message)) = (self.links.contains_key(&peer), MembershipMessage::decode(bytes)) else {
             return;
         };
-        match wire {
+        match message {
             MembershipMessage::Rows(rows) => {
                 self.merge_rows(peer, rows);
                 if self.is_stranded() {
@@ -413,8 +413,8 @@ impl Membership {
         }
         let (own, seen) = ((self.config.me, self.config.incarnation), self.seen());
         // A view that lists this incarnation, but that it never accepted, was never installed.
-        let news = |a: &AcceptedView| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
-        self.past.extend(decode_views(&stored.views).into_iter().filter(news));
+        let is_new = |a: &AcceptedView| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
+        self.past.extend(decode_views(&stored.views).into_iter().filter(is_new));
         self.past.drain(..self.past.len().saturating_sub(ATTEMPTS_MAX));
     }
 
@@ -502,12 +502,12 @@ impl Membership {
         self.groups.get(name).into_iter().flatten().copied().collect()
     }
 
-    pub(crate) fn send(&mut self, to: NodeId, wire: &MembershipMessage) {
-        self.outputs.push_back(MembershipOutput::Send { to, bytes: wire.encode().into() });
+    pub(crate) fn send(&mut self, to: NodeId, message: &MembershipMessage) {
+        self.outputs.push_back(MembershipOutput::Send { to, bytes: message.encode().into() });
     }
 
-    pub(crate) fn send_all(&mut self, to: &[MemberIncarnation], wire: &MembershipMessage) {
-        let bytes = Bytes::from(wire.encode());
+    pub(crate) fn send_all(&mut self, to: &[MemberIncarnation], message: &MembershipMessage) {
+        let bytes = Bytes::from(message.encode());
         for &(to, _) in to.iter().filter(|m| m.0 != self.config.me) {
             self.outputs.push_back(MembershipOutput::Send { to, bytes: bytes.clone() });
         }

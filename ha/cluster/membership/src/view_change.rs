@@ -49,16 +49,16 @@ pub(crate) struct ProposalRound {
     /// The deadline for members that are still connected.
     limit: Mono,
     /// Whether the wait for slow members has been logged.
-    told: bool,
+    is_wait_logged: bool,
 }
 
 impl ProposalRound {
     fn silent(&self) -> Vec<NodeId> {
-        let answered = |id: &NodeId| match self.install {
+        let has_replied = |id: &NodeId| match self.install {
             None => self.promises.contains_key(id),
             Some(_) => self.accepted.contains(id),
         };
-        self.members.iter().map(|m| m.0).filter(|id| !answered(id)).collect()
+        self.members.iter().map(|m| m.0).filter(|id| !has_replied(id)).collect()
     }
 }
 
@@ -70,11 +70,11 @@ impl Membership {
         let waits = own.is_some_and(|r| r.waits);
         // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
         let stays = !own.is_some_and(|r| r.leaves) && !self.stuck;
-        let looks = waits
+        let checks_join_wait = waits
             && stays
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        let met = self.meets.filter(|_| looks).map_or(Mono::NEVER, |since| since + self.config.join);
-        deaf.min(met).min(self.store_deadline()).min(match &self.phase {
+        let join_deadline = self.meets.filter(|_| checks_join_wait).map_or(Mono::NEVER, |since| since + self.config.join);
+        deaf.min(join_deadline).min(self.store_deadline()).min(match &self.phase {
             ViewChangePhase::Operational => Mono::NEVER,
             // A leaving node no longer proposes, and a waiting node does not propose yet.
             ViewChangePhase::Gather { .. } if waits || !stays => Mono::NEVER,
@@ -129,7 +129,7 @@ impl Membership {
     fn announce_storage_stall(&mut self, cx: &Cx<'_>) {
         let ms = self.config.storing.as_millis();
         self.log(&format!(
-            "[TOTEM] the stable storage of this node has not answered for {ms} ms: it stays out until it does"
+            "[TOTEM] local stable storage has not responded for {ms} ms; this node stays out of the cluster until it does"
         ));
         self.stuck = true;
         self.publish_reachability();
@@ -142,14 +142,14 @@ impl Membership {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return None };
         let silent = round.silent();
         // A proposer that was paused does not know what the others have done in the meantime.
-        let slept = now >= round.until + self.config.consensus / 2;
-        if slept || now >= round.limit {
+        let was_paused = now >= round.until + self.config.consensus / 2;
+        if was_paused || now >= round.limit {
             return Some(silent);
         }
         round.until = (now + self.config.consensus).min(round.limit);
-        if !std::mem::replace(&mut round.told, true) {
+        if !std::mem::replace(&mut round.is_wait_logged, true) {
             let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
-            self.log(&format!("[TOTEM] waits for the stable storage of node {}", names.join(", ")));
+            self.log(&format!("[TOTEM] waiting for stable storage on node {}", names.join(", ")));
         }
         None
     }
@@ -226,7 +226,7 @@ impl Membership {
             self.go_on(cx, ballot);
         }
         if self.stuck && self.persists.is_empty() {
-            self.log("[TOTEM] the stable storage of this node answers again");
+            self.log("[TOTEM] local stable storage is responding again");
             self.stuck = false;
             self.publish_reachability();
         }
@@ -275,9 +275,9 @@ impl Membership {
         if *row != before {
             self.part = None;
             row.version += 1;
-            let wire = MembershipMessage::Rows(vec![row.clone()]);
+            let message = MembershipMessage::Rows(vec![row.clone()]);
             let all: Vec<MemberIncarnation> = self.links.iter().map(|(&n, &i)| (n, i)).collect();
-            self.send_all(&all, &wire);
+            self.send_all(&all, &message);
         }
     }
 
@@ -293,17 +293,17 @@ impl Membership {
     /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
     /// peer that the row lists. If that fails, its next row omits the peer.
     pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
-        let mut news = Vec::new();
+        let mut updated = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
-            let stands = |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
+            let is_current = |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
             let known = self.rows.get(&row.node);
-            let room = known.is_some() || self.rows.len() < NODES_MAX;
-            if row.node != self.config.me && room && !known.is_some_and(stands) {
-                news.push(row.clone());
+            let has_capacity = known.is_some() || self.rows.len() < NODES_MAX;
+            if row.node != self.config.me && has_capacity && !known.is_some_and(is_current) {
+                updated.push(row.clone());
                 self.rows.insert(row.node, row);
             }
         }
-        if news.is_empty() {
+        if updated.is_empty() {
             return;
         }
         self.part = None;
@@ -315,7 +315,7 @@ impl Membership {
             .collect::<Vec<MemberIncarnation>>()
         {
             let lacks = |row: &&StatusRow| row.node != peer.0 && !row.reaches.contains(&peer);
-            let rows: Vec<StatusRow> = news.iter().filter(lacks).cloned().collect();
+            let rows: Vec<StatusRow> = updated.iter().filter(lacks).cloned().collect();
             if !rows.is_empty() {
                 self.send(peer.0, &MembershipMessage::Rows(rows));
             }
@@ -334,12 +334,12 @@ impl Membership {
         } else {
             self.meets.get_or_insert(now);
         }
-        let away = |r: &&StatusRow| r.node != me && r.holds == latest && !linked(r);
-        let is_there = |r: &StatusRow| {
+        let is_unlinked = |r: &&StatusRow| r.node != me && r.holds == latest && !linked(r);
+        let is_reachable = |r: &StatusRow| {
             self.rows.values().filter(linked).any(|by| by.reaches.contains(&(r.node, r.incarnation)))
         };
-        let patient = self.meets.is_some_and(|since| now < since + self.config.join);
-        let waits = patient && self.rows.values().filter(away).any(is_there);
+        let is_within_join_wait = self.meets.is_some_and(|since| now < since + self.config.join);
+        let waits = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
         self.update_own_row(|row| row.waits = waits);
         waits
     }
@@ -349,7 +349,7 @@ impl Membership {
         let me = self.config.me;
         let rows: Vec<&StatusRow> =
             self.rows.values().filter(|r| !(r.leaves || r.waits) || r.node == me).collect();
-        let bit = |life: &MemberIncarnation| rows.iter().position(|r| (r.node, r.incarnation) == *life);
+        let bit = |member: &MemberIncarnation| rows.iter().position(|r| (r.node, r.incarnation) == *member);
         let reach: Vec<NodeMask> =
             rows.iter().map(|r| r.reaches.iter().filter_map(bit).fold(0, |set, n| set | 1 << n)).collect();
         let weight: Vec<u32> = rows.iter().map(|r| r.weight).collect();
@@ -365,14 +365,14 @@ impl Membership {
     fn is_outdated(&self, part: &[MemberIncarnation]) -> bool {
         let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return true };
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
-        let wished = |m: &Member| {
+        let needs_new_view = |m: &Member| {
             let row = self.rows.get(&m.id);
             let judged = self.wishes.get(&m.id).copied().unwrap_or(0);
             // A stale member has discarded its state.
             let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.holds.is_none());
             clean || row.is_some_and(|r| r.wish > judged)
         };
-        !members.eq(part.iter().copied()) || view.members.iter().any(wished)
+        !members.eq(part.iter().copied()) || view.members.iter().any(needs_new_view)
     }
 
     /// Schedules a view of this node alone with an epoch above `seen`, before it merges with other nodes. A node that continued
@@ -411,7 +411,7 @@ impl Membership {
     /// propose only if it does not.
     fn patience(&self, members: &[MemberIncarnation]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
-        let again = self.config.settle * self.failures.min(16);
+        let backoff = self.config.settle * self.failures.min(16);
         // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
         // regains them one at a time.
         let view = self.view.as_ref();
@@ -436,15 +436,15 @@ impl Membership {
             (true, false) => self.config.spread + self.config.silence,
             _ => Duration::ZERO,
         };
-        self.config.settle + again + spread + self.config.consensus * rank
+        self.config.settle + backoff + spread + self.config.consensus * rank
     }
 
     /// Whether `members` holds more than half of the current view's votes.
     fn has_vote_majority(&self, members: &[MemberIncarnation]) -> bool {
         let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.weight)) * 64 + 1;
         let all = || self.view.iter().flat_map(|v| &v.members);
-        let here = all().filter(|m| members.contains(&(m.id, m.incarnation)));
-        here.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
+        let present = all().filter(|m| members.contains(&(m.id, m.incarnation)));
+        present.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
     }
 
     /// Starts, continues or ends the search for a new view, depending on the current state.
@@ -503,7 +503,7 @@ impl Membership {
             accepted: BTreeSet::new(),
             until: cx.now + self.config.consensus,
             limit: cx.now + self.member_reply_timeout(),
-            told: false,
+            is_wait_logged: false,
         }));
         self.persist(cx, ballot);
     }
@@ -579,8 +579,8 @@ impl Membership {
         promise: Promise,
     ) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
-        let asked = round.members.iter().any(|m| m.0 == from);
-        if round.ballot != ballot || round.install.is_some() || !asked {
+        let is_participant = round.members.iter().any(|m| m.0 == from);
+        if round.ballot != ballot || round.install.is_some() || !is_participant {
             return;
         }
         round.promises.insert(from, promise);
@@ -592,8 +592,8 @@ impl Membership {
             self.renew(cx, ballot.epoch);
             return;
         }
-        let told = self.rows.values().filter_map(|r| r.holds).max();
-        let decision = decide(&members, &promises, told);
+        let latest_claimed = self.rows.values().filter_map(|r| r.holds).max();
+        let decision = decide(&members, &promises, latest_claimed);
         let install = self.compose(cx, ballot, &members, &promises, &decision);
         self.log("[TOTEM] entering COMMIT state");
         self.send_all(&members, &MembershipMessage::Install(install.clone()));
@@ -620,7 +620,7 @@ impl Membership {
             .map(|&(id, incarnation)| Member { id, incarnation, standing: standing(id) })
             .collect();
         let left: Vec<MemberIncarnation> =
-            decision.before.iter().copied().filter(|life| !participants.contains(life)).collect();
+            decision.before.iter().copied().filter(|member| !participants.contains(member)).collect();
         let leaves =
             |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.leaves && r.incarnation == l.1);
         let left_cleanly: Vec<NodeId> = left.iter().filter(|l| leaves(l)).map(|l| l.0).collect();
@@ -660,8 +660,8 @@ impl Membership {
     fn accept(&mut self, cx: &mut Cx<'_>, install: &Install) {
         if install.view.quorate {
             let active: BTreeSet<NodeId> = install.view.active().collect();
-            let lives = install.view.members.iter().map(|m| (m.id, m.incarnation));
-            let members = lives.filter(|m| active.contains(&m.0)).collect();
+            let incarnations = install.view.members.iter().map(|m| (m.id, m.incarnation));
+            let members = incarnations.filter(|m| active.contains(&m.0)).collect();
             let is_participating = active.contains(&self.config.me);
             let seen = if is_participating { &mut self.attempts } else { &mut self.past };
             if seen.len() >= ATTEMPTS_MAX {
@@ -735,8 +735,8 @@ impl Membership {
         }
         self.publish_reachability();
         let own = (self.config.me, self.config.incarnation);
-        let lives = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
-        if lives.filter(|life| *life != own).any(|(id, life)| self.links.get(&id) != Some(&life)) {
+        let incarnations = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
+        if incarnations.filter(|member| *member != own).any(|(id, incarnation)| self.links.get(&id) != Some(&incarnation)) {
             // A member was lost while the view was being agreed on.
             self.broken = true;
             self.interrupt();
@@ -755,8 +755,8 @@ impl Membership {
             self.groups.clear();
             self.informed = false;
         }
-        let lives = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
-        let members: Vec<MemberIncarnation> = lives.map(|m| (m.id, m.incarnation)).collect();
+        let incarnations = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
+        let members: Vec<MemberIncarnation> = incarnations.map(|m| (m.id, m.incarnation)).collect();
         let continuing = view.members.iter().find(|m| m.standing == MemberStanding::Continuing).map(|m| m.id);
         let sequencer = continuing.or(members.first().map(|m| m.0)).unwrap_or(self.config.me);
         self.primary = Some(PrimaryView::new(view.id, members, sequencer, cut));

@@ -176,7 +176,7 @@ impl MembershipMessage {
 
     pub fn decode(bytes: &[u8]) -> Option<MembershipMessage> {
         match postcard::take_from_bytes(bytes) {
-            Ok((wire, [])) => Some(wire),
+            Ok((message, [])) => Some(message),
             _ => None,
         }
     }

@@ -71,8 +71,8 @@ fn decode(bytes: &[u8]) -> ArbiterState {
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
-    let whole = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
-    stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if whole(&knowledge))
+    let is_valid = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
+    stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if is_valid(&knowledge))
 }
 
 fn encode(knowledge: &ArbiterState) -> Vec<u8> {
@@ -218,16 +218,16 @@ impl QuorumJudge for Arbiter {
         let known: Vec<(NodeId, Vec<u8>)> = all.iter().map(|(id, k)| (*id, k.quorum.clone())).collect();
         let device = all.iter().find(|(id, k)| k.device == Some(*id)).map(|(id, _)| *id);
         let judged = |device| self.quorum.judge(&QuorumInput { known: &known, ..*case }, device);
-        let ruling = judged(device.is_some());
-        let needed = ruling.quorate && device.is_some() && !judged(false).quorate;
-        (self.may_fence, self.begins) = (ruling.may_fence && !ruling.quorate, !case.continues);
-        self.outlives = ruling.outlives;
+        let decision = judged(device.is_some());
+        let needed = decision.quorate && device.is_some() && !judged(false).quorate;
+        (self.may_fence, self.begins) = (decision.may_fence && !decision.quorate, !case.continues);
+        self.outlives = decision.outlives;
         // Count only each participant's report of its own race, so a restarted node's race does not count.
         let own = |(id, k): &(NodeId, ArbiterState)| k.races.iter().copied().find(|f| f.by == *id);
         let races = all.iter().filter_map(own).collect();
         let taken = all.iter().fold(HighestVersion::default(), |taken, (_, k)| taken.and(k.taken));
-        let knowledge = encode(&ArbiterState { quorum: ruling.knowledge, races, device, needed, taken });
-        QuorumVerdict { quorate: ruling.quorate, knowledge }
+        let knowledge = encode(&ArbiterState { quorum: decision.knowledge, races, device, needed, taken });
+        QuorumVerdict { quorate: decision.quorate, knowledge }
     }
 
     fn learn(&mut self, knowledge: &[u8]) {
@@ -314,7 +314,7 @@ mod tests {
     fn fence_race_loser_is_evicted_even_if_it_missed_the_first_view() {
         let mut one = arbiter(1, 1);
         one.race = Some(FenceRace { by: NodeId(1), begun: true, won: false });
-        let mut meet = |epoch, standing| {
+        let mut install_view = |epoch, standing| {
             let member = |(id, standing)| Member { id: NodeId(id), incarnation: Incarnation(1), standing };
             let members = [(1, MemberStanding::Continuing), (2, standing)].map(member).to_vec();
             let id = ViewId { epoch: Epoch(epoch), proposer: 1 };
@@ -323,9 +323,9 @@ mod tests {
             one.installed(&view);
             one.loser()
         };
-        assert_eq!(meet(5, MemberStanding::Continuing), Some(NodeId(2)));
-        assert_eq!(meet(6, MemberStanding::Continuing), Some(NodeId(2)));
-        assert_eq!(meet(7, MemberStanding::Fresh), None);
-        assert_eq!(meet(8, MemberStanding::Continuing), None);
+        assert_eq!(install_view(5, MemberStanding::Continuing), Some(NodeId(2)));
+        assert_eq!(install_view(6, MemberStanding::Continuing), Some(NodeId(2)));
+        assert_eq!(install_view(7, MemberStanding::Fresh), None);
+        assert_eq!(install_view(8, MemberStanding::Continuing), None);
     }
 }

@@ -97,18 +97,18 @@ mod tests {
             left: left.iter().map(|&id| (NodeId(id), Incarnation(1))).collect(),
             left_cleanly: clean.iter().map(|&id| NodeId(id)).collect(),
         };
-        let mut tally = CounterTracker::default();
-        tally.late(at(100), NodeId(2), ms(50));
-        tally.late(at(1250), NodeId(2), ms(250));
-        tally.down(at(1500), NodeId(2), ms(500));
-        tally.viewed(at(1520), &view(&[2], &[]));
-        assert_eq!((tally.counts.views, tally.counts.failover), (1, Some(ms(520))));
-        tally.down(at(2000), NodeId(3), ms(500));
-        tally.viewed(at(2010), &view(&[3], &[3]));
-        assert_eq!(tally.counts.failover, Some(ms(520)), "a clean leave is none");
-        tally.late(at(3000), NodeId(4), ms(250));
-        tally.down(at(9000), NodeId(4), ms(500));
-        tally.viewed(at(9005), &view(&[4], &[]));
-        assert_eq!(tally.counts.failover, Some(ms(5)), "it was heard again in between");
+        let mut tracker = CounterTracker::default();
+        tracker.late(at(100), NodeId(2), ms(50));
+        tracker.late(at(1250), NodeId(2), ms(250));
+        tracker.down(at(1500), NodeId(2), ms(500));
+        tracker.viewed(at(1520), &view(&[2], &[]));
+        assert_eq!((tracker.counts.views, tracker.counts.failover), (1, Some(ms(520))));
+        tracker.down(at(2000), NodeId(3), ms(500));
+        tracker.viewed(at(2010), &view(&[3], &[3]));
+        assert_eq!(tracker.counts.failover, Some(ms(520)), "a clean leave is not a failover");
+        tracker.late(at(3000), NodeId(4), ms(250));
+        tracker.down(at(9000), NodeId(4), ms(500));
+        tracker.viewed(at(9005), &view(&[4], &[]));
+        assert_eq!(tracker.counts.failover, Some(ms(5)), "the node sent heartbeats in between");
     }
 }

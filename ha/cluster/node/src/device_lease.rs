@@ -30,9 +30,9 @@ impl QuorumDeviceLease {
         limit.min(self.until.unwrap_or(Mono::NEVER))
     }
 
-    /// Records that the device must persist this write within `patience`.
-    pub fn wait(&mut self, now: Mono, patience: Duration, number: u64) {
-        self.waiting.push_back((number, now + patience));
+    /// Records that the device must persist this write within `timeout`.
+    pub fn wait(&mut self, now: Mono, timeout: Duration, number: u64) {
+        self.waiting.push_back((number, now + timeout));
     }
 
     /// Whether a write has been persisted everywhere that it must be.
@@ -45,9 +45,9 @@ impl QuorumDeviceLease {
     pub fn stored(&mut self, number: u64) -> Option<u64> {
         self.stored = self.stored.max(number);
         let last = self.waiting.front().map_or(u64::MAX, |first| first.0 - 1).min(self.stored);
-        let news = last > self.told;
+        let has_advanced = last > self.told;
         self.told = self.told.max(last);
-        news.then_some(last)
+        has_advanced.then_some(last)
     }
 
     /// Records that the device has persisted a write and all earlier ones.
@@ -101,16 +101,16 @@ mod tests {
 
     #[test]
     fn write_is_acknowledged_once_on_local_disk_and_quorum_device() {
-        let mut hold = QuorumDeviceLease { until: Some(Mono::NEVER), ..QuorumDeviceLease::default() };
-        assert_eq!(hold.stored(1), Some(1));
-        hold.wait(Mono::ZERO, Duration::from_secs(1), 2);
-        hold.wait(Mono::ZERO, Duration::from_secs(9), 3);
-        assert_eq!((hold.stored(3), hold.end()), (None, Mono::ZERO + Duration::from_secs(1)));
-        assert_eq!(hold.remembered(2), Some(2));
-        assert_eq!(hold.stored(3), None);
-        assert!(hold.has(2) && !hold.has(3));
-        assert_eq!((hold.let_go(), hold.end()), (Some(3), Mono::NEVER));
-        assert!(hold.has(3) && !hold.has(4), "only where it is held");
-        assert_eq!(hold.stored(4), Some(4));
+        let mut lease = QuorumDeviceLease { until: Some(Mono::NEVER), ..QuorumDeviceLease::default() };
+        assert_eq!(lease.stored(1), Some(1));
+        lease.wait(Mono::ZERO, Duration::from_secs(1), 2);
+        lease.wait(Mono::ZERO, Duration::from_secs(9), 3);
+        assert_eq!((lease.stored(3), lease.end()), (None, Mono::ZERO + Duration::from_secs(1)));
+        assert_eq!(lease.remembered(2), Some(2));
+        assert_eq!(lease.stored(3), None);
+        assert!(lease.has(2) && !lease.has(3));
+        assert_eq!((lease.let_go(), lease.end()), (Some(3), Mono::NEVER));
+        assert!(lease.has(3) && !lease.has(4), "only the holder waits for the device");
+        assert_eq!(lease.stored(4), Some(4));
     }
 }

@@ -12,31 +12,31 @@ fn name(node: &Node, id: NodeId) -> String {
 /// Explains the quorum, and the node `about` if given, as a list of sentences.
 pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     let quorum = node.quorum();
-    let state = if quorum.quorate { "There is quorum" } else { "There is no quorum" };
-    let mut said = vec![format!("{state}: {}.", quorum.why)];
+    let state = if quorum.quorate { "This node has quorum" } else { "This node has no quorum" };
+    let mut lines = vec![format!("{state}: {}.", quorum.why)];
     let Some(id) = about else {
-        let away = node.conf().nodes.iter().map(|n| n.id);
-        said.extend(away.filter_map(|id| explain_absence(node, id)));
-        said.extend(node.problems().iter().map(|problem| format!("Problem: {problem}.")));
-        said.extend(explain_missing_votes(node));
+        let absent = node.conf().nodes.iter().map(|n| n.id);
+        lines.extend(absent.filter_map(|id| explain_absence(node, id)));
+        lines.extend(node.problems().iter().map(|problem| format!("Problem: {problem}.")));
+        lines.extend(explain_missing_votes(node));
         let victims = node.victims(cx);
-        said.extend(victims.iter().map(|v| format!("{} is to be fenced: {}.", name(node, v.node), v.state)));
-        said.extend(node.used_version_warning().map(|why| format!("About cluster.conf: {why}.")));
-        return said;
+        lines.extend(victims.iter().map(|v| format!("{} must be fenced: {}.", name(node, v.node), v.state)));
+        lines.extend(node.used_version_warning().map(|warning| format!("Configuration: {warning}.")));
+        return lines;
     };
-    said.extend(explain_absence(node, id));
-    said.extend(node.explain_fencing(cx, id));
-    said.extend(explain_own_failure(node, id));
-    said.extend(explain_own_fencing(node, id));
-    said
+    lines.extend(explain_absence(node, id));
+    lines.extend(node.explain_fencing(cx, id));
+    lines.extend(explain_own_failure(node, id));
+    lines.extend(explain_own_fencing(node, id));
+    lines
 }
 
 /// Explains what keeps a configured node out of the view.
 fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
     let member = node.view().and_then(|v| v.member(id));
-    let who = name(node, id);
+    let peer = name(node, id);
     if member.is_some_and(|m| m.standing == MemberStanding::Stale) {
-        return Some(format!("{who} is here with old state, and takes part once it has given that up."));
+        return Some(format!("{peer} is present with stale state, and becomes active once it has discarded that state."));
     }
     if member.is_some() || id == node.me() {
         return None;
@@ -48,15 +48,15 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
     Some(match link {
         Some(link) if link.incarnation.is_some() => {
             format!(
-                "{who} is not a member: this node reaches it, but not all members do, or it does not join."
+                "{peer} is not a member: this node can reach it, but either some members cannot, or it is not joining."
             )
         }
         Some(link) if link.refused.is_some() => format!(
-            "{who} is refused: it calls with an earlier start than its last one. Does another machine have its id, or was its \
-             /var/lib/plinth put back?"
+            "{peer} is rejected because it connects with an older incarnation than before. Check whether another host uses its node \
+             ID, or its /var/lib/plinth was restored from an old copy."
         ),
         _ => format!(
-            "{who} is not here: nothing with this cluster's key comes from {}. It is off, cut off, or has another key.",
+            "{peer} is absent: no packets with this cluster's key arrive from {}. It is powered off, unreachable, or has a different key.",
             all.join(" or ")
         ),
     })
@@ -66,18 +66,18 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
 fn explain_missing_votes(node: &Node) -> Option<String> {
     let quorum = node.quorum();
     let missing = quorum.quorum.checked_sub(quorum.total).filter(|&n| n > 0 && !quorum.quorate)?;
-    let here = |id| node.view().is_some_and(|v| v.active().any(|m| m == id));
-    let away = node.conf().nodes.iter().filter(|n| n.votes > 0 && !here(n.id));
-    let mut away: Vec<String> = away.map(|n| format!("{} ({})", n.name, n.votes)).collect();
+    let is_active = |id| node.view().is_some_and(|v| v.active().any(|m| m == id));
+    let absent = node.conf().nodes.iter().filter(|n| n.votes > 0 && !is_active(n.id));
+    let mut absent: Vec<String> = absent.map(|n| format!("{} ({})", n.name, n.votes)).collect();
     if !node.excluded_voters().is_empty() {
         return Some(format!(
-            "Start the nodes that ran last; not here: {}. If they are off for good and you accept losing their last writes, run \
+            "Start the nodes that ran last; absent: {}. If they are permanently down and you accept losing their last writes, run \
              `cman_tool expected -e 1`.",
-            away.join(", ")
+            absent.join(", ")
         ));
     }
-    away.extend(quorum.device.filter(|&votes| votes == 0).map(|_| "the quorum device".into()));
-    Some(format!("Votes that are missing: {missing}. They can come from {}.", away.join(", ")))
+    absent.extend(quorum.device.filter(|&votes| votes == 0).map(|_| "the quorum device".into()));
+    Some(format!("Missing votes: {missing}. They can come from {}.", absent.join(", ")))
 }
 
 /// Explains what the other members could do if this one died now.
@@ -90,10 +90,10 @@ fn explain_own_failure(node: &Node, id: NodeId) -> Option<String> {
         return None;
     }
     if others.is_empty() {
-        return Some(format!("If {name} died now, nobody would be left."));
+        return Some(format!("If {name} failed now, no member would be left."));
     }
     if !quorum.quorate {
-        return Some(format!("If {name} died now, everything would wait as it does already."));
+        return Some(format!("If {name} failed now, the cluster would remain blocked."));
     }
     // The node's own votes are lost immediately. If it holds the device, so are the device's votes, until another member takes
     // it.
@@ -103,19 +103,19 @@ fn explain_own_failure(node: &Node, id: NodeId) -> Option<String> {
     let half = quorum.expected.is_multiple_of(2) && rest == quorum.expected / 2;
     let lowest = conf.nodes.iter().filter(|n| n.votes > 0).map(|n| n.id).min();
     let tie = conf.cman.auto_tie_breaker && half && lowest.is_some_and(|l| others.contains(&l));
-    let what = if rest >= quorum.quorum || tie {
-        format!("{rest} of {} votes would be left, and the others would go on", quorum.expected)
+    let outcome = if rest >= quorum.quorum || tie {
+        format!("{rest} of {} votes would remain, and the other nodes would continue", quorum.expected)
     } else if later >= quorum.quorum {
-        "the others would go on as soon as one of them has the quorum device".into()
+        "the other nodes would continue as soon as one of them holds the quorum device".into()
     } else if conf.cman.two_node {
-        "the other one would go on once it has fenced it".into()
+        "its peer would continue after fencing it".into()
     } else {
         format!(
-            "{rest} of {} votes would be left, {} are needed: everything would wait",
+            "{rest} of {} votes would remain, but {} are needed, so the cluster would block",
             quorum.expected, quorum.quorum
         )
     };
-    Some(format!("If {name} died now, {what}."))
+    Some(format!("If {name} failed now, {outcome}."))
 }
 
 /// Explains how the other members would fence this one.
@@ -130,10 +130,10 @@ fn explain_own_fencing(node: &Node, id: NodeId) -> Option<String> {
     let methods: Vec<String> = known.methods.iter().map(devices).collect();
     Some(if methods.is_empty() {
         format!(
-            "It has no fence method: what it had would wait until somebody says `fence_ack_manual {}`.",
+            "It has no fence method, so takeover of its resources would wait until you run `fence_ack_manual {}`.",
             known.name
         )
     } else {
-        format!("They would fence it by {}; `plinth fence --drill` tries that.", methods.join(", then "))
+        format!("The other nodes would fence it with {}; test this with `plinth fence --drill`.", methods.join(", then "))
     })
 }

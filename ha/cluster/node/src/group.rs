@@ -113,13 +113,16 @@ pub struct GroupMembers {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupJoinError {
     /// The name is empty, too long, or reserved by the node itself.
-    #[error("{0:?} cannot be the name of a group: 1 to {max} bytes, and not one of the node's own", max = ha_membership::GROUP_BYTES_MAX)]
+    #[error(
+        "invalid group name {0:?}: it must be 1 to {max} bytes long and not reserved for internal use",
+        max = ha_membership::GROUP_BYTES_MAX
+    )]
     Name(String),
     /// The node is already a member, or its previous membership has not ended yet.
-    #[error("this node is in group {0} already")]
+    #[error("this node has already joined group {0}")]
     Joined(String),
     /// The node is already in [`GROUPS_MAX`] groups.
-    #[error("this node is in {GROUPS_MAX} groups already")]
+    #[error("this node has already joined the maximum of {GROUPS_MAX} groups")]
     TooMany,
     /// The node is leaving the cluster, so the new member would only be told to release its resources.
     #[error("this node is leaving the cluster")]
@@ -130,16 +133,16 @@ pub enum GroupJoinError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupSendError {
     /// Too many messages are in flight. Retry after one has been delivered.
-    #[error("too many messages of this node are not delivered yet")]
+    #[error("this node has too many undelivered messages")]
     Full,
     /// The message exceeds the maximum size.
-    #[error("a message of {0} bytes is longer than {MESSAGE_BYTES_MAX}")]
+    #[error("message of {0} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
     /// The node is not a member, or was evicted.
     #[error("this node is not in the group")]
     NoMember,
     /// The request timed out, but the message may still be sent.
-    #[error("the cluster's thread did not answer in time; the message may still be sent")]
+    #[error("the cluster thread did not answer in time; the message may still be sent")]
     Late,
 }
 
@@ -234,7 +237,7 @@ impl Groups {
     pub fn part(&mut self, group: &str) {
         let Some(known) = self.all.get_mut(group).filter(|g| !g.parts) else { return };
         (known.parts, known.holds) = (true, false);
-        let waits = |(name, wish): &(String, PendingGroupOp)| name == group && *wish == PendingGroupOp::Join;
+        let waits = |(name, operation): &(String, PendingGroupOp)| name == group && *operation == PendingGroupOp::Join;
         if self.wishes.iter().any(waits) {
             // The join was never announced.
             self.drop_pending_group_ops(group);
@@ -246,8 +249,8 @@ impl Groups {
 
     fn drop_pending_group_ops(&mut self, group: &str) {
         let flight = &mut self.flight;
-        self.wishes.retain(|(name, wish)| {
-            if let PendingGroupOp::Send(bytes) = wish
+        self.wishes.retain(|(name, operation)| {
+            if let PendingGroupOp::Send(bytes) = operation
                 && name == group
             {
                 *flight = (flight.0.saturating_sub(1), flight.1.saturating_sub(bytes.len()));
@@ -257,14 +260,14 @@ impl Groups {
     }
 
     /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
-    pub fn wish(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
-        let waits = self.wishes.front().is_none_or(|(_, wish)| !admitted && *wish == PendingGroupOp::Join);
+    pub fn next_op(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
+        let waits = self.wishes.front().is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
         if waits { None } else { self.wishes.pop_front() }
     }
 
     /// Requeues an operation that the membership layer has no capacity for yet.
-    pub fn wait(&mut self, wish: (String, PendingGroupOp)) {
-        self.wishes.push_front(wish);
+    pub fn wait(&mut self, operation: (String, PendingGroupOp)) {
+        self.wishes.push_front(operation);
     }
 
     /// Whether no operation is pending.
@@ -329,15 +332,15 @@ impl Groups {
     /// Handles a possible change in the fencing state.
     pub fn fenced(&mut self, fencing: &impl Fencing, place: u64) {
         let before = std::mem::replace(&mut self.feared, fencing.feared());
-        let over: Vec<NodeIncarnation> =
+        let fenced: Vec<NodeIncarnation> =
             before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
             // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
-            let stays = |life: &NodeIncarnation| fencing.alive(life.node).as_ref() == Some(life);
+            let stays = |incarnation: &NodeIncarnation| fencing.alive(incarnation.node).as_ref() == Some(incarnation);
             let left: Vec<NodeIncarnation> =
-                group.members.values().filter(|life| !stays(life)).cloned().collect();
-            group.members.retain(|_, life| !left.contains(life));
-            group.tell((self.me, name, place), (Vec::new(), left), (&over, &self.feared), &mut self.news);
+                group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
+            group.members.retain(|_, incarnation| !left.contains(incarnation));
+            group.tell((self.me, name, place), (Vec::new(), left), (&fenced, &self.feared), &mut self.news);
         }
     }
 
@@ -350,20 +353,20 @@ impl Groups {
                 continue;
             }
             group.active = now;
-            let news =
+            let event =
                 now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { life: life(), epoch });
             if !(group.parts || group.ended) {
-                self.news.push((name.clone(), news));
+                self.news.push((name.clone(), event));
             }
         }
     }
 
     /// Tells the groups that other nodes may take over this node's resources.
-    pub fn evict(&mut self, why: &str) {
+    pub fn evict(&mut self, reason: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.parts) {
             (group.holds, group.active) = (true, None);
             if !group.ended {
-                self.news.push((name.clone(), GroupEvent::Evicted { why: why.to_owned() }));
+                self.news.push((name.clone(), GroupEvent::Evicted { why: reason.to_owned() }));
             }
         }
     }
@@ -390,10 +393,10 @@ impl Groups {
     }
 
     /// Tells the users to release their resources and leave, because the node is about to leave the cluster.
-    pub fn end(&mut self, why: &str) {
+    pub fn end(&mut self, reason: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.parts || g.ended)) {
             (group.ended, group.active) = (true, None);
-            self.news.push((name.clone(), GroupEvent::Ended { why: why.to_owned() }));
+            self.news.push((name.clone(), GroupEvent::Ended { why: reason.to_owned() }));
         }
     }
 
@@ -409,14 +412,14 @@ impl JoinedGroup {
         !(self.parts || self.ended) && self.members.contains_key(&me)
     }
 
-    /// Emits the membership change, followed by `Harmless` for everything in `over` and for each departed member that is not in
+    /// Emits the membership change, followed by `Harmless` for everything in `fenced` and for each departed member that is not in
     /// `feared`.
     fn tell(
         &self,
         (me, name, place): (NodeId, &str, u64),
         (joined, left): (Vec<NodeIncarnation>, Vec<NodeIncarnation>),
-        (over, feared): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
-        news: &mut Vec<(String, GroupEvent)>,
+        (fenced, feared): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
+        events: &mut Vec<(String, GroupEvent)>,
     ) {
         if !self.hears(me) {
             return;
@@ -425,11 +428,11 @@ impl JoinedGroup {
             let (all, feared) = (self.members.keys().copied().collect(), feared.values().cloned().collect());
             let left = left.iter().map(|l| l.node).collect();
             let members = GroupMembers { place, all, joined, left, feared };
-            news.push((name.to_owned(), GroupEvent::Members(members)));
+            events.push((name.to_owned(), GroupEvent::Members(members)));
         }
-        let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !over.contains(l));
-        news.extend(
-            over.iter().chain(left).map(|life| (name.to_owned(), GroupEvent::Harmless(life.clone()))),
+        let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !fenced.contains(l));
+        events.extend(
+            fenced.iter().chain(left).map(|incarnation| (name.to_owned(), GroupEvent::Harmless(incarnation.clone()))),
         );
     }
 }
@@ -472,7 +475,7 @@ mod tests {
 
         /// Marks the node as lost, so that it may still write.
         fn lose(&mut self, node: NodeId) {
-            self.feared.extend(self.alive.remove(&node).map(|life| (node, life)));
+            self.feared.extend(self.alive.remove(&node).map(|incarnation| (node, incarnation)));
         }
     }
 
@@ -483,7 +486,7 @@ mod tests {
     }
 
     fn news(groups: &mut Groups) -> Vec<GroupEvent> {
-        groups.take_pending_events().into_iter().map(|(_, news)| news).collect()
+        groups.take_pending_events().into_iter().map(|(_, event)| event).collect()
     }
 
     /// Joins node `me` to the group as the last member of `all`.
@@ -491,7 +494,7 @@ mod tests {
         let mut groups = Groups::new(me);
         groups.fenced(known, PLACE);
         groups.join("g").unwrap();
-        assert_eq!((groups.wish(false), groups.wish(true)), (None, Some(("g".into(), PendingGroupOp::Join))));
+        assert_eq!((groups.next_op(false), groups.next_op(true)), (None, Some(("g".into(), PendingGroupOp::Join))));
         groups.changed(known, PLACE, "g", all, (&[me], &[]));
         let feared: Vec<NodeIncarnation> = known.feared.values().cloned().collect();
         assert_eq!(news(&mut groups), [members(all, &[me], &[], &feared)]);
@@ -534,7 +537,7 @@ mod tests {
             [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(life(OTHER, 1))]
         );
         old.delivered("g", OTHER, vec![VERSION, 7]);
-        assert_eq!(news(&mut old), [], "what it said too late counts for nobody");
+        assert_eq!(news(&mut old), [], "a message from a fenced incarnation is dropped");
         // The membership layer lists the node in the group until it has rejoined.
         let mut new = Groups::new(THIRD);
         new.join("g").unwrap();
@@ -563,8 +566,8 @@ mod tests {
         assert_eq!(groups.send("g", &long), Err(GroupSendError::TooLong(long.len())));
         let taken = std::iter::from_fn(|| groups.send("g", &long[1..]).ok()).count();
         assert_eq!((taken, groups.send("g", &long[1..])), (3, Err(GroupSendError::Full)));
-        let Some((_, PendingGroupOp::Send(bytes))) = groups.wish(false) else {
-            panic!("it goes to the others")
+        let Some((_, PendingGroupOp::Send(bytes))) = groups.next_op(false) else {
+            panic!("expected a pending Send")
         };
         assert!(groups.delivered("g", ME, bytes));
         assert_eq!(news(&mut groups).len(), 1);
@@ -580,13 +583,13 @@ mod tests {
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
         groups.part("g");
-        assert!(groups.is_empty() && groups.is_told() && groups.flight == (0, 0), "nobody heard of it");
+        assert!(groups.is_empty() && groups.is_told() && groups.flight == (0, 0), "the join was never announced");
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
-        assert_eq!(groups.wish(true), Some(("g".into(), PendingGroupOp::Join)));
+        assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)));
         groups.part("g");
         assert_eq!(groups.join("g"), Err(GroupJoinError::Joined("g".into())));
-        let wishes = [groups.wish(false), groups.wish(false), groups.wish(false)];
+        let wishes = [groups.next_op(false), groups.next_op(false), groups.next_op(false)];
         assert_eq!(
             wishes[..2],
             [
@@ -613,7 +616,7 @@ mod tests {
         groups.release("g");
         assert!(!groups.hold());
         groups.reset();
-        assert_eq!(groups.wish(true), Some(("g".into(), PendingGroupOp::Join)), "it comes as if it were new");
+        assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)), "the node rejoins as a new member");
         groups.changed(&known, PLACE, "g", &[ME], (&[ME], &[]));
         groups.act(now, own);
         assert_eq!(news(&mut groups).len(), 2);

@@ -49,17 +49,17 @@ pub(crate) fn component(quorate: bool) -> &'static str {
 }
 
 /// Formats the line for gaining or losing quorum.
-pub(crate) fn quorum(quorate: bool, why: &str) -> String {
+pub(crate) fn quorum(quorate: bool, reason: &str) -> String {
     if quorate {
-        format!("[CMAN] quorum regained, resuming activity: {why}")
+        format!("[CMAN] quorum regained, resuming activity: {reason}")
     } else {
-        format!("[CMAN] quorum lost, blocking activity: {why}")
+        format!("[CMAN] quorum lost, blocking activity: {reason}")
     }
 }
 
 /// The reason why a node whose stable storage hangs has no quorum.
 pub(crate) const STORAGE_HUNG_REASON: &str =
-    "the stable storage of this node does not answer, so that it takes part in nothing";
+    "local stable storage is not responding, so this node cannot participate in the cluster";
 
 /// Formats the warning about a late heartbeat.
 pub(crate) fn late(name: &str, silent: Duration) -> String {
@@ -69,7 +69,7 @@ pub(crate) fn late(name: &str, silent: Duration) -> String {
 /// Formats the line about a peer that was started with an earlier cluster.conf. New totem timers apply only from its next start.
 pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
     format!(
-        "[TOTEM] {name} was started with a longer token: until it is started again, its silence counts as death after {} ms",
+        "[TOTEM] {name} was started with a longer token timeout; until it restarts, it is declared dead after {} ms of silence",
         deadtime.as_millis()
     )
 }
@@ -78,10 +78,10 @@ pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
 pub(crate) fn stale(standing: MemberStanding) -> &'static str {
     match standing {
         MemberStanding::Stale => {
-            "others went on without this node: it gives up its state, and joins again without it"
+            "the other nodes continued without this node; discarding its state and rejoining"
         }
         MemberStanding::Continuing | MemberStanding::Fresh => {
-            "the other one of two nodes goes on: this node gives up its state, and joins again without it"
+            "the peer won the fence race; discarding this node's state and rejoining"
         }
     }
 }
@@ -89,8 +89,9 @@ pub(crate) fn stale(standing: MemberStanding) -> &'static str {
 /// Formats the line about a peer whose incarnation is not later than one already seen.
 pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation) -> String {
     format!(
-        "[TOTEM] {name} is refused: it calls as start {}, and start {} was seen already. Its /var/lib/plinth/cluster/state is an \
-         old copy, or another machine says that it is {name}. In the first case, remove that file there and start it again",
+        "[TOTEM] rejecting {name}: it connected as incarnation {}, but incarnation {} was already seen. Either its \
+         /var/lib/plinth/cluster/state is an old copy, or another host claims to be {name}. If it is an old copy, remove that file on \
+         {name} and restart its daemon",
         incarnation.0, latest.0
     )
 }
@@ -100,7 +101,7 @@ pub(crate) fn outdated(peer: &str, is_new: bool) -> String {
     let (cause, repair) = if is_new {
         ("this node was reinstalled while its clock was behind", "")
     } else {
-        ("its state is an old copy", "`rm /var/lib/plinth/cluster/state` and ")
+        ("this node's state file is an old copy", "`rm /var/lib/plinth/cluster/state` and ")
     };
-    format!("{peer} refuses this node because {cause}: run {repair}`systemctl restart plinthd` here")
+    format!("{peer} rejects this node because {cause}; on this node, run {repair}`systemctl restart plinthd`")
 }

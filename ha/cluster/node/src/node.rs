@@ -69,7 +69,7 @@ pub struct Node {
     /// The write that must complete before this node may vote for the offered cluster.conf.
     pending_persist: Option<u64>,
     /// The broadcasts for the node's internal groups that the membership layer has not accepted yet.
-    said: VecDeque<(&'static str, Vec<u8>)>,
+    queued_broadcasts: VecDeque<(&'static str, Vec<u8>)>,
     /// The members of the last reported view.
     before: Vec<(NodeId, Incarnation)>,
     /// The last reported quorum state and its reason.
@@ -82,7 +82,7 @@ pub struct Node {
     lease: Option<GroupLease>,
     /// The view in which this node was paused beyond its lease.
     lapsed: Option<ViewId>,
-    way: LeaveStage,
+    leave_stage: LeaveStage,
     /// Whether the node had never seen a quorate view before this start.
     is_new: bool,
     /// Peers that refuse this incarnation, because they have seen a later one.
@@ -161,10 +161,10 @@ impl Node {
         let configuration = Configuration::new(me, &conf, file);
         let mut arbiter = Arbiter::new(me, rules(&conf), &stored.knowledge);
         arbiter.note(&configuration);
-        let mut at = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
-        let mut membership = Membership::new(&mut at, member);
-        membership.join(&mut at, FENCE_GROUP);
-        membership.join(&mut at, CONFIGURATION_GROUP);
+        let mut membership_cx = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
+        let mut membership = Membership::new(&mut membership_cx, member);
+        membership.join(&mut membership_cx, FENCE_GROUP);
+        membership.join(&mut membership_cx, CONFIGURATION_GROUP);
         let mut fence = Fence::new(fence_cx(cx), me, &conf);
         mark.parted.iter().for_each(|node| fence.expect(*node, SlowStartReason::Stopped));
         let mut node = Node {
@@ -182,7 +182,7 @@ impl Node {
             pending_persist: None,
             conf,
             addresses,
-            said: VecDeque::new(),
+            queued_broadcasts: VecDeque::new(),
             before: Vec::new(),
             quorate: None,
             evicted: false,
@@ -190,15 +190,15 @@ impl Node {
             groups: Groups::new(me),
             lease: None,
             lapsed: None,
-            way: LeaveStage::In,
+            leave_stage: LeaveStage::In,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
             tally: CounterTracker::default(),
             outputs: VecDeque::new(),
         };
         node.log(timing.budget().to_string());
-        if let Some(why) = node.conf.timers.rare() {
-            node.log(format!("heartbeat: WARN: {why}"));
+        if let Some(reason) = node.conf.timers.rare() {
+            node.log(format!("heartbeat: WARN: {reason}"));
         }
         node.go_on(cx);
         node
@@ -206,16 +206,16 @@ impl Node {
 
     /// Handles an untrusted datagram that arrived at the local address with index `path`.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, from: SocketAddr, bytes: &[u8]) {
-        self.look(cx);
+        self.check_leases(cx);
         self.links.handle_datagram(&mut link_cx(cx), path, from, bytes);
         self.go_on(cx);
     }
 
     /// Reports that the host at `to` refuses datagrams from the local address `path` because nothing listens there.
     pub fn unheard(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
-        self.look(cx);
+        self.check_leases(cx);
         self.links.refused(&mut link_cx(cx), path, to);
-        if let Some((node, _)) = self.addresses.iter().find(|(_, its)| its.get(path) == Some(&to)) {
+        if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to)) {
             self.fence.expect(*node, SlowStartReason::Boots);
         }
         self.go_on(cx);
@@ -223,7 +223,7 @@ impl Node {
 
     /// Reports that an [`NodeOutput::Persist`] is durable.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
-        self.look(cx);
+        self.check_leases(cx);
         let number = self.hold.stored(number);
         self.stored(cx, number);
         self.go_on(cx);
@@ -241,7 +241,7 @@ impl Node {
     /// Reports the result of an [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
         self.tally.answered(id, result.is_ok());
-        self.look(cx);
+        self.check_leases(cx);
         self.fence.device_done(fence_cx(cx), id, result);
         self.go_on(cx);
     }
@@ -249,23 +249,23 @@ impl Node {
     /// Sets the IDs of the disks that this node has logged in to.
     pub fn set_disks(&mut self, cx: &mut Cx<'_>, disks: Arc<BTreeSet<u64>>) {
         if self.fence.set_disks(disks) {
-            self.look(cx);
+            self.check_leases(cx);
             self.fence.tick(fence_cx(cx));
             self.go_on(cx);
         }
     }
 
     /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
-    pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, why: String) {
+    pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, reason: String) {
         self.tally.answered(id, false);
-        self.look(cx);
-        self.fence.unused_storage_unreachable(fence_cx(cx), id, why);
+        self.check_leases(cx);
+        self.fence.unused_storage_unreachable(fence_cx(cx), id, reason);
         self.go_on(cx);
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
-        self.look(cx);
+        self.check_leases(cx);
         if self.links.next_deadline() <= cx.now {
             self.links.tick(&mut link_cx(cx));
             // Process lost links before the membership timers.
@@ -288,18 +288,18 @@ impl Node {
 
     /// Returns the latest time at which [`Node::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let way = match self.way {
+        let leave_deadline = match self.leave_stage {
             LeaveStage::Resigns(until) | LeaveStage::Asked(until) | LeaveStage::Going(until) => until,
             LeaveStage::In | LeaveStage::Parting | LeaveStage::Gone => Mono::NEVER,
         };
-        if self.way == LeaveStage::Gone {
+        if self.leave_stage == LeaveStage::Gone {
             return self.links.next_deadline();
         }
         let parts = self.membership.next_deadline().min(self.fence.next_deadline());
         let parts = parts.min(self.configuration.next_deadline()).min(self.last_man.next_deadline());
         let renew = self.lease.map_or(Mono::NEVER, |lease| lease.renew);
         let parts = parts.min(self.hold.end()).min(renew);
-        way.min(parts).min(self.links.next_deadline())
+        leave_deadline.min(parts).min(self.links.next_deadline())
     }
 
     /// Returns the next datagram to send. After any other call, call this until it returns `None`.
@@ -314,15 +314,15 @@ impl Node {
 
     /// Reports that the storage refuses this node, which has therefore been fenced, possibly without being told.
     pub fn refused(&mut self, cx: &mut Cx<'_>) {
-        self.look(cx);
-        self.evict("the storage refuses this node, so that it was fenced: it gives up its state");
+        self.check_leases(cx);
+        self.evict("the storage rejects this node, so it has been fenced; discarding its state");
         self.go_on(cx);
     }
 
     /// Confirms that all state from before [`NodeEvent::Evicted`] has been discarded. The node rejoins without it once the users of
     /// its groups have confirmed the same.
     pub fn gave_up(&mut self, cx: &mut Cx<'_>) {
-        self.look(cx);
+        self.check_leases(cx);
         if std::mem::take(&mut self.holds) {
             self.rejoin(cx);
         }
@@ -333,24 +333,24 @@ impl Node {
     /// [`crate::group::GroupEvent::Ended`]. Once those have left their groups and hold nothing, the other nodes learn that this node
     /// need not be fenced. [`NodeEvent::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
-        self.look(cx);
-        if !matches!(self.way, LeaveStage::In | LeaveStage::Resigns(_)) {
+        self.check_leases(cx);
+        if !matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_)) {
             return;
         }
-        self.way = LeaveStage::Parting;
-        self.groups.end("this node leaves the cluster");
+        self.leave_stage = LeaveStage::Parting;
+        self.groups.end("this node is leaving the cluster");
         let waits: Vec<&str> = self.groups.used().collect();
         if !waits.is_empty() {
-            self.log(format!("[CPG] this node leaves once it has left its groups: {}", waits.join(", ")));
+            self.log(format!("[CPG] waiting to leave these groups before leaving the cluster: {}", waits.join(", ")));
         }
         self.go_on(cx);
     }
 
     /// Requests a clean leave, now that this node holds no resources.
     fn request_clean_leave(&mut self, cx: &mut Cx<'_>) {
-        let is_heard = self.membership.is_operational() && !self.evicted;
-        self.way = LeaveStage::Asked(cx.now + LEAVE_TIMEOUT);
-        if is_heard {
+        let can_broadcast = self.membership.is_operational() && !self.evicted;
+        self.leave_stage = LeaveStage::Asked(cx.now + LEAVE_TIMEOUT);
+        if can_broadcast {
             self.fence.leave(fence_cx(cx));
         } else {
             self.depart(cx);
@@ -360,9 +360,9 @@ impl Node {
     /// Leaves the cluster permanently, so that the others no longer expect this node's votes. The last remaining node thus stays
     /// quorate.
     pub fn resign(&mut self, cx: &mut Cx<'_>) {
-        self.look(cx);
+        self.check_leases(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
-            self.way = LeaveStage::Resigns(cx.now + LEAVE_TIMEOUT);
+            self.leave_stage = LeaveStage::Resigns(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.force_view_proposal(cx));
             self.go_on(cx);
         } else {
@@ -382,16 +382,16 @@ impl Node {
 
     /// Announces the departure, so that no node waits for this one any more.
     fn depart(&mut self, cx: &mut Cx<'_>) {
-        if matches!(self.way, LeaveStage::Asked(_)) {
-            self.log(format!("[CMAN] {} leaves the cluster", self.name(self.me)));
-            self.way = LeaveStage::Going(cx.now + LEAVE_TIMEOUT);
+        if matches!(self.leave_stage, LeaveStage::Asked(_)) {
+            self.log(format!("[CMAN] {} is leaving the cluster", self.name(self.me)));
+            self.leave_stage = LeaveStage::Going(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.shut_down(cx));
         }
     }
 
     /// Implements `cman_tool expected`: overrides the expected votes until a node joins or leaves.
     pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), ExpectedVotesError> {
-        self.look(cx);
+        self.check_leases(cx);
         self.arbiter.quorum.set_expected(expected)?;
         self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         self.go_on(cx);
@@ -400,7 +400,7 @@ impl Node {
 
     /// Implements `fence_node`. Like [`Node::fence`], but also runs the devices of a node that is not a member.
     pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
-        self.look(cx);
+        self.check_leases(cx);
         let result = self.fence.request_by_operator(fence_cx(cx), node);
         self.go_on(cx);
         result
@@ -408,7 +408,7 @@ impl Node {
 
     /// Fences a member now, whatever its state.
     pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
-        self.look(cx);
+        self.check_leases(cx);
         let result = self.fence.request(fence_cx(cx), node);
         self.go_on(cx);
         result
@@ -416,7 +416,7 @@ impl Node {
 
     /// Implements `fence_ack_manual`: an operator confirms that the node is off.
     pub fn acknowledge(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
-        self.look(cx);
+        self.check_leases(cx);
         let result = self.fence.acknowledge(fence_cx(cx), node);
         self.go_on(cx);
         result
@@ -445,7 +445,7 @@ impl Node {
 
     /// Routes outputs between the components until none has any left.
     fn go_on(&mut self, cx: &mut Cx<'_>) {
-        while self.way != LeaveStage::Gone {
+        while self.leave_stage != LeaveStage::Gone {
             if let Some(event) = self.links.poll_event() {
                 self.linked(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
@@ -457,7 +457,7 @@ impl Node {
                 self.agreed(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
                 self.fenced(cx, output);
-            } else if !self.say(cx) && !self.submit_next_group_op(cx) && !self.advance_leave_stage(cx) {
+            } else if !self.send_queued_broadcast(cx) && !self.submit_next_group_op(cx) && !self.advance_leave_stage(cx) {
                 break;
             }
         }
@@ -467,38 +467,38 @@ impl Node {
         self.renew_group_lease(cx.now);
     }
 
-    fn notify_quorum_change(&mut self, quorate: bool, why: String) {
-        let before = self.quorate.replace((quorate, why.clone())).map(|told| told.0);
+    fn notify_quorum_change(&mut self, quorate: bool, reason: String) {
+        let before = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
         if before != Some(quorate) {
-            self.log(log_lines::quorum(quorate, &why));
-            self.tell(NodeEvent::Quorum { quorate, why });
+            self.log(log_lines::quorum(quorate, &reason));
+            self.tell(NodeEvent::Quorum { quorate, why: reason });
         }
     }
 
     /// Advances a leaving node to its next stage, if possible. Returns whether anything changed.
     fn advance_leave_stage(&mut self, cx: &mut Cx<'_>) -> bool {
-        let is_told = self.groups.is_told() || self.evicted || !self.membership.is_operational();
-        match self.way {
-            LeaveStage::Parting if self.groups.used().next().is_none() && is_told => {
+        let is_flushed = self.groups.is_told() || self.evicted || !self.membership.is_operational();
+        match self.leave_stage {
+            LeaveStage::Parting if self.groups.used().next().is_none() && is_flushed => {
                 self.request_clean_leave(cx);
                 true
             }
             LeaveStage::Resigns(until) if until <= cx.now => {
                 self.log(
-                    "[CMAN] the others do not agree in time: they may go on expecting this node's votes"
+                    "[CMAN] timed out waiting for the other members to agree; they may still expect this node's votes"
                         .into(),
                 );
                 self.leave(cx);
                 true
             }
             LeaveStage::Asked(until) if until <= cx.now => {
-                self.log("[CMAN] nobody answers: leaves without the others' word".into());
+                self.log("[CMAN] timed out waiting for the other members; leaving without their acknowledgement".into());
                 self.depart(cx);
                 true
             }
             LeaveStage::Going(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
-                self.way = LeaveStage::Gone;
+                self.leave_stage = LeaveStage::Gone;
                 let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
                 self.outputs.extend(self.start.left(others).map(NodeOutput::Mark));
                 self.tell(NodeEvent::Left);
@@ -509,8 +509,8 @@ impl Node {
     }
 
     /// Passes the next queued broadcast to its group. In a fence race, fencing messages go only to this node.
-    fn say(&mut self, cx: &mut Cx<'_>) -> bool {
-        let Some((group, bytes)) = self.said.pop_front() else { return false };
+    fn send_queued_broadcast(&mut self, cx: &mut Cx<'_>) -> bool {
+        let Some((group, bytes)) = self.queued_broadcasts.pop_front() else { return false };
         if group == FENCE_GROUP && self.arbiter.is_in_race() {
             self.fence.deliver_own_broadcast(fence_cx(cx), &bytes);
             return true;
@@ -518,11 +518,11 @@ impl Node {
         match self.member(cx, |m, cx| m.broadcast(cx, group, bytes.clone())) {
             Ok(()) => true,
             Err(BroadcastError::Full) => {
-                self.said.push_front((group, bytes));
+                self.queued_broadcasts.push_front((group, bytes));
                 false
             }
-            Err(why) => {
-                self.log(format!("{group}: a message is lost: {why}"));
+            Err(reason) => {
+                self.log(format!("{group}: dropped a message: {reason}"));
                 true
             }
         }
@@ -530,7 +530,7 @@ impl Node {
 
     /// Checks that every fence device works. [`NodeEvent::Drilled`] follows.
     pub fn drill(&mut self, cx: &mut Cx<'_>) -> Result<(), FenceRefusal> {
-        self.look(cx);
+        self.check_leases(cx);
         let result = self.fence.drill(fence_cx(cx));
         self.go_on(cx);
         result

@@ -57,8 +57,8 @@ impl StatusReporter {
             }
         }
         let standing = view.member(me).map(|m| m.standing);
-        let kept = self.has_state && standing != Some(MemberStanding::Fresh);
-        self.has_state = kept || view.quorate && standing != Some(MemberStanding::Stale);
+        let has_retained_state = self.has_state && standing != Some(MemberStanding::Fresh);
+        self.has_state = has_retained_state || view.quorate && standing != Some(MemberStanding::Stale);
     }
 
     /// Builds the reply to `cluster.status`.
@@ -224,9 +224,9 @@ mod tests {
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };
         let domain = report.fencing(&cx, &node);
         assert_eq!((domain.members, domain.quorate, domain.victims), (vec![NodeId(1)], true, vec![]));
-        let said = crate::explain::explain(&cx, &node, Some(NodeId(1)));
-        assert!(said[0].starts_with("There is quorum: 1 of 1 votes"), "{said:?}");
-        assert_eq!(said.last().unwrap(), "If web1 died now, nobody would be left.");
+        let lines = crate::explain::explain(&cx, &node, Some(NodeId(1)));
+        assert!(lines[0].starts_with("There is quorum: 1 of 1 votes"), "{lines:?}");
+        assert_eq!(lines.last().unwrap(), "If web1 died now, nobody would be left.");
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
         );
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };
-        let said = crate::explain::explain(&cx, &node, None);
-        assert!(said[0].starts_with("There is no quorum: 1 of 3 votes are here"), "{said:?}");
+        let lines = crate::explain::explain(&cx, &node, None);
+        assert!(lines[0].starts_with("There is no quorum: 1 of 3 votes are here"), "{lines:?}");
     }
 }

@@ -67,11 +67,11 @@ impl StartupRecord {
     /// Returns how long a starting node waits, in addition to the usual delay, before it fences its peer. With `None`, it waits
     /// until the peer joins or an operator confirms that it is off.
     pub(crate) fn patience(&self, is_lower: bool) -> Option<Duration> {
-        let rest = RESTART_BACKOFF_RANGE.0 * 2u32.pow(self.falls.saturating_sub(2).min(10));
-        let rest = if self.falls < 2 { Duration::ZERO } else { rest.min(RESTART_BACKOFF_RANGE.1) };
+        let backoff = RESTART_BACKOFF_RANGE.0 * 2u32.pow(self.falls.saturating_sub(2).min(10));
+        let backoff = if self.falls < 2 { Duration::ZERO } else { backoff.min(RESTART_BACKOFF_RANGE.1) };
         match self.last {
             LastPeerState::Nothing | LastPeerState::Race => None,
-            LastPeerState::Alone => Some(rest),
+            LastPeerState::Alone => Some(backoff),
             LastPeerState::Both if is_lower => Some(HEAD_START),
             LastPeerState::Both => Some(HEAD_START * 2),
         }
@@ -113,17 +113,17 @@ impl StartupState {
 
     /// Records that nodes have joined or left.
     pub fn met(&mut self, view: &View) -> Option<StartupRecord> {
-        let mut mark = self.now.clone();
-        mark.parted.extend(&view.left_cleanly);
-        mark.parted.retain(|id| view.member(*id).is_none());
-        self.keep(mark)
+        let mut record = self.now.clone();
+        record.parted.extend(&view.left_cleanly);
+        record.parted.retain(|id| view.member(*id).is_none());
+        self.keep(record)
     }
 
     /// Records that a missing node was fenced, so it was not just slow.
     pub fn fenced(&mut self, node: NodeId) -> Option<StartupRecord> {
-        let mut mark = self.now.clone();
-        mark.parted.remove(&node);
-        self.keep(mark)
+        let mut record = self.now.clone();
+        record.parted.remove(&node);
+        self.keep(record)
     }
 
     /// See [`StartupRecord::used_incarnation`].
@@ -134,13 +134,13 @@ impl StartupState {
 
     /// Records that this node is leaving `others` cleanly.
     pub fn left(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
-        let mut mark = StartupRecord { falls: 0, ..self.now.clone() };
-        mark.parted.extend(others);
-        self.keep(mark)
+        let mut record = StartupRecord { falls: 0, ..self.now.clone() };
+        record.parted.extend(others);
+        self.keep(record)
     }
 
-    fn keep(&mut self, mark: StartupRecord) -> Option<StartupRecord> {
-        (std::mem::replace(&mut self.now, mark.clone()) != mark).then_some(mark)
+    fn keep(&mut self, record: StartupRecord) -> Option<StartupRecord> {
+        (std::mem::replace(&mut self.now, record.clone()) != record).then_some(record)
     }
 }
 
@@ -172,18 +172,18 @@ mod tests {
         let alone = next(&both, &[LastPeerState::Both, LastPeerState::Race, LastPeerState::Alone], false);
         assert_eq!(alone.patience(false), Some(Duration::ZERO));
         // The node restarts repeatedly, and is alone each time.
-        let mut mark = alone;
-        let rests = [60, 120, 240, 480, 960, 1920, 3600, 3600];
-        for seconds in rests {
-            mark = next(&mark, &[LastPeerState::Alone], false);
-            assert_eq!(mark.patience(true), Some(seconds * S));
+        let mut record = alone;
+        let backoffs = [60, 120, 240, 480, 960, 1920, 3600, 3600];
+        for seconds in backoffs {
+            record = next(&record, &[LastPeerState::Alone], false);
+            assert_eq!(record.patience(true), Some(seconds * S));
         }
         assert_eq!(
-            next(&mark, &[LastPeerState::Alone], true).patience(true),
+            next(&record, &[LastPeerState::Alone], true).patience(true),
             Some(Duration::ZERO),
-            "it was stopped"
+            "a clean shutdown resets the backoff"
         );
-        assert_eq!(next(&mark, &[LastPeerState::Both, LastPeerState::Alone], false).falls, 1);
+        assert_eq!(next(&record, &[LastPeerState::Both, LastPeerState::Alone], false).falls, 1);
     }
 
     #[test]

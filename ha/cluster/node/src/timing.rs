@@ -101,7 +101,7 @@ impl fmt::Display for TimingBudget {
         let ms = |d: Duration| d.as_millis();
         write!(
             f,
-            "failover budget: {} ms until a view without a dead node ({} ms to notice, {} ms to agree), fencing begins {} ms later",
+            "failover budget: {} ms until a view excludes a failed node ({} ms to detect, {} ms to agree); fencing starts {} ms later",
             ms(self.view()),
             ms(self.detection),
             ms(self.agreement),

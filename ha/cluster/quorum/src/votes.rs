@@ -12,7 +12,7 @@ const ATTEMPTS_MAX: usize = 64;
 
 /// The requested number of expected votes is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected votes must be 1 to {total}, the sum of all that there are")]
+#[error("expected votes must be between 1 and {total}, the sum of all configured votes")]
 pub struct ExpectedVotesError {
     /// The sum of all configured votes.
     pub total: u32,
@@ -82,28 +82,28 @@ impl Quorum {
     /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
     pub fn judge(&self, case: &QuorumInput<'_>, device: bool) -> QuorumDecision {
         let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
-        let somebody = known.settled.generation > 0 || !known.attempts.is_empty();
+        let has_history = known.settled.generation > 0 || !known.attempts.is_empty();
         // Use only each node's report about itself, because another node may have missed the view that readmitted it.
         let forgot = |(id, bytes): &(NodeId, Vec<u8>)| {
             let own = decode(bytes).unwrap_or_default();
             (own == VoterHistory::default() || own.forgot.contains(id)).then_some(*id)
         };
-        known.forgot = case.known.iter().filter_map(forgot).filter(|_| somebody).collect();
+        known.forgot = case.known.iter().filter_map(forgot).filter(|_| has_history).collect();
         let voters = self.voters(&known);
         let missing = |id: &&NodeId| !case.members.contains(id);
         let complete = !self.rules.votes.keys().any(|id| missing(&id));
         // If all members have just started, a missing node may have been the last to write.
-        let begins = !case.continues && !complete;
+        let is_incomplete_start = !case.continues && !complete;
         let alone = self.rules.two_node && case.members.len() == 1;
-        let harmless = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
-        let survives = alone && self.rules.votes.keys().filter(missing).all(harmless);
+        let is_fenced_or_left = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
+        let survives = alone && self.rules.votes.keys().filter(missing).all(is_fenced_or_left);
         // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
         let counts =
-            !(begins && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
+            !(is_incomplete_start && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
         let enough = survives || counts && self.has_enough_votes(&known, case.members, device);
         // A device's votes alone do not form a quorate view.
         let quorate = !case.members.is_empty() && enough;
-        let outlives = quorate && begins && survives;
+        let outlives = quorate && is_incomplete_start && survives;
         if !quorate {
             return QuorumDecision { quorate, may_fence: alone, outlives, knowledge: encode(&known) };
         }
@@ -119,14 +119,14 @@ impl Quorum {
     fn has_enough_votes(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
         let silent = |id: &NodeId| !members.contains(id) || known.forgot.contains(id);
         let by_hand = decision(known);
-        let asks = !known.forgot.is_empty() && by_hand.is_none();
+        let has_stateless_members = !known.forgot.is_empty() && by_hand.is_none();
         let enough = |v: &Voters| {
             let counted = Voters { expected: by_hand.or(v.expected), ..v.clone() };
             let silent: Vec<NodeId> = v.votes.keys().copied().filter(silent).collect();
             let tie = self.rules.auto_tie_breaker;
             let count = VoteCount::of(&counted, members, device);
             (count.has_enough_votes(tie) || self.lost_only_the_device(&counted, count, members))
-                && !(asks && VoteCount::of(v, &silent, !device).has_enough_votes(tie))
+                && !(has_stateless_members && VoteCount::of(v, &silent, !device).has_enough_votes(tie))
         };
         enough(&self.voters(known)) && known.attempts.iter().all(enough)
     }
@@ -218,8 +218,8 @@ impl Quorum {
         let is_even = votes.len() > 1 && votes.values().fold(0, |sum: u32, &v| sum.wrapping_add(v)) % 2 == 0;
         let stays =
             |id: &NodeId| out.contains(id) && !self.given_up.contains(id) && self.resigned != Some(*id);
-        let light = |id: &NodeId| rules.votes.get(id) == Some(&1);
-        before.votes.keys().copied().find(|id| is_even && stays(id) && light(id)).map(|id| (id, 1))
+        let has_one_vote = |id: &NodeId| rules.votes.get(id) == Some(&1);
+        before.votes.keys().copied().find(|id| is_even && stays(id) && has_one_vote(id)).map(|id| (id, 1))
     }
 
     /// Adopts `knowledge`, the state of a view that may be installed.
@@ -300,8 +300,8 @@ impl Quorum {
         if expected == 0 || expected > all {
             return Err(ExpectedVotesError { total: all });
         }
-        let here = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
-        self.known.by_hand = Some(ExpectedOverride { expected: expected.max(here), decides: !self.quorate });
+        let present_votes = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
+        self.known.by_hand = Some(ExpectedOverride { expected: expected.max(present_votes), decides: !self.quorate });
         Ok(())
     }
 
@@ -329,24 +329,24 @@ impl Quorum {
             .map(|id| format!("node {id}"))
             .collect();
         let why = if self.quorate {
-            format!("{total} of {expected} votes are here, {quorum} are needed")
+            format!("{total} of {expected} votes present, {quorum} needed")
         } else {
-            let mut why = format!("{total} of {expected} votes are here, {quorum} are needed; missing: ");
-            why.push_str(&if missing.is_empty() { "nobody".into() } else { missing.join(", ") });
+            let mut why = format!("{total} of {expected} votes present, {quorum} needed; missing: ");
+            why.push_str(&if missing.is_empty() { "no nodes".into() } else { missing.join(", ") });
             let excluded = self.excluded();
             if device == Some(0) && excluded.is_empty() {
                 why.push_str(", the quorum device");
             }
             for id in excluded {
                 why.push_str(&format!(
-                    "; node {id} has no vote because the cluster went on without it, so its data may be outdated"
+                    "; node {id} has no vote because the cluster continued without it, so its data may be outdated"
                 ));
             }
             for id in &self.known.forgot {
-                why.push_str(&format!("; node {id} is new, and too few others know what was agreed on"));
+                why.push_str(&format!("; node {id} has no stored state, and too few other nodes know the last agreed membership"));
             }
             if self.rules.two_node && self.present.len() == 1 {
-                why.push_str("; this node goes on once the other one is here, or fenced");
+                why.push_str("; this node continues once its peer has joined or been fenced");
             }
             why
         };

@@ -52,20 +52,20 @@ impl HandshakeParams {
         self.peer.1.clone()
     }
 
-    fn say(&self, ciphers: Vec<Cipher>, refusal: Option<&SecureStreamError>) -> Vec<u8> {
+    fn encode_payload(&self, ciphers: Vec<Cipher>, refusal: Option<&SecureStreamError>) -> Vec<u8> {
         HandshakePayload { card: self.own.clone(), ciphers, refusal: refusal.map(ToString::to_string) }
             .encode()
     }
 
     /// Checks that the peer is the expected node, in an incarnation that may still act.
-    fn check(&self, theirs: &HandshakePayload) -> Result<(), SecureStreamError> {
-        if let Some(why) = &theirs.refusal {
-            return Err(SecureStreamError::Refused(self.name(), why.clone()));
+    fn check(&self, remote: &HandshakePayload) -> Result<(), SecureStreamError> {
+        if let Some(reason) = &remote.refusal {
+            return Err(SecureStreamError::Refused(self.name(), reason.clone()));
         }
-        let life = &theirs.card.life;
+        let life = &remote.card.life;
         if (&life.cluster, life.node) != (&self.own.life.cluster, self.peer.0) {
             let wanted = format!("{} ({}/{})", self.peer.1, self.own.life.cluster, self.peer.0);
-            return Err(SecureStreamError::OtherNode { found: theirs.card.to_string(), wanted });
+            return Err(SecureStreamError::OtherNode { found: remote.card.to_string(), wanted });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
@@ -126,7 +126,7 @@ pub struct StreamHandshake {
 
 impl std::fmt::Debug for StreamHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Meeting({} of {} bytes)", self.bytes.len(), self.wanted)
+        write!(f, "StreamHandshake({} of {} bytes)", self.bytes.len(), self.wanted)
     }
 }
 
@@ -136,13 +136,13 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&MAGIC[..], &[VERSION, kind], &len.to_be_bytes(), body].concat()
 }
 
-fn noise(terms: &HandshakeParams, entropy: &mut dyn Entropy, begins: bool) -> Option<HandshakeState> {
-    ha_link::handshake(&terms.key, entropy, &[&MAGIC[..], &[VERSION]].concat(), begins)
+fn noise(params: &HandshakeParams, entropy: &mut dyn Entropy, is_initiator: bool) -> Option<HandshakeState> {
+    ha_link::handshake(&params.key, entropy, &[&MAGIC[..], &[VERSION]].concat(), is_initiator)
 }
 
-fn write(noise: &mut HandshakeState, words: &[u8]) -> Option<Vec<u8>> {
+fn write(noise: &mut HandshakeState, payload: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0; BODY_BYTES_MAX];
-    let len = noise.write_message(words, &mut out).ok()?;
+    let len = noise.write_message(payload, &mut out).ok()?;
     out.truncate(len);
     Some(out)
 }
@@ -155,20 +155,20 @@ fn read(noise: &mut HandshakeState, body: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Builds both directions of a stream from a completed handshake.
-fn met(mut noise: HandshakeState, peer: NodeIdentity, cipher: Cipher, called: bool) -> EstablishedStream {
-    let (caller, answerer) = noise.dangerously_get_raw_split();
-    let (own, theirs) = if called { (caller, answerer) } else { (answerer, caller) };
+fn establish(mut noise: HandshakeState, peer: NodeIdentity, cipher: Cipher, called: bool) -> EstablishedStream {
+    let (initiator_key, responder_key) = noise.dangerously_get_raw_split();
+    let (own, remote) = if called { (initiator_key, responder_key) } else { (responder_key, initiator_key) };
     let (sealer, opener) =
-        (Sealer::new(DirectionKeys::new(cipher, &own)), Opener::new(DirectionKeys::new(cipher, &theirs)));
+        (Sealer::new(DirectionKeys::new(cipher, &own)), Opener::new(DirectionKeys::new(cipher, &remote)));
     EstablishedStream { peer, cipher, sealer, opener }
 }
 
 impl StreamHandshake {
     /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if `entropy` has nothing
     /// to give.
-    pub fn call(terms: &HandshakeParams, entropy: &mut dyn Entropy) -> Option<(StreamHandshake, Vec<u8>)> {
-        let mut noise = noise(terms, entropy, true)?;
-        let body = write(&mut noise, &terms.say(terms.ciphers.clone(), None))?;
+    pub fn call(params: &HandshakeParams, entropy: &mut dyn Entropy) -> Option<(StreamHandshake, Vec<u8>)> {
+        let mut noise = noise(params, entropy, true)?;
+        let body = write(&mut noise, &params.encode_payload(params.ciphers.clone(), None))?;
         let stage = HandshakeStage::Called(Box::new(noise));
         Some((
             StreamHandshake { stage, bytes: Vec::new(), wanted: HEADER_BYTES },
@@ -189,7 +189,7 @@ impl StreamHandshake {
     /// Supplies received bytes, at most [`StreamHandshake::room`].
     pub fn received(
         &mut self,
-        terms: &HandshakeParams,
+        params: &HandshakeParams,
         entropy: &mut dyn Entropy,
         bytes: &[u8],
     ) -> HandshakeStep {
@@ -197,32 +197,32 @@ impl StreamHandshake {
         if self.bytes.len() < self.wanted {
             return HandshakeStep::More;
         }
-        let step = self.next(terms, entropy);
+        let step = self.next(params, entropy);
         if let Ok(HandshakeStep::Send(_)) = &step {
             self.bytes.clear();
         } else if !matches!(step, Ok(HandshakeStep::More)) {
             self.stage = HandshakeStage::Over;
             self.wanted = 0;
         }
-        step.unwrap_or_else(|fault| HandshakeStep::Failed(fault, Vec::new()))
+        step.unwrap_or_else(|error| HandshakeStep::Failed(error, Vec::new()))
     }
 
     fn next(
         &mut self,
-        terms: &HandshakeParams,
+        params: &HandshakeParams,
         entropy: &mut dyn Entropy,
     ) -> Result<HandshakeStep, SecureStreamError> {
         if matches!(self.stage, HandshakeStage::Unproven(_)) {
-            return self.proof(terms);
+            return self.proof(params);
         }
-        let malformed = || SecureStreamError::Malformed(terms.name());
+        let malformed = || SecureStreamError::Malformed(params.name());
         let (head, body) = self.bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(malformed)?;
         let &[m0, m1, m2, m3, version, kind, l0, l1] = head;
         if !is_sealed(head) {
             let refused = message(KIND_REFUSED, &[REFUSED_PLAINTEXT]);
             let plain = DRBD_MAGICS.iter().any(|magic| head.starts_with(magic));
             return Ok(if plain {
-                HandshakeStep::Failed(SecureStreamError::Plain(terms.name()), refused)
+                HandshakeStep::Failed(SecureStreamError::Plain(params.name()), refused)
             } else {
                 HandshakeStep::Failed(SecureStreamError::Foreign([m0, m1, m2, m3]), Vec::new())
             });
@@ -237,67 +237,67 @@ impl StreamHandshake {
         }
         match (std::mem::replace(&mut self.stage, HandshakeStage::Over), kind) {
             (_, KIND_REFUSED) => Err(match body.first() {
-                Some(&REFUSED_WRONG_KEY) => SecureStreamError::OtherKey(terms.name()),
-                Some(&REFUSED_VERSION) => SecureStreamError::Version(terms.name(), version),
+                Some(&REFUSED_WRONG_KEY) => SecureStreamError::OtherKey(params.name()),
+                Some(&REFUSED_VERSION) => SecureStreamError::Version(params.name(), version),
                 _ => malformed(),
             }),
             _ if version != VERSION => {
-                let fault = SecureStreamError::Version(terms.name(), version);
-                Ok(HandshakeStep::Failed(fault, message(KIND_REFUSED, &[REFUSED_VERSION])))
+                let error = SecureStreamError::Version(params.name(), version);
+                Ok(HandshakeStep::Failed(error, message(KIND_REFUSED, &[REFUSED_VERSION])))
             }
-            (HandshakeStage::Called(noise), KIND_RESPONSE) => answered(terms, *noise, body),
+            (HandshakeStage::Called(noise), KIND_RESPONSE) => answered(params, *noise, body),
             (HandshakeStage::Listening, KIND_INITIATION) => {
-                let (met, answer) = match called(terms, entropy, body)? {
-                    Ok(met) => met,
+                let (stream, response) = match called(params, entropy, body)? {
+                    Ok(stream) => stream,
                     Err(step) => return Ok(step),
                 };
-                self.stage = HandshakeStage::Unproven(Box::new(met));
+                self.stage = HandshakeStage::Unproven(Box::new(stream));
                 self.wanted = records::HEADER_BYTES;
-                Ok(HandshakeStep::Send(answer))
+                Ok(HandshakeStep::Send(response))
             }
             _ => Err(malformed()),
         }
     }
 
     /// Verifies the initiator's first record.
-    fn proof(&mut self, terms: &HandshakeParams) -> Result<HandshakeStep, SecureStreamError> {
+    fn proof(&mut self, params: &HandshakeParams) -> Result<HandshakeStep, SecureStreamError> {
         let head = self.bytes.first_chunk().ok_or(SecureStreamError::Changed)?;
-        let whole = records::HEADER_BYTES + record_bytes(*head)? + AUTH_TAG_BYTES;
-        if self.bytes.len() < whole {
-            self.wanted = whole;
+        let record_len = records::HEADER_BYTES + record_bytes(*head)? + AUTH_TAG_BYTES;
+        if self.bytes.len() < record_len {
+            self.wanted = record_len;
             return Ok(HandshakeStep::More);
         }
-        let HandshakeStage::Unproven(mut met) = std::mem::replace(&mut self.stage, HandshakeStage::Over)
+        let HandshakeStage::Unproven(mut stream) = std::mem::replace(&mut self.stage, HandshakeStage::Over)
         else {
             return Err(SecureStreamError::Changed);
         };
-        met.opener.put(&self.bytes);
-        match met.opener.verify_first_record()? {
-            Some(why) => Err(SecureStreamError::Refused(terms.name(), readable(&why, REASON_BYTES_MAX))),
-            None => Ok(HandshakeStep::Met(met)),
+        stream.opener.put(&self.bytes);
+        match stream.opener.verify_first_record()? {
+            Some(reason) => Err(SecureStreamError::Refused(params.name(), readable(&reason, REASON_BYTES_MAX))),
+            None => Ok(HandshakeStep::Met(stream)),
         }
     }
 }
 
 /// Processes the answer to this end's call.
 fn answered(
-    terms: &HandshakeParams,
+    params: &HandshakeParams,
     mut noise: HandshakeState,
     body: &[u8],
 ) -> Result<HandshakeStep, SecureStreamError> {
-    let malformed = || SecureStreamError::Malformed(terms.name());
-    let words = read(&mut noise, body).ok_or_else(|| SecureStreamError::OtherKey(terms.name()))?;
-    let words = HandshakePayload::decode(&words).ok_or_else(malformed)?;
-    if words.refusal.is_some() {
-        return terms.check(&words).map(|()| HandshakeStep::More);
+    let malformed = || SecureStreamError::Malformed(params.name());
+    let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::OtherKey(params.name()))?;
+    let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
+    if payload.refusal.is_some() {
+        return params.check(&payload).map(|()| HandshakeStep::More);
     }
-    let chosen = words.ciphers.first().copied().filter(|cipher| terms.ciphers.contains(cipher));
-    let mut met = met(noise, words.card.clone(), chosen.ok_or_else(malformed)?, true);
-    match terms.check(&words) {
-        Ok(()) => Ok(HandshakeStep::Met(Box::new(met))),
-        Err(fault) => {
-            let last = met.sealer.record(REFUSAL, fault.to_string().as_bytes()).unwrap_or_default();
-            Ok(HandshakeStep::Failed(fault, last))
+    let chosen = payload.ciphers.first().copied().filter(|cipher| params.ciphers.contains(cipher));
+    let mut stream = establish(noise, payload.card.clone(), chosen.ok_or_else(malformed)?, true);
+    match params.check(&payload) {
+        Ok(()) => Ok(HandshakeStep::Met(Box::new(stream))),
+        Err(error) => {
+            let last = stream.sealer.record(REFUSAL, error.to_string().as_bytes()).unwrap_or_default();
+            Ok(HandshakeStep::Failed(error, last))
         }
     }
 }
@@ -306,26 +306,26 @@ type AcceptResult = Result<(EstablishedStream, Vec<u8>), HandshakeStep>;
 
 /// Processes a peer's call, and returns this end's stream and the answer.
 fn called(
-    terms: &HandshakeParams,
+    params: &HandshakeParams,
     entropy: &mut dyn Entropy,
     body: &[u8],
 ) -> Result<AcceptResult, SecureStreamError> {
-    let malformed = || SecureStreamError::Malformed(terms.name());
-    let mut noise = noise(terms, entropy, false).ok_or_else(malformed)?;
+    let malformed = || SecureStreamError::Malformed(params.name());
+    let mut noise = noise(params, entropy, false).ok_or_else(malformed)?;
     // This verifies the key before any work with ephemeral keys.
-    let Some(words) = read(&mut noise, body) else {
+    let Some(payload) = read(&mut noise, body) else {
         let refused = message(KIND_REFUSED, &[REFUSED_WRONG_KEY]);
-        return Ok(Err(HandshakeStep::Failed(SecureStreamError::OtherKey(terms.name()), refused)));
+        return Ok(Err(HandshakeStep::Failed(SecureStreamError::OtherKey(params.name()), refused)));
     };
-    let words = HandshakePayload::decode(&words).ok_or_else(malformed)?;
-    let cipher = words.ciphers.iter().copied().find(|cipher| terms.ciphers.contains(cipher));
+    let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
+    let cipher = payload.ciphers.iter().copied().find(|cipher| params.ciphers.contains(cipher));
     let cipher =
-        terms.check(&words).and_then(|()| cipher.ok_or_else(|| SecureStreamError::Cipher(terms.name())));
-    let said = terms.say(cipher.iter().copied().collect(), cipher.as_ref().err());
-    let answer = message(KIND_RESPONSE, &write(&mut noise, &said).ok_or_else(malformed)?);
+        params.check(&payload).and_then(|()| cipher.ok_or_else(|| SecureStreamError::Cipher(params.name())));
+    let own_payload = params.encode_payload(cipher.iter().copied().collect(), cipher.as_ref().err());
+    let response = message(KIND_RESPONSE, &write(&mut noise, &own_payload).ok_or_else(malformed)?);
     Ok(match cipher {
-        Ok(cipher) => Ok((met(noise, words.card, cipher, false), answer)),
-        Err(fault) => Err(HandshakeStep::Failed(fault, answer)),
+        Ok(cipher) => Ok((establish(noise, payload.card, cipher, false), response)),
+        Err(error) => Err(HandshakeStep::Failed(error, response)),
     })
 }
 
@@ -335,20 +335,20 @@ pub(crate) fn fuzz_handshake_payload(
     called: &HandshakeParams,
     caller: &HandshakeParams,
     entropy: &mut dyn Entropy,
-    words: &[u8],
+    payload: &[u8],
 ) {
-    let words = &words[..words.len().min(BODY_BYTES_MAX / 2)];
-    let Some(body) = noise(caller, entropy, true).and_then(|mut noise| write(&mut noise, words)) else {
+    let payload = &payload[..payload.len().min(BODY_BYTES_MAX / 2)];
+    let Some(body) = noise(caller, entropy, true).and_then(|mut noise| write(&mut noise, payload)) else {
         return;
     };
-    let (mut meeting, call) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
+    let (mut handshake, call) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
     let (head, body) = call.split_at(HEADER_BYTES);
-    assert!(matches!(meeting.received(called, entropy, head), HandshakeStep::More));
-    match meeting.received(called, entropy, body) {
+    assert!(matches!(handshake.received(called, entropy, head), HandshakeStep::More));
+    match handshake.received(called, entropy, body) {
         HandshakeStep::Send(_) => {
-            assert!(HandshakePayload::decode(words).is_some_and(|words| called.check(&words).is_ok()));
+            assert!(HandshakePayload::decode(payload).is_some_and(|payload| called.check(&payload).is_ok()));
         }
-        HandshakeStep::Failed(fault, _) => assert!(!fault.to_string().is_empty()),
+        HandshakeStep::Failed(error, _) => assert!(!error.to_string().is_empty()),
         step => panic!("{step:?}"),
     }
 }

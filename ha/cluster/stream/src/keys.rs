@@ -35,12 +35,12 @@ impl Cipher {
     /// Returns the ciphers that are fast on this host, fastest first.
     pub fn preferred_on_this_host() -> &'static [Cipher] {
         #[cfg(target_arch = "x86_64")]
-        let quick = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
+        let has_aes_instructions = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
         #[cfg(target_arch = "aarch64")]
-        let quick = std::arch::is_aarch64_feature_detected!("aes");
+        let has_aes_instructions = std::arch::is_aarch64_feature_detected!("aes");
         #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-        let quick = false;
-        if quick { &[Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305] } else { &[Cipher::ChaCha20Poly1305] }
+        let has_aes_instructions = false;
+        if has_aes_instructions { &[Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305] } else { &[Cipher::ChaCha20Poly1305] }
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct DirectionKeys {
 
 impl std::fmt::Debug for DirectionKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Keys(***, {})", self.number)
+        write!(f, "DirectionKeys(***, {})", self.number)
     }
 }
 

@@ -106,9 +106,9 @@ impl Sealer {
                         self.keys.seal(&head, &mut sealed.bufs[index as usize][piece])
                     }
                     _ => {
-                        let place = sealed.headers.len();
+                        let offset = sealed.headers.len();
                         sealed.put(&batch.headers[piece]);
-                        self.keys.seal(&head, &mut sealed.headers[place..])
+                        self.keys.seal(&head, &mut sealed.headers[offset..])
                     }
                 };
                 sealed.put(&code.ok_or(SecureStreamError::Changed)?);
@@ -153,8 +153,8 @@ impl Opener {
 
     /// Prepares the opener for a move to another thread.
     pub fn loosen(self) -> SendableOpener {
-        let there = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
-        let (open, rest) = there.unwrap_or_default().split_at(self.open);
+        let buffered = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
+        let (open, rest) = buffered.unwrap_or_default().split_at(self.open);
         let sealed = rest.get(self.tail..).unwrap_or_default();
         SendableOpener { open: open.to_vec(), sealed: sealed.to_vec(), keys: self.keys }
     }
@@ -166,8 +166,8 @@ impl Opener {
             return None;
         }
         if self.start > 0 {
-            let there = self.start..self.end;
-            self.buffer.as_mut()?.copy_within(there, 0);
+            let buffered = self.start..self.end;
+            self.buffer.as_mut()?.copy_within(buffered, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
         let mut staging = self.buffer.take()?;
@@ -186,15 +186,15 @@ impl Opener {
 
     /// Appends bytes that were received elsewhere, such as the first record.
     pub(crate) fn put(&mut self, bytes: &[u8]) {
-        if let Some(room) = self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len())) {
-            room.copy_from_slice(bytes);
+        if let Some(free_space) = self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len())) {
+            free_space.copy_from_slice(bytes);
             self.end += bytes.len();
         }
     }
 
     fn whole(&self) -> Result<Option<CompleteRecord>, SecureStreamError> {
-        let there = self.buffer.as_ref().map_or(&[][..], |buffer| &buffer[self.start..self.end]);
-        let Some((&head, rest)) = there.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+        let buffered = self.buffer.as_ref().map_or(&[][..], |buffer| &buffer[self.start..self.end]);
+        let Some((&head, rest)) = buffered.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let len = record_bytes(head)?;
         Ok((rest.len() >= len + AUTH_TAG_BYTES).then_some(CompleteRecord { kind: head[0], head, len }))
     }
@@ -259,8 +259,8 @@ impl Opener {
             let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
             let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(whole.len);
             let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
-            let way = InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
-            if !self.keys.open(&whole.head, way, code) {
+            let buffers = InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
+            if !self.keys.open(&whole.head, buffers, code) {
                 return Err(SecureStreamError::Changed);
             }
             self.start += HEADER_BYTES + whole.len + AUTH_TAG_BYTES;

@@ -36,22 +36,22 @@ pub const MESSAGE_BYTES_MAX: usize = 8 * 1024;
 pub type ClusterKeys = BTreeMap<String, ClusterKey>;
 
 /// Why one end closes the connection.
-#[expect(missing_docs, reason = "each variant says it in its text")]
+#[expect(missing_docs, reason = "each variant's error message documents it")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
-    #[error("a frame of {0} bytes, and {1} is the most")]
+    #[error("frame of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
-    #[error("it speaks no version of this protocol that is known here")]
+    #[error("the peer uses an unsupported protocol or version")]
     Foreign,
-    #[error("it asks for cluster {0}, whose key is not here")]
+    #[error("the peer requested cluster {0}, for which this host has no key")]
     UnknownCluster(String),
-    #[error("its key for cluster {0} is another one")]
+    #[error("the peer has a different key for cluster {0}")]
     WrongKey(String),
-    #[error("a frame was not sealed by the other end, or came twice")]
+    #[error("a frame failed authentication or was replayed")]
     Unsealed,
-    #[error("a message that cannot be understood")]
+    #[error("malformed message")]
     Malformed,
-    #[error("the connection was refused without a reason that is known here")]
+    #[error("the connection was refused for an unknown reason")]
     Refused,
 }
 
@@ -120,7 +120,7 @@ pub struct ChannelCipher(TransportState);
 
 impl std::fmt::Debug for ChannelCipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sealed(***)")
+        f.write_str("ChannelCipher(***)")
     }
 }
 
@@ -177,15 +177,15 @@ impl ClientHandshake {
     }
 
     /// Completes the handshake with the server's reply.
-    pub fn finish(mut self, answer: &[u8]) -> Result<ChannelCipher, ChannelError> {
-        if let [code] = answer {
+    pub fn finish(mut self, reply: &[u8]) -> Result<ChannelCipher, ChannelError> {
+        if let [code] = reply {
             return Err(ChannelError::from_refusal_code(*code, &self.cluster));
         }
-        let nothing = self
+        let payload_len = self
             .noise
-            .read_message(answer, &mut [0; NOISE_MESSAGE_BYTES])
+            .read_message(reply, &mut [0; NOISE_MESSAGE_BYTES])
             .map_err(|_| ChannelError::Unsealed)?;
-        if nothing == 0 { ChannelCipher::new(self.noise) } else { Err(ChannelError::Malformed) }
+        if payload_len == 0 { ChannelCipher::new(self.noise) } else { Err(ChannelError::Malformed) }
     }
 }
 
@@ -238,10 +238,10 @@ mod tests {
         seed: u64,
     ) -> Result<(ChannelCipher, ChannelCipher, Vec<u8>), ChannelError> {
         let mut random = SeededRandom::new(seed);
-        let (greeting, first) = ClientHandshake::begin(cluster, &ClusterKey([key; 32]), &mut random)?;
+        let (handshake_state, first) = ClientHandshake::begin(cluster, &ClusterKey([key; 32]), &mut random)?;
         let (name, server, second) = accept(&body(&first), &keys(), &mut random)?;
         assert_eq!(name, cluster);
-        Ok((greeting.finish(&body(&second))?, server, first))
+        Ok((handshake_state.finish(&body(&second))?, server, first))
     }
 
     fn opened(end: &mut ChannelCipher, frame: &[u8]) -> Result<Option<Vec<u8>>, ChannelError> {
@@ -255,10 +255,10 @@ mod tests {
         let (mut client, mut server, _) = meet("two", 2, 1).unwrap();
         let (a, b) = (client.seal(b"ask").unwrap(), client.seal(b"again").unwrap());
         assert_eq!(opened(&mut server, &a), Ok(Some(b"ask".to_vec())));
-        assert_eq!(opened(&mut server, &a), Err(ChannelError::Unsealed), "a frame that comes twice");
+        assert_eq!(opened(&mut server, &a), Err(ChannelError::Unsealed), "a replayed frame is rejected");
         assert_eq!(opened(&mut server, &b), Ok(Some(b"again".to_vec())));
-        let answer = server.seal(b"answer").unwrap();
-        assert_eq!(opened(&mut client, &answer), Ok(Some(b"answer".to_vec())));
+        let reply = server.seal(b"answer").unwrap();
+        assert_eq!(opened(&mut client, &reply), Ok(Some(b"answer".to_vec())));
         assert!(client.seal(&[0; MESSAGE_BYTES_MAX + 1]).is_err());
     }
 
@@ -266,13 +266,13 @@ mod tests {
     fn unknown_cluster_or_wrong_key_is_reported_to_the_client() {
         assert_eq!(meet("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
         assert_eq!(meet("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
-        let told = |fault: ChannelError| {
-            let (greeting, _) =
+        let client_error = |error: ChannelError| {
+            let (handshake_state, _) =
                 ClientHandshake::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
-            greeting.finish(&body(&fault.farewell().unwrap())).unwrap_err()
+            handshake_state.finish(&body(&error.farewell().unwrap())).unwrap_err()
         };
-        assert_eq!(told(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
-        assert_eq!(told(ChannelError::Foreign), ChannelError::Foreign);
+        assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
+        assert_eq!(client_error(ChannelError::Foreign), ChannelError::Foreign);
         assert_eq!(ChannelError::Unsealed.farewell(), None);
     }
 

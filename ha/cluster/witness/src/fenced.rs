@@ -48,13 +48,13 @@ mod tests {
 
     #[test]
     fn incarnation_is_refused_once_fencing_starts_but_not_its_successor() {
-        let life = |text: &str| text.parse::<NodeIncarnation>().unwrap();
-        let (last, later, new) = (life("c/1/3/7"), life("c/1/3/8"), life("c/1/3/0"));
+        let incarnation = |text: &str| text.parse::<NodeIncarnation>().unwrap();
+        let (last, later, new) = (incarnation("c/1/3/7"), incarnation("c/1/3/8"), incarnation("c/1/3/0"));
         let mut fenced = FencedIncarnations::default();
         fenced.closes(&last);
         assert_eq!(fenced.refusal(&last).as_deref(), Some("it is being fenced"));
         fenced.closed(&last, false);
-        assert_eq!(fenced.refusal(&last), None, "the storage did not manage");
+        assert_eq!(fenced.refusal(&last), None, "the fence failed");
         fenced.closes(&last);
         fenced.closed(&last, true);
         assert_eq!(fenced.refusal(&last).as_deref(), Some("it was fenced"));

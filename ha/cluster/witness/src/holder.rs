@@ -150,12 +150,12 @@ impl VoteHolder {
     }
 
     /// Processes the reply to the outstanding request.
-    pub fn answered(&mut self, now: Mono, answer: WitnessReply) -> VoteOutcome {
+    pub fn answered(&mut self, now: Mono, reply: WitnessReply) -> VoteOutcome {
         let Some((asked, claim)) = self.asked.take() else {
-            return VoteOutcome::Failed("an answer to no question".into());
+            return VoteOutcome::Failed("received a reply without a pending request".into());
         };
         let lease = Duration::from_millis(claim.lease_ms.into());
-        match answer {
+        match reply {
             WitnessReply::Yours { memory } => {
                 // Count from before the request, because the witness counts from a later time.
                 let until = asked + lease;
@@ -168,8 +168,8 @@ impl VoteHolder {
                 self.until = None;
                 let left = Duration::from_millis(left_ms.into());
                 // A member of this partition that holds the vote keeps it for all members.
-                let ours = by.is_some_and(|by| self.side.members.contains_key(&by));
-                let pause = if ours {
+                let is_local_partition = by.is_some_and(|by| self.side.members.contains_key(&by));
+                let pause = if is_local_partition {
                     self.lease / 2
                 } else {
                     left.min(self.lease / RENEWAL_DIVISOR) + self.head_start
@@ -177,18 +177,18 @@ impl VoteHolder {
                 self.due = now + pause.max(Duration::from_millis(1));
                 VoteOutcome::Taken(by)
             }
-            WitnessReply::Refused(why) => {
+            WitnessReply::Refused(reason) => {
                 (self.until, self.refused_until) = (None, now + RETRY_DELAY);
                 self.due = now + self.lease;
-                VoteOutcome::Refused(why)
+                VoteOutcome::Refused(reason)
             }
-            WitnessReply::Failed(why) => {
+            WitnessReply::Failed(reason) => {
                 self.due = now + RETRY_DELAY;
-                VoteOutcome::Failed(why)
+                VoteOutcome::Failed(reason)
             }
             WitnessReply::Done => {
                 self.due = now + RETRY_DELAY;
-                VoteOutcome::Failed("an answer to another question".into())
+                VoteOutcome::Failed("received a reply to a different request".into())
             }
         }
     }
@@ -231,13 +231,13 @@ mod tests {
     fn turn(holder: &mut VoteHolder, lease: &mut VoteLease, me: u32, now: u64, way: u64) -> bool {
         if holder.next(at(now)) == HolderAction::Ask {
             let claim = holder.claim(at(now), who(me));
-            let answer = match lease.claim(at(now + way), &claim) {
+            let reply = match lease.claim(at(now + way), &claim) {
                 Ok(_) => WitnessReply::Yours { memory: Vec::new() },
                 Err(busy) => {
                     WitnessReply::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
                 }
             };
-            holder.answered(at(now + 2 * way), answer);
+            holder.answered(at(now + 2 * way), reply);
         }
         holder.holds(at(now + 2 * way))
     }
@@ -271,7 +271,7 @@ mod tests {
             assert_ne!(has, [true, true], "at {ms} ms");
             held = [held[0] + u32::from(has[0]), held[1] + u32::from(has[1])];
         }
-        assert_eq!(held, [20_000, 0], "who has it keeps it");
+        assert_eq!(held, [20_000, 0], "the holder keeps the vote");
     }
 
     #[test]
@@ -331,8 +331,8 @@ mod tests {
     fn lease_starts_at_request_time_and_late_grant_is_void() {
         let (mut two, mut lease) = (node(2), VoteLease::new(at(0), PersistedLease::default()));
         two.side(at(0), side(&[1, 2], true));
-        assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower one goes first");
-        assert!(!turn(&mut two, &mut lease, 2, 50, 500), "a second later it is over");
+        assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower node requests first");
+        assert!(!turn(&mut two, &mut lease, 2, 50, 500), "the lease has expired when the grant arrives");
         assert!(!two.holds(at(1050)));
         let claim = two.claim(at(2000), who(2));
         assert!(!claim.holds);
@@ -361,7 +361,7 @@ mod tests {
             let mut random = base::random::SeededRandom::new(seed);
             let mut all = nodes.map(|n| VoteHolder::new(n, &nodes, Duration::from_millis(400)));
             let mut lease = VoteLease::new(at(0), PersistedLease::default());
-            let mut ways: [Option<(u64, Way)>; 3] = [None; 3];
+            let mut in_flight: [Option<(u64, Way)>; 3] = [None; 3];
             // The requests whose connections were abandoned.
             let mut late: Vec<(u64, VoteRequest)> = Vec::new();
             let mut last = None;
@@ -370,7 +370,7 @@ mod tests {
                     lease = VoteLease::new(at(now), lease.kept().clone());
                     late.clear();
                     for (holder, _) in
-                        all.iter_mut().zip(&mut ways).filter_map(|(h, w)| w.take().map(|w| (h, w)))
+                        all.iter_mut().zip(&mut in_flight).filter_map(|(h, w)| w.take().map(|w| (h, w)))
                     {
                         holder.failed(at(now));
                     }
@@ -387,9 +387,9 @@ mod tests {
                 }
                 for (n, holder) in all.iter_mut().enumerate() {
                     let arrives = now + 1 + random.below(30) * random.below(60);
-                    let gives_up = random.below(300) == 0;
-                    ways[n] = match ways[n] {
-                        Some((then, Way::Asked(claim))) if gives_up => {
+                    let times_out = random.below(300) == 0;
+                    in_flight[n] = match in_flight[n] {
+                        Some((then, Way::Asked(claim))) if times_out => {
                             late.push((then + random.below(3000), claim));
                             holder.failed(at(now));
                             None

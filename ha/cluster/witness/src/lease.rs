@@ -200,8 +200,8 @@ mod tests {
     #[test]
     fn another_node_gets_the_vote_after_lease_expiry_plus_margin() {
         let mut lease = new();
-        assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest time is kept first");
-        assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "it is not on the disk yet");
+        assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest duration must be persisted first");
+        assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "the duration is not on disk yet");
         let kept = lease.kept().clone();
         lease.stored(&kept);
         assert_eq!(lease.claim(at(400), &claim(2)), busy(1, 620));
@@ -217,12 +217,12 @@ mod tests {
         let mut lease = settled();
         let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
         lease.claim(at(0), &long).unwrap();
-        assert_eq!(lease.claim(at(1), &old), busy(1, 10_199), "it was on another way");
+        assert_eq!(lease.claim(at(1), &old), busy(1, 10_199), "the old request arrived late on another connection");
         lease.let_go(at(1), who(1, 1), old.number);
         assert!(!lease.remember(at(1), who(1, 1), old.number, vec![1]));
         assert_eq!(lease.claim(at(1), &claim(2)), busy(1, 10_199));
         assert_eq!(lease.claim(at(100), &renewal(1)), Ok(false));
-        assert_eq!(lease.claim(at(100), &claim(2)), busy(1, 1020), "it goes by less already");
+        assert_eq!(lease.claim(at(100), &claim(2)), busy(1, 1020), "the holder has already adopted the shorter lease");
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
         lease.let_go(at(1000), who(2, 1), next());
-        assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder gives it back");
+        assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder can release the vote");
         lease.let_go(at(1000), who(1, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 510));
         assert_eq!(lease.claim(at(1510), &claim(2)), Ok(false));
@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
         assert_eq!(lease.claim(at(3), &claim(2)), busy(1, 1019));
-        assert_eq!(lease.claim(at(3), &renewal(2)), busy(1, 1019), "a word against what is known here");
+        assert_eq!(lease.claim(at(3), &renewal(2)), busy(1, 1019), "the renewal contradicts the known holder");
         let mut lease = VoteLease::new(at(0), kept());
         assert_eq!(lease.claim(at(5100), &claim(2)), Ok(false));
     }
@@ -254,14 +254,14 @@ mod tests {
     fn new_incarnation_of_holder_waits_only_for_the_handover_time() {
         let mut lease = settled();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
-        let anew = || VoteRequest { by: who(1, 2), ..claim(1) };
-        assert_eq!(lease.claim(at(100), &anew()), busy(1, 510));
-        assert_eq!(lease.claim(at(200), &anew()), busy(1, 410), "it waits once");
-        assert_eq!(lease.claim(at(610), &anew()), Ok(false));
-        assert_eq!(lease.claim(at(611), &renewal(1)), busy(1, 1019), "the life before");
+        let restarted = || VoteRequest { by: who(1, 2), ..claim(1) };
+        assert_eq!(lease.claim(at(100), &restarted()), busy(1, 510));
+        assert_eq!(lease.claim(at(200), &restarted()), busy(1, 410), "a retry does not restart the wait");
+        assert_eq!(lease.claim(at(610), &restarted()), Ok(false));
+        assert_eq!(lease.claim(at(611), &renewal(1)), busy(1, 1019), "the previous incarnation cannot renew");
         let mut lease = settled();
         lease.claim(at(0), &claim(1)).unwrap();
-        assert_eq!(lease.claim(at(1), &anew()), Ok(false), "of two nodes, there is nobody else");
+        assert_eq!(lease.claim(at(1), &restarted()), Ok(false), "two nodes need no handover time");
     }
 
     #[test]

@@ -27,8 +27,8 @@ pub struct IncarnationId {
 }
 
 impl From<&NodeIncarnation> for IncarnationId {
-    fn from(life: &NodeIncarnation) -> IncarnationId {
-        IncarnationId { node: life.node, incarnation: life.incarnation, epoch: life.epoch }
+    fn from(incarnation: &NodeIncarnation) -> IncarnationId {
+        IncarnationId { node: incarnation.node, incarnation: incarnation.incarnation, epoch: incarnation.epoch }
     }
 }
 
@@ -157,9 +157,9 @@ impl WitnessReply {
             fits.map(|(_, c)| c).collect::<String>()
         };
         match self {
-            WitnessReply::Failed(why) => encode(&WitnessReply::Failed(cut(why))),
-            WitnessReply::Refused(why) => encode(&WitnessReply::Refused(cut(why))),
-            answer => encode(answer),
+            WitnessReply::Failed(reason) => encode(&WitnessReply::Failed(cut(reason))),
+            WitnessReply::Refused(reason) => encode(&WitnessReply::Refused(cut(reason))),
+            reply => encode(reply),
         }
     }
 
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn long_reason_is_truncated_at_a_character_boundary() {
-        let answer = WitnessReply::decode(&WitnessReply::Failed("ä".repeat(600)).encode());
-        assert_eq!(answer, Some(WitnessReply::Failed("ä".repeat(500))));
+        let reply = WitnessReply::decode(&WitnessReply::Failed("ä".repeat(600)).encode());
+        assert_eq!(reply, Some(WitnessReply::Failed("ä".repeat(500))));
     }
 }

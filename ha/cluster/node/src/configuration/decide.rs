@@ -22,8 +22,8 @@ pub(super) fn decide(all: &BTreeMap<NodeId, VersionReport>) -> Option<(ConfVersi
         .map(|(id, h)| ((h.file.number, holders(h.file), Reverse(*id)), h.file))
         .max_by_key(|(rank, _)| *rank)?;
     let latest = all.values().filter_map(|h| h.prepared).max();
-    let doubtful = latest.filter(|p| p.1.number > file.number && !is_void(all, *p));
-    let version = doubtful.map_or(file, |p| p.1);
+    let in_doubt = latest.filter(|p| p.1.number > file.number && !is_void(all, *p));
+    let version = in_doubt.map_or(file, |p| p.1);
     let has = |h: &VersionReport| h.file == version || h.prepared.is_some_and(|p| p.1 == version);
     let holder = all.iter().find(|(_, h)| has(h))?;
     Some((version, *holder.0))
@@ -72,10 +72,10 @@ mod tests {
     fn prepared_config_is_committed_unless_superseded() {
         let (one, two, three) = (version(1, 1), version(2, 2), version(3, 3));
         let ready = have(one, 5, Some((5, two)));
-        assert_eq!(decided(&[ready.clone(), ready.clone()]), (two, 1), "another one may go by it");
-        assert_eq!(decided(&[have(one, 4, None), ready.clone()]), (two, 2), "who came later knows nothing");
-        assert_eq!(decided(&[have(one, 5, None), ready.clone()]), (one, 1), "one had not stored it");
-        assert_eq!(decided(&[have(one, 9, None), ready.clone()]), (one, 1), "the others went on without it");
+        assert_eq!(decided(&[ready.clone(), ready.clone()]), (two, 1), "an absent node may have committed it");
+        assert_eq!(decided(&[have(one, 4, None), ready.clone()]), (two, 2), "a node that joined later proves nothing");
+        assert_eq!(decided(&[have(one, 5, None), ready.clone()]), (one, 1), "one member had not stored it");
+        assert_eq!(decided(&[have(one, 9, None), ready.clone()]), (one, 1), "the other nodes continued without it");
         let again = have(one, 5, Some((7, two)));
         assert_eq!(decided(&[again, ready.clone(), have(one, 6, None)]), (two, 1), "offered again later");
         assert_eq!(decided(&[have(three, 6, None), ready]), (three, 1));

@@ -52,8 +52,8 @@ impl Configuration {
         (self.file, self.current == Some(self.file))
     }
 
-    fn send(&mut self, to: NodeId, what: &DirectMessage) {
-        self.outputs.push_back(ConfOutput::Send { to, bytes: what.encode() });
+    fn send(&mut self, to: NodeId, message: &DirectMessage) {
+        self.outputs.push_back(ConfOutput::Send { to, bytes: message.encode() });
     }
 
     /// Announces this node's version to all peers, if it has changed.
@@ -108,9 +108,9 @@ impl Configuration {
             return;
         }
         let has = |here: &VersionAnnouncement| *here == Some((version, true));
-        let able: Vec<NodeId> =
+        let sources: Vec<NodeId> =
             self.fetch.links.iter().filter(|(_, here)| has(here)).map(|(&id, _)| id).collect();
-        if let Some(&from) = able.get(self.fetch.turn % able.len().max(1)) {
+        if let Some(&from) = sources.get(self.fetch.turn % sources.len().max(1)) {
             self.fetch.asked = Some((from, version, now + FETCH_TIMEOUT));
             self.send(from, &DirectMessage::Ask(version));
         }
@@ -124,19 +124,19 @@ impl Configuration {
         // If the text is invalid, another member is asked once this request times out.
         match VersionedConf::read(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {
-                self.log("the cluster's cluster.conf does not have this node any more".into());
+                self.log("this node is no longer listed in the cluster's cluster.conf".into());
             }
             Ok(new) if new.version == version && new.conf.name == self.conf.name => {
                 self.fetch.asked = None;
                 let name = self.name(peer);
                 self.log(format!(
-                    "the cluster goes by cluster.conf version {}, and this node has {}: it gets it from {name}",
+                    "the cluster uses cluster.conf version {}, but this node has version {}; updating from {name}",
                     version.number, self.file.number
                 ));
                 self.run(JobPurpose::Follow(new));
             }
-            Ok(_) => self.log(format!("the cluster.conf of {} is not what it said", self.name(peer))),
-            Err(why) => self.log(format!("the cluster.conf of {}: {why}", self.name(peer))),
+            Ok(_) => self.log(format!("the cluster.conf from {} does not match what that node announced", self.name(peer))),
+            Err(error) => self.log(format!("invalid cluster.conf from {}: {error}", self.name(peer))),
         }
     }
 }

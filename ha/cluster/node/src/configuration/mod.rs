@@ -223,9 +223,9 @@ impl ConfRejection {
 
 /// Describes the changes that take effect only at a node's next start.
 fn later(old: &ClusterConf, new: &ClusterConf) -> Vec<String> {
-    let mut said = Vec::new();
+    let mut notes = Vec::new();
     if old.timers != new.timers {
-        said.push("the times of totem and heartbeat hold from each node's next start on".to_owned());
+        notes.push("the totem and heartbeat timers take effect when each node next starts".to_owned());
     }
-    said
+    notes
 }

@@ -120,7 +120,7 @@ pub(crate) struct Configuration {
     pub(super) record: ConfRecord,
     seen: Option<QuorateView>,
     group: BTreeSet<NodeId>,
-    said: bool,
+    is_report_sent: bool,
     heard: BTreeMap<NodeId, VersionReport>,
     /// The version that the cluster uses. `None` until this node knows it, and after it has lost the other members.
     pub(super) current: Option<ConfVersion>,
@@ -156,7 +156,7 @@ impl Configuration {
             record,
             seen: None,
             group: BTreeSet::new(),
-            said: false,
+            is_report_sent: false,
             heard: BTreeMap::new(),
             current: None,
             taken: HighestVersion::default(),
@@ -244,13 +244,13 @@ impl Configuration {
                 });
                 self.offer_requested_conf();
             }
-            Err(why) => self.outputs.push_back(ConfOutput::Answer { ticket, result: Err(why) }),
+            Err(reason) => self.outputs.push_back(ConfOutput::Answer { ticket, result: Err(reason) }),
         }
         ticket
     }
 
     fn busy(&self, by: NodeId) -> ConfRejection {
-        ConfRejection::Busy(format!("the members are agreeing to a cluster.conf of {}", self.name(by)))
+        ConfRejection::Busy(format!("the members are voting on a cluster.conf from {}", self.name(by)))
     }
 
     fn answer(&mut self, result: Result<ConfChange, ConfRejection>) {
@@ -258,22 +258,22 @@ impl Configuration {
         match (wish.ticket, result) {
             (Some(ticket), result) => self.outputs.push_back(ConfOutput::Answer { ticket, result }),
             (None, Ok(_)) => {}
-            (None, Err(why)) => self.log(format!(
-                "this node's cluster.conf has version {}, and the cluster goes by {}: it was offered to all, and refused; \
-                 this node is not used until `ccs_tool update` has given all a still greater version: {why}",
+            (None, Err(reason)) => self.log(format!(
+                "this node has cluster.conf version {}, but the cluster uses version {} and rejected this node's file; this node is \
+                 not used until you distribute an even higher version with `ccs_tool update`: {reason}",
                 wish.new.version.number,
                 self.current.unwrap_or_default().number
             )),
         }
     }
 
-    fn refuse(&mut self, why: String) {
-        self.answer(Err(ConfRejection::Refused(why)));
+    fn refuse(&mut self, reason: String) {
+        self.answer(Err(ConfRejection::Refused(reason)));
     }
 
     /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
     pub fn view(&mut self, now: Mono, seen: Option<QuorateView>) {
-        (self.settled, self.said, self.doubt) = (false, false, None);
+        (self.settled, self.is_report_sent, self.doubt) = (false, false, None);
         self.heard.clear();
         self.offers.clear();
         match &seen {
@@ -304,7 +304,7 @@ impl Configuration {
                 members.iter().copied().filter(|m| !seen.members.contains(m)).collect()
             }
             RequestStage::Withdrawn => {
-                return self.refuse("not all agreed in time: nothing has changed".into());
+                return self.refuse("not all members agreed in time; nothing was changed".into());
             }
             RequestStage::Waits | RequestStage::Valid(_) => return,
         };
@@ -312,7 +312,7 @@ impl Configuration {
             wish.stage = RequestStage::Waits;
         } else {
             let names = self.names(lost);
-            self.refuse(format!("{names} went before all had agreed: nothing has changed"));
+            self.refuse(format!("{names} left before all members had agreed; nothing was changed"));
         }
     }
 
@@ -323,12 +323,12 @@ impl Configuration {
         self.has.clear();
         match self.wish.as_ref().map(|w| &w.stage) {
             Some(RequestStage::Valid(_)) => {
-                self.close("this node lost the others before all had written it".into());
+                self.close("this node lost contact with the cluster before all members had written the file".into());
             }
             Some(RequestStage::Offered(_) | RequestStage::Withdrawn) => {
-                let why = "this node lost the others before it heard whether all agreed; `cman_tool version` shows it once \
-                           it is back";
-                self.answer(Err(ConfRejection::Unclear(why.into())));
+                let reason = "this node lost contact with the cluster before the outcome was known; check `cman_tool version` after it has \
+                         rejoined";
+                self.answer(Err(ConfRejection::Unclear(reason.into())));
             }
             Some(RequestStage::Waits) | None => {}
         }
@@ -348,7 +348,7 @@ impl Configuration {
 
     /// Broadcasts this node's versions once all members can receive them.
     fn greet(&mut self) {
-        let Some(seen) = self.seen.as_ref().filter(|_| !self.said) else { return };
+        let Some(seen) = self.seen.as_ref().filter(|_| !self.is_report_sent) else { return };
         if seen.members.iter().all(|m| self.group.contains(m)) {
             let have = VersionReport {
                 file: self.file,
@@ -356,24 +356,24 @@ impl Configuration {
                 settled: self.record.settled,
                 current: self.current,
             };
-            let word = ConfBroadcast::Have { epoch: seen.epoch, have };
-            self.said = true;
-            self.say(&word);
+            let broadcast = ConfBroadcast::Have { epoch: seen.epoch, have };
+            self.is_report_sent = true;
+            self.send_broadcast(&broadcast);
         }
     }
 
-    fn say(&mut self, word: &ConfBroadcast) {
-        self.outputs.push_back(ConfOutput::Broadcast(word.encode()));
+    fn send_broadcast(&mut self, broadcast: &ConfBroadcast) {
+        self.outputs.push_back(ConfOutput::Broadcast(broadcast.encode()));
     }
 
     /// Delivers a broadcast of the group, in total order.
     pub fn delivered(&mut self, now: Mono, from: NodeId, bytes: &[u8]) {
-        let Some(word) = ConfBroadcast::decode(bytes) else {
-            self.log(format!("a message of {} is not understood: another version?", self.name(from)));
+        let Some(broadcast) = ConfBroadcast::decode(bytes) else {
+            self.log(format!("cannot decode a message from {}; it may be running a different version", self.name(from)));
             return;
         };
         let present = self.seen.as_ref().map(|s| s.epoch);
-        match word {
+        match broadcast {
             ConfBroadcast::Have { epoch, have } if Some(epoch) == present && !self.settled => {
                 self.has.insert(from, have.file);
                 self.heard.insert(from, have);
@@ -391,8 +391,8 @@ impl Configuration {
                     self.agreed(now);
                 }
             }
-            ConfBroadcast::No(ballot, why) if self.round.as_ref().is_some_and(|r| r.ballot == ballot) => {
-                self.rejected(from, &why);
+            ConfBroadcast::No(ballot, reason) if self.round.as_ref().is_some_and(|r| r.ballot == ballot) => {
+                self.rejected(from, &reason);
             }
             ConfBroadcast::Has(version) => {
                 self.has.insert(from, version);
@@ -418,7 +418,7 @@ impl Configuration {
             return;
         }
         self.log(format!(
-            "not all nodes have the same cluster.conf: version {} of {} is offered to all",
+            "cluster.conf differs between nodes; proposing version {} from {} to all members",
             version.number,
             self.name(holder)
         ));
@@ -433,7 +433,7 @@ impl Configuration {
     /// Records that all members know the cluster's version.
     fn settle(&mut self, now: Mono, current: ConfVersion) {
         let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
-        let came = self.current.replace(current).is_none();
+        let has_joined = self.current.replace(current).is_none();
         (self.settled, self.doubt) = (true, None);
         let record = self.record.clone();
         if self.file == current {
@@ -445,10 +445,10 @@ impl Configuration {
             self.run(JobPurpose::Keep);
         }
         self.complain(current);
-        if let Some(said) = self.used_version_warning().filter(|_| came) {
-            self.log(said);
+        if let Some(warning) = self.used_version_warning().filter(|_| has_joined) {
+            self.log(warning);
         }
-        if came && self.file.number > current.number && self.wish.is_none() {
+        if has_joined && self.file.number > current.number && self.wish.is_none() {
             let new = VersionedConf {
                 version: self.file,
                 text: self.text.clone(),
@@ -472,8 +472,8 @@ impl Configuration {
         let (current, taken) = (self.current?.number, self.taken.number());
         (taken > current).then(|| {
             format!(
-                "the cluster goes by cluster.conf version {current}; up to {taken} may have been given out on nodes that are away: \
-                 the next one has to be greater"
+                "the cluster uses cluster.conf version {current}, but absent nodes may have versions up to {taken}; the next version \
+                 must be higher than that"
             )
         })
     }
@@ -481,12 +481,12 @@ impl Configuration {
     /// Logs an error if members have different texts with the same version number, which is an administrator's mistake.
     fn complain(&mut self, current: ConfVersion) {
         let other = |v: &ConfVersion| v.number == current.number && *v != current;
-        let odd: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
-        if !odd.is_empty() {
+        let conflicting: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
+        if !conflicting.is_empty() {
             self.log(format!(
-                "ERROR: the cluster.conf of {} has version {} like the cluster's, and another text: the cluster's holds there \
-                 too, the other one stays as cluster.conf.old; a change needs a greater config_version",
-                self.names(odd),
+                "ERROR: cluster.conf on {} has the cluster's version {} but different content; it is replaced by the cluster's file \
+                 and saved as cluster.conf.old; every change needs a higher config_version",
+                self.names(conflicting),
                 current.number
             ));
         }
@@ -495,7 +495,7 @@ impl Configuration {
     fn offer(&mut self, version: ConfVersion, text: &str) {
         let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
         for piece in TextChunk::all(text) {
-            self.say(&ConfBroadcast::Offer { epoch, version, piece });
+            self.send_broadcast(&ConfBroadcast::Offer { epoch, version, piece });
         }
     }
 
@@ -523,31 +523,31 @@ impl Configuration {
         if again && self.doubt != Some(version) {
             return;
         }
-        if let Some(why) = objection {
+        if let Some(reason) = objection {
             if from == self.me && !again {
-                self.answer(Err(why));
+                self.answer(Err(reason));
             }
             return;
         }
         self.rounds += 1;
         let ballot = Ballot { epoch: seen.epoch, number: self.rounds };
         let members = seen.members.clone();
-        let unread = VersionedConf { version, text: text.clone(), conf: Box::default() };
+        let unparsed = VersionedConf { version, text: text.clone(), conf: Box::default() };
         let (new, problem) = match VersionedConf::read(text) {
             Ok(new) if new.version == version => {
                 let free = again || self.is_free(from, version);
                 (new, (!free).then(|| self.not_newer(version).to_string()))
             }
-            Ok(_) => (unread, Some("the text does not arrive as it was sent".to_owned())),
-            Err(why) => (unread, Some(why.to_string())),
+            Ok(_) => (unparsed, Some("the file was corrupted in transit".to_owned())),
+            Err(reason) => (unparsed, Some(reason.to_string())),
         };
         let conf = new.conf.clone();
         let yes = BTreeSet::new();
         self.round = Some(VoteRound { ballot, by: from, again, new, members, yes, addresses: None });
-        if let Some(why) = problem {
-            self.reject(ballot, why);
+        if let Some(reason) = problem {
+            self.reject(ballot, reason);
         } else if again && self.file == version {
-            self.say(&ConfBroadcast::Yes(ballot));
+            self.send_broadcast(&ConfBroadcast::Yes(ballot));
         } else if again {
             self.run(JobPurpose::Vote(ballot));
         } else {
@@ -560,12 +560,12 @@ impl Configuration {
         let Some(ballot) = self.round.as_ref().map(|r| r.ballot) else { return };
         match objection {
             None => self.run(JobPurpose::Vote(ballot)),
-            Some(why) => self.reject(ballot, why),
+            Some(reason) => self.reject(ballot, reason),
         }
     }
 
-    fn reject(&mut self, ballot: Ballot, why: String) {
-        self.say(&ConfBroadcast::No(ballot, why));
+    fn reject(&mut self, ballot: Ballot, reason: String) {
+        self.send_broadcast(&ConfBroadcast::No(ballot, reason));
     }
 
     /// Commits the text, which all members have voted for.
@@ -578,7 +578,7 @@ impl Configuration {
             let later = super::later(&self.conf, &new.conf);
             wish.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
         }
-        self.log(format!("all members agreed to cluster.conf version {} (before: {from})", version.number));
+        self.log(format!("all members agreed to cluster.conf version {} (previously {from})", version.number));
         self.current = Some(version);
         if let Some(addresses) = addresses {
             self.run(JobPurpose::Install(new, addresses));
@@ -589,16 +589,16 @@ impl Configuration {
         self.finish();
     }
 
-    fn rejected(&mut self, from: NodeId, why: &str) {
+    fn rejected(&mut self, from: NodeId, reason: &str) {
         let Some(round) = self.round.take() else { return };
-        let why = format!("{}: {why}", self.name(from));
-        self.log(format!("cluster.conf version {} is refused: {why}", round.new.version.number));
+        let reason = format!("{}: {reason}", self.name(from));
+        self.log(format!("cluster.conf version {} was rejected: {reason}", round.new.version.number));
         if round.again {
             return;
         }
         self.drop_prepared();
         if round.by == self.me {
-            self.refuse(why);
+            self.refuse(reason);
         }
         self.offer_requested_conf();
     }
@@ -666,12 +666,12 @@ impl Configuration {
             (JobPurpose::Follow(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
             (JobPurpose::Install(new, addresses), Ok(_)) => self.installed(now, new, addresses),
             (JobPurpose::Keep, Ok(_)) => {}
-            (purpose, Err(why)) => self.put_off(now, purpose, &why),
+            (purpose, Err(reason)) => self.put_off(now, purpose, &reason),
         }
     }
 
-    fn put_off(&mut self, now: Mono, purpose: JobPurpose, why: &str) {
-        self.log(format!("ERROR: cluster.conf cannot be kept: {why}; tries again"));
+    fn put_off(&mut self, now: Mono, purpose: JobPurpose, reason: &str) {
+        self.log(format!("ERROR: cannot store cluster.conf: {reason}; retrying"));
         self.again.push((now + RETRY_DELAY, purpose));
     }
 
@@ -680,10 +680,10 @@ impl Configuration {
         match result {
             Ok(addresses) => {
                 round.addresses = Some(addresses);
-                self.say(&ConfBroadcast::Yes(ballot));
+                self.send_broadcast(&ConfBroadcast::Yes(ballot));
             }
-            Err(why) if round.again => self.put_off(now, JobPurpose::Vote(ballot), &why),
-            Err(why) => self.reject(ballot, why),
+            Err(reason) if round.again => self.put_off(now, JobPurpose::Vote(ballot), &reason),
+            Err(reason) => self.reject(ballot, reason),
         }
     }
 
@@ -693,7 +693,7 @@ impl Configuration {
         (self.file, self.text, self.conf) = (version, text, (*conf).clone());
         self.outputs.push_back(ConfOutput::Apply { conf, addresses });
         if self.seen.is_some() {
-            self.say(&ConfBroadcast::Has(version));
+            self.send_broadcast(&ConfBroadcast::Has(version));
         }
         self.announce();
         self.seek(now);
@@ -725,9 +725,9 @@ impl Configuration {
                     (_, Some(_)) => {
                         "the members are still agreeing on the cluster.conf that they started with"
                     }
-                    _ => "the members do not answer",
+                    _ => "the members are not responding",
                 };
-                self.refuse(format!("{missing}: nothing has changed"));
+                self.refuse(format!("{missing}; nothing was changed"));
             }
             RequestStage::Offered(_) => {
                 wish.stage = RequestStage::Withdrawn;
@@ -738,29 +738,29 @@ impl Configuration {
                     (r.ballot, all.collect())
                 });
                 if let Some((ballot, silent)) = silent {
-                    let why =
-                        format!("{} did not answer in {} s", self.names(silent), VOTE_TIMEOUT.as_secs());
-                    self.reject(ballot, why);
+                    let reason =
+                        format!("{} did not answer within {} s", self.names(silent), VOTE_TIMEOUT.as_secs());
+                    self.reject(ballot, reason);
                 }
             }
             RequestStage::Withdrawn => {
-                let why = "the members do not answer; `cman_tool version` shows what holds";
-                self.answer(Err(ConfRejection::Unclear(why.into())));
+                let reason = "the members are not responding; check which version is in use with `cman_tool version`";
+                self.answer(Err(ConfRejection::Unclear(reason.into())));
             }
             RequestStage::Valid(change) => {
                 let version = change.to;
                 let slow = |m: &NodeId| self.has.get(m).is_none_or(|v| v.number < version);
                 let slow = self.seen.iter().flat_map(|s| s.members.iter().copied()).filter(slow).collect();
-                self.close(format!("{} could not write it yet, and tries again", self.names(slow)));
+                self.close(format!("{} could not write the file yet and will retry", self.names(slow)));
             }
         }
     }
 
     /// Replies with a caveat, because all members have agreed but not all have written the file.
-    fn close(&mut self, but: String) {
+    fn close(&mut self, caveat: String) {
         if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.wish {
             let mut change = change.clone();
-            change.later.push(but);
+            change.later.push(caveat);
             self.answer(Ok(change));
         }
     }

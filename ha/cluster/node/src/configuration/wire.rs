@@ -155,20 +155,20 @@ mod tests {
     fn long_config_is_chunked_and_reassembled() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 3] {
             let text = format!("ä{}", "€".repeat(length / 3));
-            let mut gathered = TextAssembler::default();
+            let mut assembler = TextAssembler::default();
             let pieces = TextChunk::all(&text);
             assert!(pieces.iter().all(|p| p.text.len() <= CHUNK_BYTES));
-            let got: Vec<Option<String>> = pieces.into_iter().map(|p| gathered.take(&p)).collect();
+            let got: Vec<Option<String>> = pieces.into_iter().map(|p| assembler.take(&p)).collect();
             assert_eq!(got.last().unwrap().as_ref(), Some(&text));
             assert!(got[..got.len() - 1].iter().all(Option::is_none));
         }
         let piece = |first, last| TextChunk { first, last, text: "x".repeat(CHUNK_BYTES) };
-        let mut gathered = TextAssembler::default();
-        assert_eq!(gathered.take(&piece(false, true)), None, "without its beginning");
-        gathered.take(&piece(true, false));
+        let mut assembler = TextAssembler::default();
+        assert_eq!(assembler.take(&piece(false, true)), None, "the first chunk is missing");
+        assembler.take(&piece(true, false));
         for _ in 0..10 {
-            gathered.take(&piece(false, false));
+            assembler.take(&piece(false, false));
         }
-        assert_eq!(gathered.take(&piece(false, true)), None, "too long");
+        assert_eq!(assembler.take(&piece(false, true)), None, "too long");
     }
 }

@@ -5,14 +5,14 @@ use ha_conf::ClusterConf;
 use ha_quorum::QuorumInput;
 
 use super::{Node, fence_cx, last_man, link_cx, peers, rules};
-use crate::configuration::{Addresses, ConfOutput as Said};
+use crate::configuration::{Addresses, ConfOutput};
 use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
     /// Proposes a new cluster.conf, which either all members adopt or none. An [`NodeOutput::Answer`] with the returned ticket
     /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
-        self.look(cx);
+        self.check_leases(cx);
         let ticket = self.configuration.ask(cx.now, text);
         self.go_on(cx);
         ticket
@@ -21,13 +21,13 @@ impl Node {
     /// Reports the result of an [`NodeOutput::Configure`]: the addresses for a [`crate::ConfJobKind::Prepare`], and an empty map for other
     /// jobs.
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
-        self.look(cx);
+        self.check_leases(cx);
         let own = self.addresses.get(&self.me).cloned().unwrap_or_default();
         let other = |now: &Vec<_>| !now.is_empty() && *now != own;
         let moved = |a: &Addresses| !a.is_empty() && a.get(&self.me).is_none_or(other);
         let result = match result {
             Ok(addresses) if moved(&addresses) => {
-                Err("it gives this node another address or port: that needs a start with it".into())
+                Err("the new configuration changes this node's address or port, which requires a restart with that file".into())
             }
             Ok(mut addresses) => {
                 // This node's own name may not resolve at the moment, so keep its current addresses.
@@ -42,7 +42,7 @@ impl Node {
 
     /// Updates the other nodes' addresses after more of their names have resolved.
     pub fn found(&mut self, cx: &mut Cx<'_>, found: Addresses) {
-        self.look(cx);
+        self.check_leases(cx);
         for (id, addresses) in found.into_iter().filter(|(id, _)| *id != self.me) {
             if let Some(less) = self.addresses.get_mut(&id).filter(|known| known.len() < addresses.len()) {
                 *less = addresses;
@@ -65,7 +65,7 @@ impl Node {
     /// Returns the current text with one node's votes changed and with the next free version. The default node is the local one.
     pub fn with_votes(&self, name: Option<&str>, votes: u32) -> Result<String, ConfRejection> {
         let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_named(name));
-        let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("like this one"));
+        let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("entry for this host"));
         let node = node.ok_or_else(|| ConfRejection::Refused(unknown()))?;
         let taken = self.configuration.taken.number();
         ha_conf::set_votes(self.text(), &node.name, votes, taken)
@@ -73,14 +73,14 @@ impl Node {
     }
 
     /// Executes an output of the configuration state machine.
-    pub(super) fn handle_conf_output(&mut self, cx: &mut Cx<'_>, output: Said) {
+    pub(super) fn handle_conf_output(&mut self, cx: &mut Cx<'_>, output: ConfOutput) {
         match output {
-            Said::Broadcast(bytes) => self.said.push_back((super::CONFIGURATION_GROUP, bytes)),
-            Said::Send { to, bytes } => {
+            ConfOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes)),
+            ConfOutput::Send { to, bytes } => {
                 // A lost message is requested again.
                 let _ = self.links.send(&mut link_cx(cx), to, &bytes);
             }
-            Said::Consider(conf) => {
+            ConfOutput::Consider(conf) => {
                 let objection = self.objection(cx, &conf);
                 // Persist the version first, because any partition that continues later must know that its number is taken.
                 self.pending_persist = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
@@ -88,17 +88,17 @@ impl Node {
                     self.configuration.conf_offer_checked(objection);
                 }
             }
-            Said::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
-            Said::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
-            Said::Answer { ticket, result } => self.outputs.push_back(NodeOutput::Answer { ticket, result }),
-            Said::Log(text) => self.log(format!("[CMAN] {text}")),
+            ConfOutput::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
+            ConfOutput::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
+            ConfOutput::Answer { ticket, result } => self.outputs.push_back(NodeOutput::Answer { ticket, result }),
+            ConfOutput::Log(text) => self.log(format!("[CMAN] {text}")),
         }
     }
 
     /// Applies a new configuration. Timers take effect only at the next start.
     fn apply(&mut self, cx: &mut Cx<'_>, conf: ClusterConf, addresses: Addresses) {
         if conf.node(self.me).is_none() {
-            self.log("[CMAN] cluster.conf does not have this node any more".into());
+            self.log("[CMAN] this node is no longer listed in cluster.conf".into());
             self.leave(cx);
             return;
         }
@@ -122,36 +122,37 @@ impl Node {
     fn objection(&self, cx: &Cx<'_>, conf: &ClusterConf) -> Option<String> {
         let members: Vec<NodeId> = self.view().into_iter().flat_map(|v| v.active()).collect();
         if conf.name != self.conf.name {
-            return Some(format!("it is of cluster {}", conf.name));
+            return Some(format!("the new configuration belongs to cluster {}", conf.name));
         }
-        let gone = |id: &&NodeId| conf.node(**id).is_none();
-        if let Some(&id) = members.iter().find(gone) {
+        let is_removed = |id: &&NodeId| conf.node(**id).is_none();
+        if let Some(&id) = members.iter().find(is_removed) {
             let name = self.name(id);
             return Some(format!(
-                "it does not have {name}, which is a member: `cman_tool leave` on {name} comes first"
+                "the new configuration removes {name}, which is still a member; run `cman_tool leave` on {name} first"
             ));
         }
-        if let Some(victim) = self.fence.victims(fence_cx(cx)).iter().find(|v| gone(&&v.node)) {
+        if let Some(victim) = self.fence.victims(fence_cx(cx)).iter().find(|v| is_removed(&&v.node)) {
             let name = self.name(victim.node);
             return Some(format!(
-                "it does not have {name}, which is still to be fenced: `fence_ack_manual {name}` says that it is off"
+                "the new configuration removes {name}, which is not fenced yet; confirm that it is powered off with `fence_ack_manual \
+                 {name}`"
             ));
         }
         if let Some(name) = self.node_with_changed_key(cx, conf, &members).map(|id| self.name(id)) {
             if conf.cluster_id() != self.conf.cluster_id() {
                 return Some(
-                    "it changes cluster_id, and with it the default fence_scsi keys: stop all nodes first"
+                    "the new configuration changes cluster_id, and with it the default fence_scsi keys; stop all nodes first"
                         .into(),
                 );
             }
             return Some(format!(
-                "it changes the fence_scsi key of {name}, which may still be registered with the old key: run `cman_tool leave` on \
-                 {name} first, or wait until it is fenced"
+                "the new configuration changes the fence_scsi key of {name}, which may still be registered with the old key; run \
+                 `cman_tool leave` on {name} first, or wait until it is fenced"
             ));
         }
         let own = conf.node(self.me).map(|n| &n.name);
         if own != self.conf.node(self.me).map(|n| &n.name) {
-            return Some("this node has another name in it: that needs a start with it".into());
+            return Some("the new configuration renames this node, which requires a restart with that file".into());
         }
         self.quorum_loss_objection(conf, &members)
     }
@@ -187,11 +188,11 @@ impl Node {
         for _ in 0..2 {
             let known = [(self.me, quorum.knowledge())];
             let case = QuorumInput { members, left_cleanly: &[], known: &known, continues: true };
-            let ruling = quorum.judge(&case, device);
-            quorum.learn(&ruling.knowledge);
-            quorum.installed(members, ruling.quorate, device);
+            let decision = quorum.judge(&case, device);
+            quorum.learn(&decision.knowledge);
+            quorum.installed(members, decision.quorate, device);
         }
         let status = quorum.status();
-        (!status.quorate).then(|| format!("there would be no quorum: {}", status.why))
+        (!status.quorate).then(|| format!("the cluster would lose quorum: {}", status.why))
     }
 }

@@ -25,8 +25,8 @@ impl Node {
                 self.member(cx, |m, cx| m.peer_up(cx, peer, incarnation));
                 self.configuration.linked(peer);
             }
-            LinkEvent::Down { peer, why } => {
-                self.log(format!("[TOTEM] the link to {} is lost: {why}", self.name(peer)));
+            LinkEvent::Down { peer, why: reason } => {
+                self.log(format!("[TOTEM] lost the link to {}: {reason}", self.name(peer)));
                 self.tally.down(cx.now, peer, self.timing.timers.deadtime);
                 self.member(cx, |m, cx| m.peer_down(cx, peer));
                 self.configuration.unlinked(cx.now, peer);
@@ -65,8 +65,8 @@ impl Node {
         match self.links.send(&mut link_cx(cx), to, bytes) {
             // The membership layer learns of a lost link anyway.
             Ok(()) | Err(LinkSendError::Down(_)) => {}
-            Err(why @ (LinkSendError::Full(_) | LinkSendError::TooLong(_))) => {
-                self.log(format!("[TOTEM] {why}: the link begins anew"));
+            Err(reason @ (LinkSendError::Full(_) | LinkSendError::TooLong(_))) => {
+                self.log(format!("[TOTEM] {reason}; resetting the link"));
                 let all = peers(self.me, &self.conf, &self.addresses);
                 let others = all.iter().filter(|p| p.id != to).cloned().collect();
                 self.links.set_peers(&mut link_cx(cx), others);
@@ -139,8 +139,8 @@ impl Node {
         lines.into_iter().for_each(|line| self.log(line));
         self.before = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
         let own = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
-        let gives_up = own == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
-        let quorate = view.quorate && !gives_up;
+        let must_discard_state = own == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
+        let quorate = view.quorate && !must_discard_state;
         self.log(log_lines::component(quorate).into());
         for &(id, incarnation) in &view.left {
             // A node that does not reply, or whose partition has too few votes, is left out even though it is heard.
@@ -164,12 +164,12 @@ impl Node {
         self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
         self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
         self.tell(NodeEvent::View(view));
-        let why = if gives_up { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
-        self.notify_quorum_change(quorate, why);
-        if gives_up {
+        let reason = if must_discard_state { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
+        self.notify_quorum_change(quorate, reason);
+        if must_discard_state {
             self.evict(log_lines::stale(own));
         }
-        match self.way {
+        match self.leave_stage {
             LeaveStage::Asked(_) if !quorate => self.depart(cx),
             LeaveStage::Resigns(_) => self.continue_resigning(cx, quorate),
             _ => {}
@@ -209,12 +209,12 @@ impl Node {
         seen
     }
 
-    /// Stops expecting the votes of the nodes in `away`. All members do this, and the first one requests a new view.
-    pub(super) fn give_up(&mut self, cx: &Cx<'_>, away: &BTreeSet<NodeId>) {
+    /// Stops expecting the votes of the nodes in `absent`. All members do this, and the first one requests a new view.
+    pub(super) fn give_up(&mut self, cx: &Cx<'_>, absent: &BTreeSet<NodeId>) {
         let first = self.view().and_then(|v| v.active().next());
-        if self.arbiter.quorum.give_up(away) && first == Some(self.me) {
-            let names: Vec<String> = away.iter().map(|&id| self.name(id)).collect();
-            self.log(format!("[CMAN] last_man_standing: not expected any more: {}", names.join(", ")));
+        if self.arbiter.quorum.give_up(absent) && first == Some(self.me) {
+            let names: Vec<String> = absent.iter().map(|&id| self.name(id)).collect();
+            self.log(format!("[CMAN] last_man_standing: no longer expecting votes from {}", names.join(", ")));
             self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
@@ -230,14 +230,14 @@ impl Node {
         }
     }
 
-    pub(super) fn evict(&mut self, why: &str) {
+    pub(super) fn evict(&mut self, reason: &str) {
         if !self.evicted {
             (self.evicted, self.holds) = (true, true);
             self.configuration.forget();
-            self.log(format!("[CMAN] {why}"));
-            self.groups.evict(why);
+            self.log(format!("[CMAN] {reason}"));
+            self.groups.evict(reason);
             self.emit_group_events();
-            self.tell(NodeEvent::Evicted { why: why.into() });
+            self.tell(NodeEvent::Evicted { why: reason.into() });
         }
     }
 
@@ -278,7 +278,7 @@ impl Node {
                 self.tally.asked(&run);
                 self.outputs.push_back(NodeOutput::Run(run));
             }
-            ha_fence::FenceOutput::Broadcast(bytes) => self.said.push_back((FENCE_GROUP, bytes)),
+            ha_fence::FenceOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((FENCE_GROUP, bytes)),
             ha_fence::FenceOutput::Fenced { node, incarnation, epoch } => {
                 // One member requests the new view on behalf of all.
                 let first = self.view().and_then(|v| v.active().next());
@@ -294,7 +294,7 @@ impl Node {
             ha_fence::FenceOutput::Unfenced { node, incarnation, epoch } => {
                 self.tell(NodeEvent::Unfenced { node, incarnation, epoch });
             }
-            ha_fence::FenceOutput::Evicted => self.evict("this node was fenced: it gives up its state"),
+            ha_fence::FenceOutput::Evicted => self.evict("this node was fenced; discarding its state"),
             ha_fence::FenceOutput::Released => self.depart(cx),
             ha_fence::FenceOutput::Drilled(checks) => self.tell(NodeEvent::Drilled(checks)),
             ha_fence::FenceOutput::Log(text) => self.outputs.push_back(NodeOutput::FenceLog(text)),

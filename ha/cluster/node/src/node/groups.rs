@@ -25,7 +25,7 @@ fn usable(deadtime: Duration) -> Duration {
 impl Node {
     /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::News`].
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) -> Result<(), GroupJoinError> {
-        self.look(cx);
+        self.check_leases(cx);
         if is_own(group) {
             return Err(GroupJoinError::Name(group.to_owned()));
         }
@@ -40,7 +40,7 @@ impl Node {
     /// Sends a message to all members of the group, including this node, in the cluster's total order. The message waits for a
     /// quorate view and is delivered once. It is lost if this node is evicted first.
     pub fn send(&mut self, cx: &mut Cx<'_>, group: &str, message: &[u8]) -> Result<(), GroupSendError> {
-        self.look(cx);
+        self.check_leases(cx);
         self.groups.send(group, message)?;
         self.go_on(cx);
         Ok(())
@@ -48,7 +48,7 @@ impl Node {
 
     /// Leaves a group. Its user must have stopped all activity, including I/O in flight to storage.
     pub fn part(&mut self, cx: &mut Cx<'_>, group: &str) {
-        self.look(cx);
+        self.check_leases(cx);
         self.groups.part(group);
         self.rejoin(cx);
         self.go_on(cx);
@@ -56,7 +56,7 @@ impl Node {
 
     /// Confirms that the group's user has released everything that it held before [`crate::group::GroupEvent::Evicted`].
     pub fn released(&mut self, cx: &mut Cx<'_>, group: &str) {
-        self.look(cx);
+        self.check_leases(cx);
         self.groups.release(group);
         self.rejoin(cx);
         self.go_on(cx);
@@ -76,9 +76,9 @@ impl Node {
     /// Checks whether this node was paused beyond its lease while it was alone. No peer would tell it if other nodes have started
     /// without it in the meantime, so it acts again only in a later view.
     pub(super) fn check_lease_expiry(&mut self, cx: &Cx<'_>) {
-        let over = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
-        if over && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
-            self.log("[CPG] this node was paused: its groups wait for the next view".into());
+        let has_expired = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
+        if has_expired && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
+            self.log("[CPG] this node was paused; its groups are suspended until the next view".into());
             self.lapsed = self.view().map(|v| v.id);
             self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
@@ -88,7 +88,7 @@ impl Node {
     pub(super) fn rejoin(&mut self, cx: &mut Cx<'_>) {
         if self.evicted && !self.holds && !self.groups.hold() {
             self.evicted = false;
-            self.said.clear();
+            self.queued_broadcasts.clear();
             // Include the groups whose user has left since the eviction, because nothing else would remove this node from them.
             let groups = self.membership.joined().filter(|group| !is_own(group));
             let groups: Vec<String> = groups.map(str::to_owned).collect();
@@ -109,14 +109,14 @@ impl Node {
         }
         let admitted =
             self.is_active() && self.fence.is_usable(self.me) && self.fence.is_startup_fencing_done();
-        let Some((group, wish)) = self.groups.wish(admitted) else { return false };
-        match &wish {
+        let Some((group, operation)) = self.groups.next_op(admitted) else { return false };
+        match &operation {
             PendingGroupOp::Join => self.member(cx, |m, cx| m.join(cx, &group)),
             PendingGroupOp::Leave => self.member(cx, |m, cx| m.leave(cx, &group)),
             PendingGroupOp::Send(bytes) => {
                 let sent = self.member(cx, |m, cx| m.broadcast(cx, &group, bytes.clone()));
                 if sent == Err(BroadcastError::Full) {
-                    self.groups.wait((group, wish));
+                    self.groups.wait((group, operation));
                     return false;
                 }
             }
@@ -129,7 +129,7 @@ impl Node {
         if !self.groups.delivered(group, from, bytes) {
             let name = self.name(from);
             self.log(format!(
-                "[CPG] {group}: a message of {name} in version {version} is left out: {VERSION} is known here"
+                "[CPG] {group}: ignoring a message from {name} with format version {version}; this node supports version {VERSION}"
             ));
         }
     }
@@ -159,8 +159,8 @@ impl Node {
         let timers = self.timing.timers;
         let mut until = now + usable(timers.deadtime);
         for id in view.active().filter(|&id| id != self.me) {
-            let (heard, deadtime) = self.links.last_acked_by_peer(id)?;
-            until = until.min(heard + usable(deadtime));
+            let (acked_at, deadtime) = self.links.last_acked_by_peer(id)?;
+            until = until.min(acked_at + usable(deadtime));
         }
         let renew = until.min(now + timers.keepalive);
         (now < until).then_some(GroupLease { until, renew })

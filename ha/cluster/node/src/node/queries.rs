@@ -24,12 +24,12 @@ impl Node {
     /// Whether this node is active in a quorate view that is not being changed. Work that needs quorum may start only while this
     /// is true.
     pub fn is_active(&self) -> bool {
-        self.membership.is_operational() && !self.evicted && self.way == LeaveStage::In
+        self.membership.is_operational() && !self.evicted && self.leave_stage == LeaveStage::In
     }
 
     /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
     pub(super) fn is_participating(&self) -> bool {
-        matches!(self.way, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting) && !self.evicted
+        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting) && !self.evicted
     }
 
     /// Returns the local node's ID.
@@ -57,7 +57,7 @@ impl Node {
 
     /// Whether the node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
-        self.way != LeaveStage::In
+        self.leave_stage != LeaveStage::In
     }
 
     /// Whether `node` has been unfenced, is not being fenced, and has no cluster.conf that contradicts the cluster's.
@@ -69,8 +69,8 @@ impl Node {
     pub fn quorum(&self) -> QuorumStatus {
         let status = self.arbiter.quorum.status();
         match &self.quorate {
-            Some((false, why)) if status.quorate => {
-                QuorumStatus { quorate: false, why: why.clone(), ..status }
+            Some((false, reason)) if status.quorate => {
+                QuorumStatus { quorate: false, why: reason.clone(), ..status }
             }
             _ => status,
         }
@@ -84,8 +84,8 @@ impl Node {
     /// Returns the problems on this node that need an operator, one sentence each.
     pub fn problems(&self) -> Vec<String> {
         let refusals = self.refused_by.iter().map(|&peer| log_lines::outdated(&self.name(peer), self.is_new));
-        let unfence = self.fence.unfence_error().map(|why| {
-            format!("unfencing this node failed and is being retried: {why}; check the device with `plinth fence --drill`")
+        let unfence = self.fence.unfence_error().map(|reason| {
+            format!("unfencing this node failed and is being retried: {reason}; check the device with `plinth fence --drill`")
         });
         refusals.chain(unfence).collect()
     }
@@ -97,7 +97,7 @@ impl Node {
 
     /// Returns the number of this node's undelivered messages.
     pub fn waiting(&self) -> usize {
-        self.membership.waiting() + self.said.len()
+        self.membership.waiting() + self.queued_broadcasts.len()
     }
 
     /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.

@@ -11,7 +11,7 @@ impl Node {
     /// one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this returns,
     /// nothing on this node relies on device votes that it does not have.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
-        self.look(cx);
+        self.check_leases(cx);
         match (self.hold.until, until.filter(|until| *until > cx.now)) {
             (None, Some(until)) => {
                 self.hold.until = Some(until);
@@ -26,7 +26,7 @@ impl Node {
 
     /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
     pub fn recall(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
-        self.look(cx);
+        self.check_leases(cx);
         if let Some(stored) = device_lease::decode_device_record(memory) {
             self.membership.recall(&stored);
             self.arbiter.recall(&stored.knowledge);
@@ -36,7 +36,7 @@ impl Node {
 
     /// Reports that the quorum device has persisted an [`crate::NodeOutput::Remember`] and all earlier ones.
     pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
-        self.look(cx);
+        self.check_leases(cx);
         let number = self.hold.remembered(number);
         self.stored(cx, number);
         self.go_on(cx);
@@ -44,10 +44,10 @@ impl Node {
 
     /// Expires the quorum device's lease and the groups' lease. This must run before anything else, because the node may have
     /// been paused.
-    pub(crate) fn look(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn check_leases(&mut self, cx: &mut Cx<'_>) {
         let late = cx.now.since(self.next_deadline());
         if late >= ha_fence::STALL_THRESHOLD {
-            self.log(format!("this node stood still for {} ms", late.as_millis()));
+            self.log(format!("this node stalled for {} ms", late.as_millis()));
             self.fence.stood_still(fence_cx(cx));
         }
         self.check_lease_expiry(cx);
@@ -61,8 +61,8 @@ impl Node {
     pub(super) fn let_go(&mut self, cx: &mut Cx<'_>) {
         let number = self.hold.let_go();
         self.arbiter.holds = false;
-        let stands = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
-        if stands || !self.membership.is_operational() {
+        let relies_on_device = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
+        if relies_on_device || !self.membership.is_operational() {
             self.member(cx, |m, cx| m.revoke_view_quorum(cx));
         } else {
             self.member(cx, |m, cx| m.reevaluate_quorum(cx));

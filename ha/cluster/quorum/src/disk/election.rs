@@ -29,8 +29,8 @@ impl Qdisk {
         let fit = self.meets_min_score();
         if fit != was_fit {
             let (max, needed) = (self.score_max(), self.score_needed());
-            let (word, way) = if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
-            let text = format!("Score {word} for master operation ({score}/{max}; required={needed}); {way}");
+            let (verdict, transition) = if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
+            let text = format!("Score {verdict} for master operation ({score}/{max}; required={needed}); {transition}");
             self.log(text.clone());
             if let (ElectionRole::Master { .. }, false) = (self.role, fit) {
                 self.release(text);
@@ -81,8 +81,8 @@ impl Qdisk {
             ElectionRole::Bidding { since } => self.bid(cx, since, &claims, master),
             ElectionRole::Master { since } => {
                 // A fenced master sees this node's claim and releases the disk.
-                let harmless = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
-                self.run_master_cycle(cx, since, master.filter(|m| !harmless(*m)));
+                let is_fenced = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
+                self.run_master_cycle(cx, since, master.filter(|m| !is_fenced(*m)));
             }
             ElectionRole::Leaving => {}
         }
@@ -101,8 +101,8 @@ impl Qdisk {
         }
         let lowest = claims.iter().find(|c| c.1 == DiskClaim::Bid).map(|c| c.0);
         let bidder = self.peers.iter().find(|p| Some(p.node) == lowest).and_then(|p| p.last.as_ref());
-        let word = if master.is_some() { ElectionMessage::Nack } else { ElectionMessage::Ack };
-        let vote = bidder.map(|b| (b.node, b.sequence, word));
+        let message = if master.is_some() { ElectionMessage::Nack } else { ElectionMessage::Ack };
+        let vote = bidder.map(|b| (b.node, b.sequence, message));
         if vote.is_some() && vote != self.vote {
             self.hurry(cx);
         }
@@ -125,8 +125,8 @@ impl Qdisk {
             return;
         }
         let waited = cx.now >= since + self.interval * self.config.settings.master_wait;
-        let over = self.free_since.is_some_and(|free| cx.now >= free + self.handover);
-        if self.claim_until.is_some() && claims.is_empty() && (agreed || waited) && over {
+        let has_handover_passed = self.free_since.is_some_and(|free| cx.now >= free + self.handover);
+        if self.claim_until.is_some() && claims.is_empty() && (agreed || waited) && has_handover_passed {
             self.log("Assuming master role".into());
             self.role = ElectionRole::Master { since: cx.now };
             self.begin_term();
@@ -137,9 +137,9 @@ impl Qdisk {
     fn run_master_cycle(&mut self, cx: Cx, since: Mono, other: Option<NodeId>) {
         if let Some(other) = other {
             self.log("Master conflict: abdicating".into());
-            let why =
-                format!("node {other} says that it is the master, too: does another cluster use this disk?");
-            self.release(why);
+            let reason =
+                format!("node {other} also claims to be the master; check whether another cluster uses this disk");
+            self.release(reason);
             return;
         }
         // The other nodes have had time to publish their current partitions.
@@ -148,19 +148,19 @@ impl Qdisk {
             && !self.side.enough
             && let Some(better) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)
         {
-            let why = format!("its votes are not enough for this side, and are for that of node {better}");
-            self.log(format!("{why}: abdicating"));
-            self.release(why);
+            let reason = format!("the disk's votes would give quorum to the partition of node {better}, but not to this one");
+            self.log(format!("{reason}: abdicating"));
+            self.release(reason);
             return;
         }
         let steady = self.steady.unwrap_or(cx.now).max(since);
         let overdue = self.peers.iter_mut().filter(|p| p.is_overdue(steady, cx.now, self.patience));
         let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(PeerSlot::notice).collect();
-        for (node, life) in overdue {
+        for (node, incarnation) in overdue {
             self.notices.push(node);
             // The slot says nothing yet about a member that has restarted.
             let member = self.side.members.get(&node).map(|i| i.0);
-            if self.config.settings.allow_kill && member.is_some() && member == life {
+            if self.config.settings.allow_kill && member.is_some() && member == incarnation {
                 self.log(format!("Telling the cluster to kill node {node}"));
                 self.put(QdiskOutput::Kill(node));
             }
@@ -171,16 +171,16 @@ impl Qdisk {
     pub(super) fn why(&self, cx: Cx) -> String {
         let needed = self.score_needed();
         match (self.role, self.master()) {
-            (ElectionRole::Master { .. }, _) => "this node is the master: its side has the votes".into(),
-            (ElectionRole::Leaving, _) => "this node lets go".into(),
-            (_, Some(node)) => format!("node {node} is the master: its side has the votes"),
+            (ElectionRole::Master { .. }, _) => "this node is the master, so its partition has the disk's votes".into(),
+            (ElectionRole::Leaving, _) => "this node is releasing the disk".into(),
+            (_, Some(node)) => format!("node {node} is the master, so its partition has the disk's votes"),
             _ if !self.meets_min_score() => {
-                format!("no master; this node's score is {}, {needed} is needed", self.score)
+                format!("no master; this node's score is {}, but {needed} is required", self.score)
             }
-            _ if !self.side.enough => "no master; with its votes there would be too few on this side".into(),
-            (ElectionRole::Bidding { .. }, _) => "no master yet; this node makes a bid".into(),
-            _ if cx.now < self.wait_until => "no master yet; this node waits before it makes a bid".into(),
-            _ => "no master yet; another node is to make a bid".into(),
+            _ if !self.side.enough => "no master; this partition would lack quorum even with the disk's votes".into(),
+            (ElectionRole::Bidding { .. }, _) => "no master yet; this node is bidding".into(),
+            _ if cx.now < self.wait_until => "no master yet; this node is waiting before it bids".into(),
+            _ => "no master yet; another node is expected to bid".into(),
         }
     }
 }

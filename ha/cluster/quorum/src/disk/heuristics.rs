@@ -30,9 +30,9 @@ impl Heuristics {
         Heuristics(all.iter().map(result).collect())
     }
 
-    /// Records the result of the heuristic at index `place`. Returns a log line if its state has changed.
-    pub fn ended(&mut self, place: usize, success: bool) -> Option<String> {
-        let result = self.0.get_mut(place)?;
+    /// Records the result of the heuristic at `index`. Returns a log line if its state has changed.
+    pub fn ended(&mut self, index: usize, success: bool) -> Option<String> {
+        let result = self.0.get_mut(index)?;
         if success {
             result.missed = 0;
             let was_up = std::mem::replace(&mut result.up, true);

@@ -80,36 +80,36 @@ impl PeerSlot {
         }
     }
 
-    /// Processes the slot from a read that ran from `began` to `ended`. A claim lasts for less than `patience`. If the node is
-    /// proven fenced, its claim ends unless it is rewritten within `soon`.
+    /// Processes the slot from a read that ran from `began` to `ended`. A claim lasts for less than `claim_timeout`. If the node is
+    /// proven fenced, its claim ends unless it is rewritten within `fenced_timeout`.
     pub fn read(
         &mut self,
         (began, ended): (Mono, Mono),
         slot: &Result<StatusBlock, BlockError>,
-        (patience, soon): (Duration, Duration),
+        (claim_timeout, fenced_timeout): (Duration, Duration),
         tko_up: u32,
     ) -> Option<PeerChange> {
         let before = self.last.as_ref();
         let own = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
         self.is_status_unknown = own.is_none();
         let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
-        let heard = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
-        let late_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
+        let liveness = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
+        let was_recent_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
         self.left =
-            heard != SlotLiveness::Silent && own.is_some_and(late_master) && !before.is_some_and(late_master);
+            liveness != SlotLiveness::Silent && own.is_some_and(was_recent_master) && !before.is_some_and(was_recent_master);
         // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
-        self.fenced = self.fenced.filter(|shown| heard == SlotLiveness::Silent || !shown).map(|_| true);
-        if heard != SlotLiveness::Silent {
+        self.fenced = self.fenced.filter(|shown| liveness == SlotLiveness::Silent || !shown).map(|_| true);
+        if liveness != SlotLiveness::Silent {
             let was = before.map_or(SlotState::None, |s| s.state);
-            self.seen = if heard == SlotLiveness::New { 0 } else { self.seen.saturating_add(1) };
+            self.seen = if liveness == SlotLiveness::New { 0 } else { self.seen.saturating_add(1) };
             (self.changed, self.silent) = (ended, false);
             (self.evicted, self.noticed) = (false, false);
             self.last = own.cloned();
-            return self.wrote(heard, was, tko_up);
+            return self.wrote(liveness, was, tko_up);
         }
         // The read began after all claims in the node's last write had expired, and showed nothing new.
-        let patience = if self.fenced.is_some() { soon } else { patience };
-        if !self.silent && began >= self.changed + patience {
+        let claim_timeout = if self.fenced.is_some() { fenced_timeout } else { claim_timeout };
+        if !self.silent && began >= self.changed + claim_timeout {
             self.silent = true;
             let was_up = std::mem::take(&mut self.up);
             return was_up.then_some(PeerChange::Lost);
@@ -117,9 +117,9 @@ impl PeerSlot {
         (evicted && !std::mem::replace(&mut self.evicted, true)).then_some(PeerChange::Evicted)
     }
 
-    fn wrote(&mut self, heard: SlotLiveness, was: SlotState, tko_up: u32) -> Option<PeerChange> {
+    fn wrote(&mut self, liveness: SlotLiveness, was: SlotState, tko_up: u32) -> Option<PeerChange> {
         let state = self.state();
-        if self.up && (heard == SlotLiveness::New || state == SlotState::None) {
+        if self.up && (liveness == SlotLiveness::New || state == SlotState::None) {
             self.up = false;
             return Some(PeerChange::Shutdown);
         }
@@ -135,9 +135,9 @@ impl PeerSlot {
     }
 
     /// Records that an incarnation of the node is fenced. `None` means the one that wrote last.
-    pub fn record_fenced(&mut self, life: Option<u64>) {
+    pub fn record_fenced(&mut self, incarnation: Option<u64>) {
         let written = self.last.as_ref().map(|s| s.incarnation);
-        if written.is_some_and(|written| life.is_none_or(|last| written <= last)) {
+        if written.is_some_and(|written| incarnation.is_none_or(|last| written <= last)) {
             self.fenced = Some(false);
         }
     }
@@ -160,8 +160,8 @@ impl PeerSlot {
 
     /// Returns the time for which the node's partition continues without it, which a master publishes.
     pub fn handover(&self) -> Duration {
-        let said = self.last.as_ref().map_or(0, |s| s.argument);
-        Duration::from_millis(said.into()).min(HANDOVER_MAX)
+        let handover_ms = self.last.as_ref().map_or(0, |s| s.argument);
+        Duration::from_millis(handover_ms.into()).min(HANDOVER_MAX)
     }
 
     /// Returns that time for a node that was the master a moment ago. Earlier releases do not publish it, which gives `None`.
@@ -177,9 +177,9 @@ impl PeerSlot {
     }
 
     /// Whether the node claimed to be running but has been silent for too long, judged from reads that have worked since `since`.
-    pub fn is_overdue(&self, since: Mono, now: Mono, patience: Duration) -> bool {
+    pub fn is_overdue(&self, since: Mono, now: Mono, claim_timeout: Duration) -> bool {
         let runs = self.silent && self.state() >= SlotState::Initializing;
-        runs && !self.evicted && !self.noticed && now >= since + patience
+        runs && !self.evicted && !self.noticed && now >= since + claim_timeout
     }
 
     /// Marks the node for an eviction notice. Returns its ID and the incarnation that wrote last.
@@ -190,8 +190,8 @@ impl PeerSlot {
 
     /// Returns the node's vote on this node's bid with the number `sequence`.
     pub fn vote(&self, me: NodeId, sequence: u16) -> Option<bool> {
-        let said = self.last.as_ref().filter(|s| s.argument == me.0 && s.sequence == sequence)?;
-        match said.message {
+        let status = self.last.as_ref().filter(|s| s.argument == me.0 && s.sequence == sequence)?;
+        match status.message {
             ElectionMessage::Ack => Some(true),
             ElectionMessage::Nack => Some(false),
             _ => None,

@@ -102,9 +102,9 @@ pub struct Qdisk {
 impl Qdisk {
     /// Creates the state machine for a disk that has just been found.
     pub fn new(cx: Cx, config: DiskConfig) -> Qdisk {
-        let set = &config.settings;
-        let interval = Duration::from_secs(set.interval.max(1).into());
-        let lease = interval * set.tko.max(1) + interval / 2;
+        let settings = &config.settings;
+        let interval = Duration::from_secs(settings.interval.max(1).into());
+        let lease = interval * settings.tko.max(1) + interval / 2;
         let mut disk = Qdisk {
             interval,
             lease,
@@ -189,15 +189,15 @@ impl Qdisk {
                 }
                 self.steady.get_or_insert(cx.now);
                 if self.trouble.take().is_some() {
-                    self.log("the quorum disk works again".into());
+                    self.log("the quorum disk is accessible again".into());
                 }
                 self.take(cx, began, &bytes);
             }
             Ok(bytes) => {
-                let why = format!("{} bytes came, not {}", bytes.len(), self.slots_bytes());
-                self.fail("reading from", &why);
+                let reason = format!("read {} bytes, expected {}", bytes.len(), self.slots_bytes());
+                self.fail("reading from", &reason);
             }
-            Err(why) => self.fail("reading from", &why),
+            Err(reason) => self.fail("reading from", &reason),
         }
         let bids = matches!(self.role, ElectionRole::Bidding { .. });
         let pause = if bids { self.interval / 4 } else { self.interval };
@@ -208,18 +208,18 @@ impl Qdisk {
     /// Reports the result of an [`QdiskOutput::Write`].
     pub fn write_done(&mut self, cx: Cx, result: Result<(), String>) {
         self.expire(cx);
-        let Some((doing @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else { return };
+        let Some((operation @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else { return };
         self.io = None;
-        let last = matches!(doing, InFlightIo::Write { last: true, .. });
-        match (result, doing) {
+        let last = matches!(operation, InFlightIo::Write { last: true, .. });
+        match (result, operation) {
             (Ok(()), InFlightIo::Write { claim, memory, .. }) => self.wrote(cx, began, claim, memory),
             (Ok(()), _) => {}
-            (Err(why), _) => self.fail("writing to", &why),
+            (Err(reason), _) => self.fail("writing to", &reason),
         }
         if last {
             self.ended = true;
             self.put(QdiskOutput::Ended);
-        } else if matches!(doing, InFlightIo::Write { .. }) {
+        } else if matches!(operation, InFlightIo::Write { .. }) {
             self.begin_read(cx);
         }
         self.go_on(cx);
@@ -260,9 +260,9 @@ impl Qdisk {
         self.unsaved = None;
     }
 
-    fn fail(&mut self, doing: &str, why: &str) {
+    fn fail(&mut self, operation: &str, reason: &str) {
         self.steady = None;
-        let text = format!("Error {doing} quorum disk: {why}");
+        let text = format!("Error {operation} quorum disk: {reason}");
         // Log only once until the disk recovers, because reads and writes may fail with different messages.
         if self.trouble.is_none() {
             self.log(text.clone());
@@ -276,10 +276,10 @@ impl Qdisk {
             return;
         }
         if let ElectionRole::Master { .. } = self.role {
-            let why = self.trouble.clone().unwrap_or_else(|| "it does not answer".into());
-            let why = format!("no write to the quorum disk succeeded for {:?}: {why}", self.lease);
-            self.log(format!("{why}; this node is not the master any more"));
-            self.put(QdiskOutput::LetGo { why });
+            let reason = self.trouble.clone().unwrap_or_else(|| "the disk is not responding".into());
+            let reason = format!("no write to the quorum disk succeeded for {:?}: {reason}", self.lease);
+            self.log(format!("{reason}; this node is no longer the master"));
+            self.put(QdiskOutput::LetGo { why: reason });
         }
         self.step_down(cx);
     }
@@ -336,10 +336,10 @@ impl Qdisk {
     }
 
     /// Reports that an incarnation of `node` and all earlier ones are fenced. `None` means the incarnation that wrote last.
-    pub fn fenced(&mut self, cx: Cx, node: NodeId, life: Option<base::Incarnation>) {
+    pub fn fenced(&mut self, cx: Cx, node: NodeId, incarnation: Option<base::Incarnation>) {
         self.expire(cx);
         for peer in self.peers.iter_mut().filter(|p| p.node == node) {
-            peer.record_fenced(life.map(|l| l.0));
+            peer.record_fenced(incarnation.map(|l| l.0));
         }
         self.hurry(cx);
         self.go_on(cx);
@@ -350,7 +350,7 @@ impl Qdisk {
         self.expire(cx);
         self.ending = true;
         if let ElectionRole::Master { .. } = self.role {
-            self.release("this node ends".into());
+            self.release("this node is shutting down".into());
         } else if self.role != ElectionRole::Leaving {
             self.step_down(cx);
         }
@@ -359,9 +359,9 @@ impl Qdisk {
     }
 
     /// Gives up the master role: first the node stops using the votes, then the disk is updated.
-    pub(super) fn release(&mut self, why: String) {
+    pub(super) fn release(&mut self, reason: String) {
         self.role = ElectionRole::Leaving;
-        self.put(QdiskOutput::LetGo { why });
+        self.put(QdiskOutput::LetGo { why: reason });
     }
 
     /// Starts the next I/O, if one is due.
@@ -417,8 +417,8 @@ impl Qdisk {
         let status = self.status_block(cx);
         let mut data = status.encode(self.config.layout);
         data.resize(usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES), 0);
-        for (place, memory) in self.memories.iter().enumerate().filter(|(_, m)| m.order > 0) {
-            memory.put(&mut data, place == 1);
+        for (index, memory) in self.memories.iter().enumerate().filter(|(_, m)| m.order > 0) {
+            memory.put(&mut data, index == 1);
         }
         let claim = (self.role != ElectionRole::None).then_some(self.bid);
         let last = self.ending && self.role == ElectionRole::None;
@@ -439,7 +439,7 @@ impl Qdisk {
         let me = self.config.me;
         let (message, sequence, argument) = match (self.role, self.vote) {
             (ElectionRole::Bidding { .. }, _) => (ElectionMessage::Bid, self.bid, 0),
-            (ElectionRole::None, Some((node, bid, word))) => (word, bid, node.0),
+            (ElectionRole::None, Some((node, bid, vote_message))) => (vote_message, bid, node.0),
             (ElectionRole::Master { .. } | ElectionRole::Leaving, _) => {
                 (ElectionMessage::None, self.bid, self.handover_ms())
             }
@@ -450,8 +450,8 @@ impl Qdisk {
             ElectionMessage::Bid => 3,
             ElectionMessage::Ack | ElectionMessage::Nack => 5,
         };
-        let lately = self.left.is_some_and(|left| cx.now < left + self.interval * 3);
-        let mark = |set: bool, flag: u16| if set { flag } else { 0 };
+        let was_recent_master = self.left.is_some_and(|left| cx.now < left + self.interval * 3);
+        let mark = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
         let short = |score: u32| u16::try_from(score).unwrap_or(u16::MAX);
         let master = matches!(self.role, ElectionRole::Master { .. });
         let members = self.side.members.keys().copied().filter(|_| master).collect();
@@ -461,7 +461,7 @@ impl Qdisk {
             state: self.state(),
             flags: kind
                 | mark(!self.side.enough, INQUORATE_WITH_DISK)
-                | mark(lately, was_master(self.own_handover())),
+                | mark(was_recent_master, was_master(self.own_handover())),
             score: short(self.score),
             score_max: short(self.score_max()),
             cycle_average: self.cycle_average,
@@ -491,9 +491,9 @@ impl Qdisk {
         let (me, first) = (self.config.me, self.peers.is_empty());
         if first {
             // Give the other nodes as much time to be seen as this node needs.
-            let set = &self.config.settings;
+            let settings = &self.config.settings;
             self.wait_until =
-                cx.now + self.interval * set.tko_up.saturating_add(set.upgrade_wait).saturating_add(1);
+                cx.now + self.interval * settings.tko_up.saturating_add(settings.upgrade_wait).saturating_add(1);
             let others = (1..=SLOTS as u32).map(NodeId).filter(|&n| n != me);
             self.peers = others.map(|n| PeerSlot::new(n, cx.now)).collect();
             self.log("Initialization complete".into());
@@ -526,13 +526,13 @@ impl Qdisk {
         self.decide(cx);
     }
 
-    /// Adopts a record from any slot if it is newer. `place` is its position if it is in this node's own slot.
-    fn recall(&mut self, memory: QdiskRecord, place: Option<usize>) {
+    /// Adopts a record from any slot if it is newer. `index` is its position if it is in this node's own slot.
+    fn recall(&mut self, memory: QdiskRecord, index: Option<usize>) {
         if memory.order <= self.memories[self.newest].order {
             return;
         }
-        self.newest = place.unwrap_or(1 - self.safe);
-        self.safe = place.unwrap_or(self.safe);
+        self.newest = index.unwrap_or(1 - self.safe);
+        self.safe = index.unwrap_or(self.safe);
         self.memories[self.newest] = memory;
         self.unsaved = None;
     }
@@ -561,8 +561,8 @@ impl Qdisk {
             score_needed: self.score_needed(),
             nodes: online,
             why: match &self.trouble {
-                Some(trouble) => trouble.clone(),
-                None if hangs => "the disk does not answer".into(),
+                Some(error) => error.clone(),
+                None if hangs => "the disk is not responding".into(),
                 None => self.why(cx),
             },
         }
