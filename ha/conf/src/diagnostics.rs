@@ -65,7 +65,7 @@ impl Diagnostics {
     /// is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         let near = if self.problems.len() < PROBLEMS_MAX { nearest(name, known) } else { None };
-        near.map_or(String::new(), |k| format!("; is it {k}?"))
+        near.map_or(String::new(), |k| format!("; did you mean {k}?"))
     }
 
     /// Notes that the setting at byte offset `at` has no effect.
@@ -88,25 +88,25 @@ impl Diagnostics {
 
     /// Returns the notes and warnings, or the problems if there are any, in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
-        let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
-            found.sort();
-            found.dedup();
-            found.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
+        let locate = |mut entries: Vec<(usize, String)>| -> Vec<Diagnostic> {
+            entries.sort();
+            entries.dedup();
+            entries.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
         };
         if self.problems.is_empty() {
-            return Ok((place(self.notes), place(self.warnings)));
+            return Ok((locate(self.notes), locate(self.warnings)));
         }
         if self.more {
-            self.problems.push((text.len(), "there are more problems, which are not told".into()));
+            self.problems.push((text.len(), "too many problems; the rest are not shown".into()));
         }
-        Err(place(self.problems))
+        Err(locate(self.problems))
     }
 
     /// Reads an attribute that must be present and non-empty.
     pub fn required<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         let value = self.text(node, name);
         if node.attribute(name).is_none() {
-            self.problem(start(node), format!("{} needs {name}=\"...\"", node.tag_name().name()));
+            self.problem(start(node), format!("{} requires {name}=\"...\"", node.tag_name().name()));
         }
         value
     }
@@ -128,20 +128,20 @@ impl Diagnostics {
             return None;
         }
         if value.chars().any(char::is_control) {
-            self.problem(place(node, name), format!("{name} has line ends or control characters in it"));
+            self.problem(place(node, name), format!("{name} contains line breaks or control characters"));
             return None;
         }
         Some(value)
     }
 
-    /// Reads an optional integer attribute within the range `right`.
-    pub fn number(&mut self, node: Node, name: &str, right: RangeInclusive<u32>) -> Option<u32> {
+    /// Reads an optional integer attribute within `range`.
+    pub fn number(&mut self, node: Node, name: &str, range: RangeInclusive<u32>) -> Option<u32> {
         let value = node.attribute(name)?;
-        let number = digits(value.trim()).filter(|n| right.contains(n));
+        let number = digits(value.trim()).filter(|n| range.contains(n));
         if number.is_none() {
             self.spoiled.insert(name.to_owned());
-            let (from, to) = right.into_inner();
-            let message = format!("{name} is {}; a number from {from} to {to} is right", shown(value));
+            let (from, to) = range.into_inner();
+            let message = format!("{name} is {}; expected a number from {from} to {to}", shown(value));
             self.problem(place(node, name), message);
         }
         number
@@ -156,7 +156,7 @@ impl Diagnostics {
             _ => None,
         };
         if flag.is_none() {
-            self.problem(place(node, name), format!("{name} is {}; 1 or 0 is right", shown(value)));
+            self.problem(place(node, name), format!("{name} is {}; expected 1 or 0", shown(value)));
         }
         flag
     }
@@ -164,9 +164,9 @@ impl Diagnostics {
     /// Reads an optional duration in Heartbeat's syntax: seconds, or a number with a unit. Returns milliseconds.
     pub fn time(&mut self, node: Node, name: &str) -> Option<u32> {
         let value = node.attribute(name)?;
-        let word = value.trim();
-        let unit = word.find(|c: char| !c.is_ascii_digit()).unwrap_or(word.len());
-        let (number, unit) = word.split_at(unit);
+        let text = value.trim();
+        let unit = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        let (number, unit) = text.split_at(unit);
         let factor = match unit {
             "" | "s" | "sec" => Some(1000),
             "ms" | "msec" => Some(1),
@@ -176,7 +176,7 @@ impl Diagnostics {
         let ms = digits(number).zip(factor).and_then(|(n, f)| n.checked_mul(f)).filter(|ms| *ms > 0);
         if ms.is_none() {
             let message =
-                format!("{name} is {}; seconds (\"30\") or milliseconds (\"500ms\") are right", shown(value));
+                format!("{name} is {}; expected seconds (\"30\") or milliseconds (\"500ms\")", shown(value));
             self.problem(place(node, name), message);
         }
         ms
@@ -184,8 +184,8 @@ impl Diagnostics {
 }
 
 /// Parses a number that consists only of digits, so `+1` is rejected.
-fn digits(word: &str) -> Option<u32> {
-    word.bytes().all(|b| b.is_ascii_digit()).then(|| word.parse().ok()).flatten()
+fn digits(text: &str) -> Option<u32> {
+    text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }
 
 /// Returns an element's byte offset.

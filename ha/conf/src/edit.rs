@@ -55,7 +55,7 @@ impl EditError {
             EditError::NoFence(name) => format!("fence type {name} does not exist"),
             EditError::BadOption(option) => format!("option '{option}' is not opt=value pair"),
             EditError::NameAsOption => "Can't use \"name\" as a fence argument name".into(),
-            EditError::BadText(text) => format!("{text:?} has letters that XML cannot hold"),
+            EditError::BadText(text) => format!("{text:?} contains characters that XML does not allow"),
         }
     }
 }
@@ -69,13 +69,13 @@ impl std::fmt::Display for EditError {
 impl std::error::Error for EditError {}
 
 /// Parses `option=value` command-line arguments.
-pub fn options<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<Parameters, EditError> {
-    let read = |word: &str| match word.split_once('=') {
+pub fn options<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Parameters, EditError> {
+    let read = |argument: &str| match argument.split_once('=') {
         Some(("name", _)) => Err(EditError::NameAsOption),
         Some((name, value)) if is_name(name) => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(EditError::BadOption(word.to_owned())),
+        _ => Err(EditError::BadOption(argument.to_owned())),
     };
-    words.into_iter().map(read).collect()
+    arguments.into_iter().map(read).collect()
 }
 
 /// The arguments of `ccs_tool create`.
@@ -331,10 +331,10 @@ fn insertion(text: &str, parent: Node, lines: &IndentedLines) -> TextEdit {
     let whole = text.get(range.clone()).unwrap_or_default();
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     let outer = indent(text, range.start).unwrap_or_default();
-    let beside = elements(parent).find_map(|child| indent(text, child.range().start));
-    let step = beside.and_then(|b| b.strip_prefix(outer)).filter(|step| !step.is_empty());
+    let sibling_indent = elements(parent).find_map(|child| indent(text, child.range().start));
+    let step = sibling_indent.and_then(|b| b.strip_prefix(outer)).filter(|step| !step.is_empty());
     let step = step.unwrap_or(if outer.is_empty() { "  " } else { outer });
-    let inner = beside.map_or_else(|| format!("{outer}{step}"), str::to_owned);
+    let inner = sibling_indent.map_or_else(|| format!("{outer}{step}"), str::to_owned);
     let new = lines.text(&inner, step, end);
     if let Some(open) = whole.strip_suffix("/>") {
         let tag = parent_tag(whole);

@@ -49,7 +49,7 @@ impl Encoding {
 /// Decodes a file. If it declares another encoding, the declaration is changed to UTF-8, because this node and all others handle
 /// the file as UTF-8 from here on.
 pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let utf16 = |big| decode_utf16_text(&bytes[2..], big).map(|text| with_utf8_declaration(&text));
+    let utf16 = |is_big_endian| decode_utf16_text(&bytes[2..], is_big_endian).map(|text| with_utf8_declaration(&text));
     match bytes {
         [0xfe, 0xff, ..] => return utf16(true),
         [0xff, 0xfe, ..] => return utf16(false),
@@ -64,7 +64,7 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
         None if bytes.is_ascii() => Ok(with_utf8_declaration(&String::from_utf8_lossy(bytes))),
         None => {
             let message = format!(
-                "the encoding {:?} is not known here: save it as UTF-8",
+                "unsupported encoding {:?}; save the file as UTF-8",
                 declared.unwrap_or_default()
             );
             Err(Diagnostic { line: 1, column: 1, message })
@@ -77,20 +77,20 @@ fn utf8(bytes: &[u8], declared: bool) -> Result<String, Diagnostic> {
         let (before, rest) = bytes.split_at(e.valid_up_to());
         let before = String::from_utf8_lossy(before);
         let byte = rest.first().copied().unwrap_or_default();
-        let but = if declared { ", as its first line says it is" } else { "" };
+        let remark = if declared { ", although the first line declares that encoding" } else { "" };
         let message = format!(
-            "the byte 0x{byte:02x} ({} in ISO-8859-1) is no UTF-8{but}: save the file as UTF-8, or begin it with <?xml version=\"1.0\" \
-             encoding=\"ISO-8859-1\"?>",
+            "byte 0x{byte:02x} ({} in ISO-8859-1) is not valid UTF-8{remark}; save the file as UTF-8, or begin it with <?xml \
+             version=\"1.0\" encoding=\"ISO-8859-1\"?>",
             char::from(byte)
         );
         Diagnostic::at(&before, before.len(), message)
     })
 }
 
-fn decode_utf16_text(bytes: &[u8], big: bool) -> Result<String, Diagnostic> {
+fn decode_utf16_text(bytes: &[u8], is_big_endian: bool) -> Result<String, Diagnostic> {
     let unit = |pair: &[u8]| {
         let pair = [pair.first().copied().unwrap_or_default(), pair.get(1).copied().unwrap_or_default()];
-        if big { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
+        if is_big_endian { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
     };
     let mut text = String::new();
     for letter in char::decode_utf16(bytes.chunks(2).map(unit)) {
@@ -98,7 +98,7 @@ fn decode_utf16_text(bytes: &[u8], big: bool) -> Result<String, Diagnostic> {
             return Err(Diagnostic::at(
                 &text,
                 text.len(),
-                "this is no UTF-16: save the file as UTF-8".into(),
+                "invalid UTF-16; save the file as UTF-8".into(),
             ));
         };
         text.push(letter);
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn files_are_decoded_with_declared_encoding() {
-        let right = file(" encoding=\"UTF-8\"", "Süd €");
+        let expected = file(" encoding=\"UTF-8\"", "Süd €");
         let bytes = |name: &str, euro: u8| {
             let text = file(&format!(" encoding=\"{name}\""), "S#d $");
             text.bytes()
@@ -155,19 +155,19 @@ mod tests {
                 })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(text(&bytes("ISO-8859-15", 0xa4)), Ok(right.clone()));
-        assert_eq!(text(&bytes("windows-1252", 0x80)), Ok(right.clone()));
-        assert_eq!(text(&bytes("iso-8859-1", b'e')), Ok(right.replace('€', "e")));
-        assert_eq!(text(right.as_bytes()), Ok(right.clone()));
-        for big in [true, false] {
-            let unit = |u: u16| if big { u.to_be_bytes() } else { u.to_le_bytes() };
-            let wide = format!("\u{feff}{}", right.replace("UTF-8", "UTF-16"));
-            assert_eq!(text(&wide.encode_utf16().flat_map(unit).collect::<Vec<_>>()), Ok(right.clone()));
+        assert_eq!(text(&bytes("ISO-8859-15", 0xa4)), Ok(expected.clone()));
+        assert_eq!(text(&bytes("windows-1252", 0x80)), Ok(expected.clone()));
+        assert_eq!(text(&bytes("iso-8859-1", b'e')), Ok(expected.replace('€', "e")));
+        assert_eq!(text(expected.as_bytes()), Ok(expected.clone()));
+        for is_big_endian in [true, false] {
+            let unit = |u: u16| if is_big_endian { u.to_be_bytes() } else { u.to_le_bytes() };
+            let wide = format!("\u{feff}{}", expected.replace("UTF-8", "UTF-16"));
+            assert_eq!(text(&wide.encode_utf16().flat_map(unit).collect::<Vec<_>>()), Ok(expected.clone()));
         }
         let plain = file("", "plain");
         assert_eq!(text(plain.as_bytes()), Ok(plain));
         assert_eq!(text(file(" encoding='ebcdic'", "x").as_bytes()), Ok(file(" encoding='UTF-8'", "x")));
-        let marked = format!("\u{feff}{right}");
+        let marked = format!("\u{feff}{expected}");
         assert_eq!(text(marked.as_bytes()), Ok(marked));
     }
 
@@ -176,14 +176,14 @@ mod tests {
         let latin1 = |encoding| -> Vec<u8> {
             file(encoding, "S#d").bytes().map(|b| if b == b'#' { 0xfc } else { b }).collect()
         };
-        let said = text(&latin1("")).unwrap_err();
-        assert_eq!((said.line, said.column), (3, 7), "{said}");
-        assert!(said.message.starts_with("the byte 0xfc (ü in ISO-8859-1) is no UTF-8: save"), "{said}");
-        let said = text(&latin1(" encoding=\"utf-8\"")).unwrap_err();
-        assert!(said.message.contains("is no UTF-8, as its first line says it is: save"), "{said}");
-        let said = text(&latin1(" encoding=\"koi8-r\"")).unwrap_err();
+        let error = text(&latin1("")).unwrap_err();
+        assert_eq!((error.line, error.column), (3, 7), "{error}");
+        assert!(error.message.starts_with("the byte 0xfc (ü in ISO-8859-1) is no UTF-8: save"), "{error}");
+        let error = text(&latin1(" encoding=\"utf-8\"")).unwrap_err();
+        assert!(error.message.contains("is no UTF-8, as its first line says it is: save"), "{error}");
+        let error = text(&latin1(" encoding=\"koi8-r\"")).unwrap_err();
         assert_eq!(
-            (said.line, said.message.as_str()),
+            (error.line, error.message.as_str()),
             (1, "the encoding \"koi8-r\" is not known here: save it as UTF-8")
         );
         assert!(text(&[0xff, 0xfe, 0, 0xd8, 0, 0xd8]).is_err());

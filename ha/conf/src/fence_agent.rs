@@ -56,17 +56,17 @@ impl std::fmt::Display for FenceAction {
 
 /// The error for an unknown action name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no action; off, on, reboot, status, monitor, list, metadata and validate-all are")]
+#[error("unknown action {0:?}: expected off, on, reboot, status, monitor, list, metadata or validate-all")]
 pub struct UnknownAction(pub String);
 
 impl FromStr for FenceAction {
     type Err = UnknownAction;
 
     /// Ignores case, as fence agents do.
-    fn from_str(word: &str) -> Result<Self, UnknownAction> {
+    fn from_str(text: &str) -> Result<Self, UnknownAction> {
         let action =
-            Self::ALL.iter().find(|(_, name)| name.eq_ignore_ascii_case(word)).map(|(action, _)| *action);
-        action.ok_or_else(|| UnknownAction(word.chars().take(40).collect()))
+            Self::ALL.iter().find(|(_, name)| name.eq_ignore_ascii_case(text)).map(|(action, _)| *action);
+        action.ok_or_else(|| UnknownAction(text.chars().take(40).collect()))
     }
 }
 
@@ -74,13 +74,13 @@ impl FromStr for FenceAction {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AgentInputError {
     /// The name is not a valid cluster.conf attribute name.
-    #[error("{0:?} is no name of a parameter")]
+    #[error("invalid parameter name {0:?}")]
     Name(String),
     /// The value of this parameter contains a newline or another control character.
-    #[error("the value of {0} has line ends or control characters in it")]
+    #[error("the value of {0} contains line breaks or control characters")]
     Value(String),
     /// The input exceeds the size limit.
-    #[error("there are more than {INPUT_BYTES_MAX} bytes of parameters")]
+    #[error("the parameters exceed {INPUT_BYTES_MAX} bytes")]
     Long,
 }
 
@@ -137,16 +137,16 @@ pub fn outcome(action: FenceAction, code: Option<i32>) -> FenceOutcome {
 /// Sanitizes an agent's output or other untrusted text: joins it into one line and removes terminal control sequences.
 pub fn plain(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut letters = text.trim().chars().peekable();
-    while let Some(c) = letters.next() {
+    let mut chars = text.trim().chars().peekable();
+    while let Some(c) = chars.next() {
         match c {
             '\n' if out.ends_with("; ") || out.is_empty() => {}
             '\n' => out.push_str("; "),
             '\t' => out.push(' '),
             // Skip a control sequence, such as a colour code, up to and including its final byte (ECMA-48 5.4).
-            '\u{1b}' if letters.next_if_eq(&'[').is_some() => {
-                while letters.next_if(|c| (' '..='?').contains(c)).is_some() {}
-                letters.next_if(|c| ('@'..='~').contains(c));
+            '\u{1b}' if chars.next_if_eq(&'[').is_some() => {
+                while chars.next_if(|c| (' '..='?').contains(c)).is_some() {}
+                chars.next_if(|c| ('@'..='~').contains(c));
             }
             // Drop the characters that change the text direction.
             '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {}
@@ -215,7 +215,7 @@ impl FenceAgentMetadata {
             return Err(Diagnostic::at(
                 text,
                 at,
-                "this is not about an agent: resource-agent is right".into(),
+                "invalid agent metadata: expected the root element resource-agent".into(),
             ));
         }
         let list = |section, item| named(root, section).flat_map(move |s| named(s, item));
@@ -251,11 +251,11 @@ impl FenceAgentMetadata {
 
     /// Returns the required parameters that `given` lacks.
     pub fn missing<'a>(&'a self, given: &Parameters) -> Vec<&'a str> {
-        let told = |p: &FenceAgentParameter| {
+        let is_satisfied = |p: &FenceAgentParameter| {
             let old = p.obsoletes.as_ref().is_some_and(|old| given.contains_key(old));
             p.name == "action" || p.deprecated || p.default.is_some() || given.contains_key(&p.name) || old
         };
-        self.parameters.iter().filter(|p| p.required && !told(p)).map(|p| p.name.as_str()).collect()
+        self.parameters.iter().filter(|p| p.required && !is_satisfied(p)).map(|p| p.name.as_str()).collect()
     }
 }
 

@@ -28,54 +28,54 @@ pub enum AgentProbe {
 }
 
 /// Checks a node's fence methods and unfence devices.
-pub(crate) fn node(found: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
+pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
     let mut names = BTreeSet::new();
     let methods = named(xml, "fence").flat_map(|f| named(f, "method"));
     for (method, read) in methods.zip(&node.methods) {
         let name = method.attribute("name").unwrap_or_default();
         if !names.insert(name) {
-            found.problem(place(method, "name"), format!("a second method {} of this node", shown(name)));
+            diagnostics.problem(place(method, "name"), format!("duplicate method {} for this node", shown(name)));
         }
         let devices: Vec<Xml> = named(method, "device").collect();
         if devices.is_empty() {
-            found.warn(start(method), "a method without a device never fences");
+            diagnostics.warn(start(method), "a method without a device can never fence");
         } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| harmless(&a))) {
-            found.problem(start(method), "nothing in this method switches the node off");
+            diagnostics.problem(start(method), "no action in this method turns the node off");
         }
-        devices.iter().zip(&read.devices).for_each(|(xml, read)| device(found, *xml, read, conf));
+        devices.iter().zip(&read.devices).for_each(|(xml, read)| device(diagnostics, *xml, read, conf));
     }
-    let letting_in = named(xml, "unfence").flat_map(|u| named(u, "device"));
-    letting_in.zip(&node.unfence).for_each(|(xml, read)| device(found, xml, read, conf));
+    let unfence_devices = named(xml, "unfence").flat_map(|u| named(u, "device"));
+    unfence_devices.zip(&node.unfence).for_each(|(xml, read)| device(diagnostics, xml, read, conf));
     for device in node.methods.iter().flat_map(|method| &method.devices) {
-        if let Err(why) = conf.check_key(node, device) {
-            found.warn(start(xml), format!("this never fences: {why}"));
+        if let Err(error) = conf.check_key(node, device) {
+            diagnostics.warn(start(xml), format!("this device can never fence: {error}"));
         }
     }
-    warn_missing_unfence(found, xml, node, |d| {
+    warn_missing_unfence(diagnostics, xml, node, |d| {
         let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
         (cuts_off(&agent) && agent != STORAGE_AGENT).then_some(agent)
     });
 }
 
-/// Warns about devices that cut the node off but are missing from its `<unfence>` section. `cuts` returns the agent's name for a
+/// Warns about devices that cut the node off but are missing from its `<unfence>` section. `fabric_agent` returns the agent's name for a
 /// device that cuts nodes off.
 fn warn_missing_unfence(
-    found: &mut Diagnostics,
+    diagnostics: &mut Diagnostics,
     xml: Xml,
     node: &ClusterNode,
-    cuts: impl Fn(&MethodDevice) -> Option<String>,
+    fabric_agent: impl Fn(&MethodDevice) -> Option<String>,
 ) {
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for device in node.methods.iter().flat_map(|m| &m.devices) {
-        let lets_in = node.unfence.iter().any(|d| d.name == device.name);
-        let Some(agent) = cuts(device).filter(|_| !lets_in && told.insert(&device.name)) else { continue };
-        let then = match agent.as_str() {
-            SCSI_AGENT => "it never registers, and cannot write to the disks",
-            _ => "once it was fenced, it stays cut off",
+        let has_unfence = node.unfence.iter().any(|d| d.name == device.name);
+        let Some(agent) = fabric_agent(device).filter(|_| !has_unfence && reported.insert(&device.name)) else { continue };
+        let consequence = match agent.as_str() {
+            SCSI_AGENT => "the node never registers, and cannot write to the disks",
+            _ => "once the node is fenced, it stays cut off",
         };
         let message =
-            format!("{} is fenced by {agent}, and has no <unfence> with that device: {then}", node.name);
-        found.warn(start(xml), message);
+            format!("{} is fenced by {agent}, but has no <unfence> entry for that device: {consequence}", node.name);
+        diagnostics.warn(start(xml), message);
     }
 }
 
@@ -94,26 +94,26 @@ fn harmless(action: &str) -> bool {
     )
 }
 
-fn device(found: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: &ClusterConf) {
+fn device(diagnostics: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: &ClusterConf) {
     if conf.devices.contains_key(&device.name) {
-        if let Err(why) = conf.request(device) {
-            found.warn(start(xml), format!("this never fences: {why}"));
+        if let Err(error) = conf.request(device) {
+            diagnostics.warn(start(xml), format!("this device can never fence: {error}"));
         }
     } else if let Some(name) = xml.attribute("name") {
-        let hint = found.hint(name, conf.devices.keys().map(String::as_str));
-        found.problem(place(xml, "name"), format!("there is no fencedevice {}{hint}", shown(name)));
+        let hint = diagnostics.hint(name, conf.devices.keys().map(String::as_str));
+        diagnostics.problem(place(xml, "name"), format!("unknown fencedevice {}{hint}", shown(name)));
     }
 }
 
 /// Reports fence devices that no node uses.
-pub(crate) fn unused(found: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+pub(crate) fn unused(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let of_methods =
         conf.nodes.iter().flat_map(|n| n.methods.iter().flat_map(|m| &m.devices).chain(&n.unfence));
     let used: BTreeSet<&str> = of_methods.map(|d| d.name.as_str()).collect();
     for device in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
         let name = device.attribute("name").unwrap_or_default();
         if !used.contains(name) {
-            found.note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
+            diagnostics.note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
         }
     }
 }
@@ -121,29 +121,29 @@ pub(crate) fn unused(found: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
 impl ClusterConf {
     /// Whether this method fences without an operator's confirmation.
     pub fn is_automatic(&self, method: &crate::Method) -> bool {
-        let person = |d| self.parameters(d).is_ok_and(|p| agent_name(&p) == MANUAL_AGENT);
-        !method.devices.is_empty() && !method.devices.iter().any(person)
+        let is_manual = |d| self.parameters(d).is_ok_and(|p| agent_name(&p) == MANUAL_AGENT);
+        !method.devices.is_empty() && !method.devices.iter().any(is_manual)
     }
 }
 
 /// Warns about nodes that can only be fenced manually.
-pub(crate) fn lost(found: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
-    let by_hand = conf.nodes.iter().filter(|n| !n.methods.iter().any(|m| conf.is_automatic(m)));
-    let names: Vec<&str> = by_hand.map(|n| n.name.as_str()).collect();
+pub(crate) fn lost(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
+    let manual_only = conf.nodes.iter().filter(|n| !n.methods.iter().any(|m| conf.is_automatic(m)));
+    let names: Vec<&str> = manual_only.map(|n| n.name.as_str()).collect();
     if !names.is_empty() && conf.nodes.len() > 1 {
         let message = format!(
-            "no device fences {}: when such a node is lost, the cluster waits until a person says that it is off (fence_ack_manual)",
+            "no device fences {}: if such a node fails, the cluster waits until an operator confirms with fence_ack_manual that it is off",
             names.join(", ")
         );
-        found.warn(start(section), message);
+        diagnostics.warn(start(section), message);
     }
 }
 
-/// Checks the fence parameters in `text` against the agents' metadata, and reports unknown and missing ones. Calls `know` once
+/// Checks the fence parameters in `text` against the agents' metadata, and reports unknown and missing ones. Calls `probe_agent` once
 /// for each fence device.
-pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
+pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
     let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
-    let (conf, root, mut found) = (reading.conf, document.root_element(), Diagnostics::default());
+    let (conf, root, mut diagnostics) = (reading.conf, document.root_element(), Diagnostics::default());
     let mut devices: BTreeMap<String, AgentProbe> = BTreeMap::new();
     for xml in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
         let device = MethodDevice {
@@ -152,17 +152,17 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe)
         };
         // Any error here has already been reported.
         let Ok(parameters) = conf.parameters(&device) else { continue };
-        match devices.entry(device.name).or_insert_with(|| know(&parameters)) {
-            AgentProbe::Missing(why) => {
-                found.warn(place(xml, "agent"), format!("this device never fences: {why}"));
+        match devices.entry(device.name).or_insert_with(|| probe_agent(&parameters)) {
+            AgentProbe::Missing(error) => {
+                diagnostics.warn(place(xml, "agent"), format!("this device can never fence: {error}"));
             }
-            AgentProbe::Told(metadata) => strangers(&mut found, xml, agent_name(&parameters), metadata),
+            AgentProbe::Told(metadata) => strangers(&mut diagnostics, xml, agent_name(&parameters), metadata),
             AgentProbe::Silent => {}
         }
     }
     let nodes = named(root, "clusternodes").flat_map(|s| named(s, "clusternode"));
     for (xml, node) in nodes.zip(&conf.nodes) {
-        warn_missing_unfence(&mut found, xml, node, |device| {
+        warn_missing_unfence(&mut diagnostics, xml, node, |device| {
             let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { return None };
             let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
             // Agents that are recognized by name have already been reported.
@@ -170,27 +170,27 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe)
         });
         let methods = named(xml, "fence").flat_map(|f| named(f, "method")).flat_map(|m| named(m, "device"));
         let all = methods.zip(node.methods.iter().flat_map(|m| &m.devices));
-        let letting_in = named(xml, "unfence").flat_map(|u| named(u, "device")).zip(&node.unfence);
-        for (xml, device) in all.chain(letting_in) {
+        let unfence_devices = named(xml, "unfence").flat_map(|u| named(u, "device")).zip(&node.unfence);
+        for (xml, device) in all.chain(unfence_devices) {
             let Ok(parameters) = conf.parameters(device) else { continue };
             let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { continue };
-            strangers(&mut found, xml, agent_name(&parameters), metadata);
+            strangers(&mut diagnostics, xml, agent_name(&parameters), metadata);
             let missing = metadata.missing(&parameters);
             if !missing.is_empty() {
                 let message =
-                    format!("{} needs {} for {}", agent_name(&parameters), missing.join(" and "), node.name);
-                found.warn(start(xml), message);
+                    format!("{} requires {} for {}", agent_name(&parameters), missing.join(" and "), node.name);
+                diagnostics.warn(start(xml), message);
             }
         }
     }
-    found.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
+    diagnostics.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
 /// Returns a note for each fence device that will leave a fenced node off, because neither its agent nor `text` says whether it controls
-/// power. Calls `know` only for devices whose kind is not declared.
-pub fn unknown_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
+/// power. Calls `probe_agent` only for devices whose kind is not declared.
+pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
     let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
-    let (conf, mut found) = (reading.conf, Diagnostics::default());
+    let (conf, mut diagnostics) = (reading.conf, Diagnostics::default());
     for xml in named(document.root_element(), "fencedevices").flat_map(|s| named(s, "fencedevice")) {
         let name = xml.attribute("name").unwrap_or_default();
         let nodes = conf.nodes.iter().filter(|node| conf.declared_kind(node, name).is_none());
@@ -204,32 +204,32 @@ pub fn unknown_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProb
             AgentProbe::Silent => true,
             AgentProbe::Missing(_) => false,
         };
-        if !cuts_off(agent) && agent != MANUAL_AGENT && is_unknown(know(&request.parameters)) {
+        if !cuts_off(agent) && agent != MANUAL_AGENT && is_unknown(probe_agent(&request.parameters)) {
             let message = format!(
                 "{agent} has no metadata that lists its actions, so a node that it fences is not turned on again; set action=\"reboot\" if it controls \
                  power, or add an <unfence> entry to each node if it does not"
             );
-            found.note(place(xml, "agent"), message);
+            diagnostics.note(place(xml, "agent"), message);
         }
     }
-    found.finish(text).map_or_else(|problems| problems, |(notes, _)| notes)
+    diagnostics.finish(text).map_or_else(|problems| problems, |(notes, _)| notes)
 }
 
 /// Warns about attributes of an element that its agent does not accept.
-fn strangers(found: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
+fn strangers(diagnostics: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
     // The fence agent library accepts both `-` and `_`.
     let same = |p: &FenceAgentParameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
-    let knows = |name: &str| agent.parameters.iter().any(|p| same(p, name));
-    for a in xml.attributes().filter(|a| !GENERIC_ATTRIBUTES.contains(&a.name()) && !knows(a.name())) {
-        let today = LEGACY_PARAMETER_NAMES
+    let accepts = |name: &str| agent.parameters.iter().any(|p| same(p, name));
+    for a in xml.attributes().filter(|a| !GENERIC_ATTRIBUTES.contains(&a.name()) && !accepts(a.name())) {
+        let current_name = LEGACY_PARAMETER_NAMES
             .iter()
-            .find(|(old, new)| *old == a.name() && knows(new))
+            .find(|(old, new)| *old == a.name() && accepts(new))
             .map(|(_, new)| new);
-        let hint = match today {
-            Some(new) => format!("; today it is {new}"),
-            None => found.hint(a.name(), agent.parameters.iter().map(|p| p.name.as_str())),
+        let hint = match current_name {
+            Some(new) => format!("; it is now called {new}"),
+            None => diagnostics.hint(a.name(), agent.parameters.iter().map(|p| p.name.as_str())),
         };
-        found.warn(a.range().start, format!("{name} does not know {}{hint}", shown(a.name())));
+        diagnostics.warn(a.range().start, format!("{name} has no parameter {}{hint}", shown(a.name())));
     }
 }
 

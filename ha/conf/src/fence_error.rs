@@ -12,13 +12,13 @@ pub enum FenceDeviceError {
     #[error("fence device {0:?} has no agent")]
     NoAgent(String),
     /// This agent is neither a plain name nor an absolute path.
-    #[error("agent {}: a name such as fence_apc, or a whole path is right", shown(.0))]
+    #[error("invalid agent {}: expected a name such as fence_apc, or an absolute path", shown(.0))]
     InvalidAgent(String),
     /// This fabric device is configured to reboot.
-    #[error("{0} cuts off from storage and has no reboot: use off")]
+    #[error("{0} cuts off storage access and cannot reboot a node; use the action off")]
     FabricReboot(String),
     /// The action is unknown.
-    #[error("action {} of {device}: off, on or reboot it is", shown(.action))]
+    #[error("invalid action {} for {device}: expected off, on or reboot", shown(.action))]
     InvalidAction {
         /// The device's name.
         device: String,
@@ -26,7 +26,7 @@ pub enum FenceDeviceError {
         action: String,
     },
     /// The delay is not a number of seconds.
-    #[error("delay {} of {device}: seconds", shown(.delay))]
+    #[error("invalid delay {} for {device}: expected a number of seconds", shown(.delay))]
     InvalidDelay {
         /// The device's name.
         device: String,
@@ -35,7 +35,7 @@ pub enum FenceDeviceError {
     },
     /// The device removes a key that the node does not register.
     #[error(
-        "{node} is fenced by another key of {device} than <unfence> registers; set the same `key` in both, or in neither"
+        "{device} fences {node} with a different key than <unfence> registers; set the same `key` in both, or in neither"
     )]
     KeyMismatch {
         /// The device's name.
@@ -44,7 +44,7 @@ pub enum FenceDeviceError {
         node: String,
     },
     /// Two nodes register the same key.
-    #[error("{node} and {other} have the same key of {device}; give each node its own `key`, or none")]
+    #[error("{node} and {other} have the same key for {device}; give each node its own `key`, or none")]
     SharedKey {
         /// The device's name.
         device: String,

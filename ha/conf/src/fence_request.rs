@@ -111,8 +111,8 @@ pub fn cuts_off(agent: &str) -> bool {
 
 /// Whether `agent` is a standard path, as in an RHCS file, of an agent that is built into the daemon.
 fn is_built_in(agent: &str) -> bool {
-    let Some((folder, name)) = agent.rsplit_once('/') else { return false };
-    AGENT_DIRS.contains(&folder) && BUILT_IN.iter().any(|built_in| built_in.name == name)
+    let Some((dir, name)) = agent.rsplit_once('/') else { return false };
+    AGENT_DIRS.contains(&dir) && BUILT_IN.iter().any(|built_in| built_in.name == name)
 }
 
 fn seconds(text: &str) -> Option<u32> {

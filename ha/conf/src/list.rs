@@ -60,9 +60,9 @@ pub fn list_fences(text: &str, verbose: bool) -> Result<String, EditError> {
     Ok(out)
 }
 
-/// Formats all attributes except `name` and those in `told` as one line. Returns an empty string if there are none.
-fn properties(node: Node, prefix: &str, told: &[&str]) -> String {
-    let rest = node.attributes().filter(|a| a.name() != "name" && !told.contains(&a.name()));
+/// Formats all attributes except `name` and those in `excluded` as one line. Returns an empty string if there are none.
+fn properties(node: Node, prefix: &str, excluded: &[&str]) -> String {
+    let rest = node.attributes().filter(|a| a.name() != "name" && !excluded.contains(&a.name()));
     let all: String = rest.map(|a| format!(" {}={}", a.name(), a.value())).collect();
     if all.is_empty() { all } else { format!("{prefix}{all}\n") }
 }

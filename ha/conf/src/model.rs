@@ -118,10 +118,11 @@ impl Timers {
 
     /// Returns a message if `keepalive` exceeds that longest interval.
     pub fn rare(&self) -> Option<String> {
-        let (dead, most) = (self.dead_after(), self.keepalive_max());
-        let keepalive = self.keepalive.filter(|&keepalive| keepalive > most)?;
+        let (dead, max_interval) = (self.dead_after(), self.keepalive_max());
+        let keepalive = self.keepalive.filter(|&keepalive| keepalive > max_interval)?;
         Some(format!(
-            "keepalive is {keepalive} ms, and a node is dead after {dead} ms: signs of life come every {most} ms, so that some may be lost"
+            "keepalive is {keepalive} ms, but a node is declared dead after {dead} ms; heartbeats are sent every {max_interval} ms instead, to \
+             tolerate the loss of some"
         ))
     }
 }
@@ -262,17 +263,17 @@ pub struct Heuristic {
 }
 
 impl Heuristic {
-    /// Returns the default `interval` and `tko`: as many attempts as fit in `patience`, the number of seconds for which the
+    /// Returns the default `interval` and `tko`: as many attempts as fit in `tolerance_s`, the number of seconds for which the
     /// quorum disk tolerates a node that does not write (qdisk(5), 3.2).
-    pub(crate) fn timed(patience: u32) -> (u32, u32) {
-        let interval = match patience {
+    pub(crate) fn timed(tolerance_s: u32) -> (u32, u32) {
+        let interval = match tolerance_s {
             0..=4 => 1,
             5..=22 => 2,
             23..=39 => 3,
             40..=50 => 4,
             _ => 5,
         };
-        (interval, (patience / interval).clamp(1, INTERVALS_MAX))
+        (interval, (tolerance_s / interval).clamp(1, INTERVALS_MAX))
     }
 }
 
@@ -316,11 +317,11 @@ impl ClusterConf {
     /// Looks up a node by host name. The domain may be omitted if the result is unambiguous.
     pub fn node_of_host(&self, host: &str) -> Option<&ClusterNode> {
         self.node_named(host).or_else(|| {
-            let mut found = self.nodes.iter().filter(|node| {
+            let mut matching = self.nodes.iter().filter(|node| {
                 is_same_host(&node.name, host)
                     || node.alternatives.iter().any(|name| is_same_host(name, host))
             });
-            found.next().filter(|_| found.next().is_none())
+            matching.next().filter(|_| matching.next().is_none())
         })
     }
 
@@ -338,9 +339,9 @@ impl ClusterConf {
 
     /// Returns cman's cluster ID: the configured one, or else a hash of the name.
     pub fn cluster_id(&self) -> u16 {
-        let from_tgtadm_name =
+        let hash_name =
             |name: &str| name.bytes().fold(0u32, |v, c| (v << 1).wrapping_add(u32::from(c))) as u16;
-        self.cman.cluster_id.unwrap_or_else(|| from_tgtadm_name(&self.name))
+        self.cman.cluster_id.unwrap_or_else(|| hash_name(&self.name))
     }
 
     /// The multicast address that cman would use, as its tools show it.

@@ -39,45 +39,45 @@ pub fn parse(text: &str) -> Result<ClusterConf, Vec<Diagnostic>> {
 pub fn read(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
     let document = open(text).map_err(|p| vec![p])?;
     let root = document.root_element();
-    let mut found = Diagnostics::default();
+    let mut diagnostics = Diagnostics::default();
     if root.tag_name().name() != CLUSTER.name {
-        let message = format!("the outermost element is {}; cluster is right", shown(root.tag_name().name()));
+        let message = format!("the root element is {}; expected cluster", shown(root.tag_name().name()));
         return Err(vec![Diagnostic::at(text, start(root), message)]);
     }
-    check(&mut found, root, &CLUSTER);
-    let conf = cluster(&mut found, root, text);
-    validate::check(&mut found, root, &conf);
-    found.finish(text).map(|(notes, warnings)| ParsedConf { conf, notes, warnings })
+    check(&mut diagnostics, root, &CLUSTER);
+    let conf = cluster(&mut diagnostics, root, text);
+    validate::check(&mut diagnostics, root, &conf);
+    diagnostics.finish(text).map(|(notes, warnings)| ParsedConf { conf, notes, warnings })
 }
 
 /// Checks all element and attribute names in `node` against the schema. Recurses no deeper than the schema.
-fn check(found: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
-    let here = schema.name;
+fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
+    let element_name = schema.name;
     if matches!(schema.rule, ElementRule::Foreign | ElementRule::Unused(_)) {
         return;
     }
     if let Some(namespace) = node.namespaces().next() {
         let name = namespace.name().unwrap_or("xmlns");
-        found.problem(start(node), format!("the namespace {} has no place outside of rm", shown(name)));
+        diagnostics.problem(start(node), format!("namespace {} is not allowed outside rm", shown(name)));
     }
     for a in node.attributes() {
         let at = a.range().start;
         if a.namespace().is_some() {
-            found.problem(at, format!("{} has a prefix, and none is known here", shown(a.name())));
+            diagnostics.problem(at, format!("attribute {} has an unknown namespace prefix", shown(a.name())));
             continue;
         }
         if schema.read.contains(&a.name()) || schema.rule == ElementRule::Agent {
             continue;
         }
-        if let Some((why, _)) = schema.unused.iter().find(|(_, names)| names.contains(&a.name())) {
-            found.note(at, format!("{} has no effect: {why}", a.name()));
+        if let Some((reason, _)) = schema.unused.iter().find(|(_, names)| names.contains(&a.name())) {
+            diagnostics.note(at, format!("{} has no effect: {reason}", a.name()));
             continue;
         }
         let known = schema.read.iter().chain(schema.unused.iter().flat_map(|(_, names)| names.iter()));
-        let hint = found.hint(a.name(), known.copied());
+        let hint = diagnostics.hint(a.name(), known.copied());
         match schema.others.filter(|_| hint.is_empty()) {
-            Some(why) => found.note(at, format!("{} has no effect: {why}", a.name())),
-            None => found.problem(at, format!("{here} has no {}{hint}", shown(a.name()))),
+            Some(reason) => diagnostics.note(at, format!("{} has no effect: {reason}", a.name())),
+            None => diagnostics.problem(at, format!("{element_name} has no attribute {}{hint}", shown(a.name()))),
         }
     }
     // Detects duplicate elements, and duplicate attributes of elements that may be repeated.
@@ -85,9 +85,9 @@ fn check(found: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     for child in node.children() {
         let text = child.is_text().then(|| child.text()).flatten().map_or("", str::trim);
         if !text.is_empty() {
-            found.problem(
+            diagnostics.problem(
                 start(child),
-                format!("{} stands in {here} as text, and says nothing there", shown(text)),
+                format!("unexpected text {} in {element_name}", shown(text)),
             );
         }
         if !child.is_element() {
@@ -95,74 +95,74 @@ fn check(found: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         }
         let name = child.tag_name().name();
         let Some(inner) = schema.children.iter().find(|c| c.name == name) else {
-            let hint = found.hint(name, schema.children.iter().map(|c| c.name));
-            found.problem(start(child), format!("there is no {} in {here}{hint}", shown(name)));
+            let hint = diagnostics.hint(name, schema.children.iter().map(|c| c.name));
+            diagnostics.problem(start(child), format!("unknown element {} in {element_name}{hint}", shown(name)));
             continue;
         };
         match inner.rule {
             ElementRule::Once | ElementRule::Foreign if !seen.insert((inner.name, "")) => {
-                found.problem(start(child), format!("a second {name}: everything belongs into the first"));
+                diagnostics.problem(start(child), format!("duplicate {name} element; merge it into the first one"));
             }
             ElementRule::Parts => {
                 for a in child.attributes().filter(|a| !seen.insert((inner.name, a.name()))) {
-                    let message = format!("a second {}: another {name} says it already", a.name());
-                    found.problem(a.range().start, message);
+                    let message = format!("duplicate attribute {}: another {name} element already sets it", a.name());
+                    diagnostics.problem(a.range().start, message);
                 }
             }
-            ElementRule::Unused(why) => found.note(start(child), format!("{name} has no effect: {why}")),
+            ElementRule::Unused(reason) => diagnostics.note(start(child), format!("{name} has no effect: {reason}")),
             _ => {}
         }
-        check(found, child, inner);
+        check(diagnostics, child, inner);
     }
 }
 
-fn cluster(found: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf {
+fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf {
     let section = |name| named(root, name).next();
     let mut conf = ClusterConf {
-        name: found.required(root, "name").unwrap_or_default().to_owned(),
-        version: found.number(root, "config_version", 1..=NUMBER_MAX).unwrap_or_default().into(),
+        name: diagnostics.required(root, "name").unwrap_or_default().to_owned(),
+        version: diagnostics.number(root, "config_version", 1..=NUMBER_MAX).unwrap_or_default().into(),
         ..ClusterConf::default()
     };
     if root.attribute("config_version").is_none() {
-        found.problem(start(root), "cluster needs config_version=\"1\", and a greater one with each change");
+        diagnostics.problem(start(root), "cluster requires config_version=\"1\"; increase it with each change");
     }
-    conf.cman = cman(found, root);
+    conf.cman = cman(diagnostics, root);
     let multicast = named(root, "cman").find_map(|c| named(c, "multicast").next());
-    conf.multicast = multicast.and_then(|m| found.optional(m, "addr")).map(str::to_owned);
-    conf.timers = timers(found, root);
-    conf.fence_daemon = fence_daemon(found, root);
+    conf.multicast = multicast.and_then(|m| diagnostics.optional(m, "addr")).map(str::to_owned);
+    conf.timers = timers(diagnostics, root);
+    conf.fence_daemon = fence_daemon(diagnostics, root);
     for node in section("clusternodes").into_iter().flat_map(|s| named(s, "clusternode")) {
-        conf.nodes.push(cluster_node(found, node));
+        conf.nodes.push(cluster_node(diagnostics, node));
     }
     for device in section("fencedevices").into_iter().flat_map(|s| named(s, "fencedevice")) {
-        found.required(device, "agent");
-        let read = fence_device(found, device);
+        diagnostics.required(device, "agent");
+        let read = fence_device(diagnostics, device);
         if conf.devices.insert(read.name.clone(), read.parameters).is_some() && !read.name.is_empty() {
-            found.problem(place(device, "name"), format!("a second fencedevice {}", shown(&read.name)));
+            diagnostics.problem(place(device, "name"), format!("duplicate fencedevice {}", shown(&read.name)));
         }
     }
     if let Some(disk) = section("quorumd") {
         let nodes = conf.nodes.len();
-        conf.quorumd = Some(quorumd(found, disk, conf.timers.token.unwrap_or(TOKEN_DEFAULT_MS), nodes));
+        conf.quorumd = Some(quorumd(diagnostics, disk, conf.timers.token.unwrap_or(TOKEN_DEFAULT_MS), nodes));
     }
     conf.rm = section("rm").and_then(|rm| text.get(rm.range())).map(str::to_owned);
     conf
 }
 
-fn cman(found: &mut Diagnostics, root: Xml) -> Cman {
+fn cman(diagnostics: &mut Diagnostics, root: Xml) -> Cman {
     let of = |name| part(root, "cman", name);
     if let Some((cman, which)) =
         of("auto_tie_breaker_node").map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
         && which != "lowest"
     {
-        let message = format!("auto_tie_breaker_node is {}; only lowest is there", shown(which));
-        found.problem(place(cman, "auto_tie_breaker_node"), message);
+        let message = format!("auto_tie_breaker_node is {}; only lowest is supported", shown(which));
+        diagnostics.problem(place(cman, "auto_tie_breaker_node"), message);
     }
-    let mut number = |name, most| of(name).and_then(|c| found.number(c, name, 1..=most));
+    let mut number = |name, max| of(name).and_then(|c| diagnostics.number(c, name, 1..=max));
     let (port, id) = (number("port", u16::MAX.into()), number("cluster_id", u16::MAX.into()));
     let expected_votes = number("expected_votes", NUMBER_MAX);
     let last_man_standing_window = number("last_man_standing_window", NUMBER_MAX);
-    let mut flag = |name| of(name).and_then(|c| found.flag(c, name));
+    let mut flag = |name| of(name).and_then(|c| diagnostics.flag(c, name));
     Cman {
         expected_votes,
         two_node: flag("two_node").unwrap_or_default(),
@@ -176,11 +176,11 @@ fn cman(found: &mut Diagnostics, root: Xml) -> Cman {
     }
 }
 
-fn timers(found: &mut Diagnostics, root: Xml) -> Timers {
-    let mut ms = |name| part(root, "totem", name).and_then(|t| found.number(t, name, 1..=NUMBER_MAX));
+fn timers(diagnostics: &mut Diagnostics, root: Xml) -> Timers {
+    let mut ms = |name| part(root, "totem", name).and_then(|t| diagnostics.number(t, name, 1..=NUMBER_MAX));
     let (token, consensus, join) = (ms("token"), ms("consensus"), ms("join"));
     let heartbeat = named(root, "heartbeat").next();
-    let mut time = |name| heartbeat.and_then(|h| found.time(h, name));
+    let mut time = |name| heartbeat.and_then(|h| diagnostics.time(h, name));
     Timers {
         token,
         consensus,
@@ -192,15 +192,15 @@ fn timers(found: &mut Diagnostics, root: Xml) -> Timers {
     }
 }
 
-fn fence_daemon(found: &mut Diagnostics, root: Xml) -> FenceDaemon {
+fn fence_daemon(diagnostics: &mut Diagnostics, root: Xml) -> FenceDaemon {
     let default = FenceDaemon::default();
     let of = |name| part(root, "fence_daemon", name);
-    let mut seconds = |name| of(name).and_then(|d| found.number(d, name, 0..=NUMBER_MAX));
-    let for_ever = of("post_join_delay").is_some_and(|d| d.attribute("post_join_delay") == Some("-1"));
-    let post_join_delay = if for_ever { Some(FenceDaemon::FOREVER) } else { seconds("post_join_delay") };
+    let mut seconds = |name| of(name).and_then(|d| diagnostics.number(d, name, 0..=NUMBER_MAX));
+    let is_forever = of("post_join_delay").is_some_and(|d| d.attribute("post_join_delay") == Some("-1"));
+    let post_join_delay = if is_forever { Some(FenceDaemon::FOREVER) } else { seconds("post_join_delay") };
     let post_fail_delay = seconds("post_fail_delay").unwrap_or(default.post_fail_delay);
     let override_time = seconds("override_time").unwrap_or(default.override_time);
-    let mut flag = |name| of(name).and_then(|d| found.flag(d, name)).unwrap_or_default();
+    let mut flag = |name| of(name).and_then(|d| diagnostics.flag(d, name)).unwrap_or_default();
     FenceDaemon {
         post_join_delay: post_join_delay.unwrap_or(default.post_join_delay),
         post_fail_delay,
@@ -210,98 +210,98 @@ fn fence_daemon(found: &mut Diagnostics, root: Xml) -> FenceDaemon {
     }
 }
 
-fn cluster_node(found: &mut Diagnostics, node: Xml) -> ClusterNode {
+fn cluster_node(diagnostics: &mut Diagnostics, node: Xml) -> ClusterNode {
     if node.attribute("nodeid").is_none() {
-        found.problem(
+        diagnostics.problem(
             start(node),
-            "clusternode needs nodeid=\"...\": a number from 1 on that stays with the node; `ccs_tool addnodeids` gives them",
+            "clusternode requires nodeid=\"...\", a permanent number of 1 or more; `ccs_tool addnodeids` assigns them",
         );
     }
     let mut read = ClusterNode::new(
-        found.number(node, "nodeid", 1..=NUMBER_MAX).unwrap_or_default(),
-        found.required(node, "name").unwrap_or_default(),
+        diagnostics.number(node, "nodeid", 1..=NUMBER_MAX).unwrap_or_default(),
+        diagnostics.required(node, "name").unwrap_or_default(),
     );
-    read.votes = found.number(node, "votes", 0..=VOTES_MAX).unwrap_or(1);
+    read.votes = diagnostics.number(node, "votes", 0..=VOTES_MAX).unwrap_or(1);
     for name in named(node, "altname") {
-        read.alternatives.extend(found.required(name, "name").map(str::to_owned));
+        read.alternatives.extend(diagnostics.required(name, "name").map(str::to_owned));
     }
     for method in named(node, "fence").next().into_iter().flat_map(|f| named(f, "method")) {
-        let name = found.required(method, "name").unwrap_or_default().to_owned();
-        let devices = named(method, "device").map(|d| fence_device(found, d)).collect();
+        let name = diagnostics.required(method, "name").unwrap_or_default().to_owned();
+        let devices = named(method, "device").map(|d| fence_device(diagnostics, d)).collect();
         read.methods.push(Method { name, devices });
     }
     let unfence = named(node, "unfence").next();
-    read.unfence = unfence.into_iter().flat_map(elements).map(|d| fence_device(found, d)).collect();
+    read.unfence = unfence.into_iter().flat_map(elements).map(|d| fence_device(diagnostics, d)).collect();
     read
 }
 
 /// Parses a `fencedevice` or `device`. Values must not contain newlines, because the agent reads its parameters line by line.
-fn fence_device(found: &mut Diagnostics, device: Xml) -> MethodDevice {
-    let name = found.required(device, "name").unwrap_or_default().to_owned();
+fn fence_device(diagnostics: &mut Diagnostics, device: Xml) -> MethodDevice {
+    let name = diagnostics.required(device, "name").unwrap_or_default().to_owned();
     let mut parameters = Parameters::new();
     for a in device.attributes().filter(|a| a.name() != "name") {
         if a.value().chars().any(char::is_control) {
-            let message = format!("{} has line ends or control characters in it", shown(a.name()));
-            found.problem(a.range().start, message);
+            let message = format!("{} contains line breaks or control characters", shown(a.name()));
+            diagnostics.problem(a.range().start, message);
         }
         parameters.insert(a.name().to_owned(), a.value().to_owned());
     }
     MethodDevice { name, parameters }
 }
 
-fn quorumd(found: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize) -> Quorumd {
-    let interval = found.number(disk, "interval", 1..=3600).unwrap_or(1);
-    let tko = found.number(disk, "tko", 1..=INTERVALS_MAX);
-    let follows = Quorumd::timed(interval, tko.unwrap_or_else(|| Quorumd::default_tko(interval, token_ms)));
-    let patience = interval * follows.tko.saturating_sub(1);
-    let heuristics: Vec<_> = named(disk, "heuristic").map(|h| heuristic(found, h, patience)).collect();
-    let votes = found.number(disk, "votes", 0..=VOTES_MAX);
+fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize) -> Quorumd {
+    let interval = diagnostics.number(disk, "interval", 1..=3600).unwrap_or(1);
+    let tko = diagnostics.number(disk, "tko", 1..=INTERVALS_MAX);
+    let defaults = Quorumd::timed(interval, tko.unwrap_or_else(|| Quorumd::default_tko(interval, token_ms)));
+    let tolerance_s = interval * defaults.tko.saturating_sub(1);
+    let heuristics: Vec<_> = named(disk, "heuristic").map(|h| heuristic(diagnostics, h, tolerance_s)).collect();
+    let votes = diagnostics.number(disk, "votes", 0..=VOTES_MAX);
     // Like qdiskd, raise a value that is too small to the minimum that works.
-    let mut intervals = |name, default: u32, least: u32, most: u32| {
-        let given = found.number(disk, name, 0..=most).unwrap_or(default);
-        if given < least {
-            found
-                .note(place(disk, name), format!("{name} is {given}, and the least is {least}, which holds"));
+    let mut intervals = |name, default: u32, min: u32, max: u32| {
+        let given = diagnostics.number(disk, name, 0..=max).unwrap_or(default);
+        if given < min {
+            diagnostics
+                .note(place(disk, name), format!("{name} is {given}, which is below the minimum; using {min}"));
         }
-        given.max(least)
+        given.max(min)
     };
-    let tko_up = intervals("tko_up", follows.tko_up, 2, INTERVALS_MAX - 1);
-    let upgrade_wait = intervals("upgrade_wait", follows.upgrade_wait, 1, INTERVALS_MAX);
+    let tko_up = intervals("tko_up", defaults.tko_up, 2, INTERVALS_MAX - 1);
+    let upgrade_wait = intervals("upgrade_wait", defaults.upgrade_wait, 1, INTERVALS_MAX);
     let after = tko_up + 1;
-    let master_wait = intervals("master_wait", follows.master_wait.max(after), after, INTERVALS_MAX);
+    let master_wait = intervals("master_wait", defaults.master_wait.max(after), after, INTERVALS_MAX);
     // qdisk(5): master_wins defaults to on only for two nodes with no heuristics and no explicit disk votes.
     let simple = nodes == 2 && heuristics.is_empty();
     let alone = simple && votes.is_none() && disk.attribute("witness").is_none();
-    let master_wins = found.flag(disk, "master_wins");
+    let master_wins = diagnostics.flag(disk, "master_wins");
     if master_wins == Some(true) && !simple {
-        let message = "master_wins has no effect: it is for two nodes without heuristics, and the master's side alone has the \
-                       votes anyway";
-        found.note(place(disk, "master_wins"), message);
+        let message = "master_wins has no effect: it applies only to two nodes without heuristics, and only the master's partition gets the \
+                 votes anyway";
+        diagnostics.note(place(disk, "master_wins"), message);
     }
     Quorumd {
         tko_up,
         upgrade_wait,
         master_wait,
         votes,
-        min_score: found.number(disk, "min_score", 0..=NUMBER_MAX).filter(|s| *s > 0),
-        label: found.optional(disk, "label").map(str::to_owned),
-        device: found.optional(disk, "device").map(str::to_owned),
-        witness: found.optional(disk, "witness").map(str::to_owned),
+        min_score: diagnostics.number(disk, "min_score", 0..=NUMBER_MAX).filter(|s| *s > 0),
+        label: diagnostics.optional(disk, "label").map(str::to_owned),
+        device: diagnostics.optional(disk, "device").map(str::to_owned),
+        witness: diagnostics.optional(disk, "witness").map(str::to_owned),
         master_wins: master_wins.map_or(alone, |wins| wins && simple),
-        allow_kill: found.flag(disk, "allow_kill").unwrap_or(true),
-        reboot: found.flag(disk, "reboot").unwrap_or(true),
+        allow_kill: diagnostics.flag(disk, "allow_kill").unwrap_or(true),
+        reboot: diagnostics.flag(disk, "reboot").unwrap_or(true),
         heuristics,
-        ..follows
+        ..defaults
     }
 }
 
-/// Parses a heuristic. `patience` is the number of seconds for which the quorum disk tolerates a node that does not write.
-fn heuristic(found: &mut Diagnostics, node: Xml, patience: u32) -> Heuristic {
-    let (interval, tko) = Heuristic::timed(patience);
+/// Parses a heuristic. `tolerance_s` is the number of seconds for which the quorum disk tolerates a node that does not write.
+fn heuristic(diagnostics: &mut Diagnostics, node: Xml, tolerance_s: u32) -> Heuristic {
+    let (interval, tko) = Heuristic::timed(tolerance_s);
     Heuristic {
-        program: found.required(node, "program").unwrap_or_default().to_owned(),
-        score: found.number(node, "score", 1..=10_000).unwrap_or(1),
-        interval: found.number(node, "interval", 1..=3600).unwrap_or(interval),
-        tko: found.number(node, "tko", 1..=INTERVALS_MAX).unwrap_or(tko),
+        program: diagnostics.required(node, "program").unwrap_or_default().to_owned(),
+        score: diagnostics.number(node, "score", 1..=10_000).unwrap_or(1),
+        interval: diagnostics.number(node, "interval", 1..=3600).unwrap_or(interval),
+        tko: diagnostics.number(node, "tko", 1..=INTERVALS_MAX).unwrap_or(tko),
     }
 }

@@ -77,22 +77,22 @@ impl Layout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     /// The block is shorter than a shared header.
-    #[error("it is too short")]
+    #[error("the block is too short")]
     Short,
     /// The shared header is all zeros: the block was never written.
-    #[error("it is blank")]
+    #[error("the block is blank")]
     Blank,
     /// The shared header is torn, or the block holds unrelated data.
-    #[error("its header does not agree with its checksum")]
+    #[error("the block's header checksum does not match")]
     Header,
     /// The data is torn.
-    #[error("its data does not agree with its checksum")]
+    #[error("the block's data checksum does not match")]
     Data,
     /// The block is intact, but does not have the expected content.
-    #[error("there is something else in it")]
+    #[error("the block has unexpected content")]
     Foreign,
     /// The block is another node's slot.
-    #[error("it is the slot of node {0}")]
+    #[error("the block is the slot of node {0}")]
     OtherNode(NodeId),
 }
 
@@ -164,8 +164,8 @@ impl FieldReader<'_> {
     fn text<const N: usize>(&mut self) -> Result<String, BlockError> {
         let field: [u8; N] = self.take()?;
         let end = field.iter().position(|b| *b == 0).unwrap_or(N);
-        let letters = String::from_utf8_lossy(&field[..end]);
-        Ok(letters.chars().map(|c| if c.is_control() { '?' } else { c }).collect())
+        let text = String::from_utf8_lossy(&field[..end]);
+        Ok(text.chars().map(|c| if c.is_control() { '?' } else { c }).collect())
     }
 
     fn duration(&mut self) -> Result<Duration, BlockError> {

@@ -42,9 +42,9 @@ impl QdiskRecord {
         tail.extend(u32::try_from(self.bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
         tail.extend(&self.bytes);
         let start = FIRST_RECORD_OFFSET + usize::from(second) * RECORD_BYTES;
-        let place =
+        let area =
             block.get_mut(start..start + RECORD_BYTES).filter(|_| self.bytes.len() <= RECORD_PAYLOAD_MAX);
-        if let Some((head, rest)) = place.and_then(|p| p.split_at_mut_checked(8)) {
+        if let Some((head, rest)) = area.and_then(|p| p.split_at_mut_checked(8)) {
             head[..4].copy_from_slice(&MAGIC.to_le_bytes());
             head[4..].copy_from_slice(&crc32(&tail).to_le_bytes());
             rest.fill(0);
@@ -63,17 +63,17 @@ impl QdiskRecord {
         [read(false), read(true)].into_iter().flatten().max_by_key(|(m, _)| m.order)
     }
 
-    fn read(place: &[u8]) -> Option<QdiskRecord> {
-        let (magic, rest) = place.split_first_chunk::<4>()?;
+    fn read(area: &[u8]) -> Option<QdiskRecord> {
+        let (magic, rest) = area.split_first_chunk::<4>()?;
         let (sum, tail) = rest.split_first_chunk::<4>()?;
         let (disk_created_s, rest) = tail.split_first_chunk::<8>()?;
         let (order, rest) = rest.split_first_chunk::<8>()?;
         let (length, rest) = rest.split_first_chunk::<4>()?;
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
         let (bytes, _) = rest.split_at_checked(length)?;
-        let whole = crc32(tail.get(..20 + length)?) == u32::from_le_bytes(*sum);
+        let is_intact = crc32(tail.get(..20 + length)?) == u32::from_le_bytes(*sum);
         let (disk_created_s, order) = (u64::from_le_bytes(*disk_created_s), u64::from_le_bytes(*order));
-        (whole && *magic == MAGIC.to_le_bytes()).then(|| QdiskRecord {
+        (is_intact && *magic == MAGIC.to_le_bytes()).then(|| QdiskRecord {
             disk_created_s,
             order,
             bytes: bytes.to_vec(),
@@ -96,7 +96,7 @@ mod tests {
         memory(1).put(&mut block, false);
         memory(2).put(&mut block, true);
         assert_eq!(QdiskRecord::find(&block, 7), Some((memory(2), true)));
-        assert_eq!(QdiskRecord::find(&block, 8), None, "of another disk");
+        assert_eq!(QdiskRecord::find(&block, 8), None, "a record of another disk is ignored");
         block[2304 + 50] ^= 1;
         assert_eq!(QdiskRecord::find(&block, 7), Some((memory(1), false)));
         let mut longest = QdiskRecord { bytes: vec![9; RECORD_PAYLOAD_MAX], ..memory(3) };
@@ -105,7 +105,7 @@ mod tests {
         longest.bytes.push(9);
         longest.order = 4;
         longest.put(&mut block, false);
-        assert_eq!(QdiskRecord::find(&block, 7).unwrap().0.order, 3, "one that is too long is not written");
+        assert_eq!(QdiskRecord::find(&block, 7).unwrap().0.order, 3, "an oversized record is not written");
         for length in 0..600 {
             assert_eq!(QdiskRecord::find(&vec![0xff; length], 7), None);
         }

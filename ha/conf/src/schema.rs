@@ -41,19 +41,19 @@ const fn once(name: &'static str, read: &'static [&'static str]) -> ElementSchem
     element(name, read, ElementRule::Once)
 }
 
-const fn unused(name: &'static str, why: &'static str) -> ElementSchema {
-    element(name, &[], ElementRule::Unused(why))
+const fn unused(name: &'static str, reason: &'static str) -> ElementSchema {
+    element(name, &[], ElementRule::Unused(reason))
 }
 
-const PROCESS_NOTE: &str = "it was about a process that is not here";
-const UNICAST_NOTE: &str = "messages go to each node by itself";
-const KEY_NOTE: &str = "all messages are encrypted with the cluster's key (plinth keygen)";
-const TOTEM_NOTE: &str = "there is no ring that it could tune";
-const LINKS_NOTE: &str = "all addresses of a node are used, and one that fails is left by itself";
-const IO_TIMEOUT_NOTE: &str = "a node that does not write in time is put out by the others";
-const PLOCKS_NOTE: &str = "locks are part of the node daemon";
-const LOG_NOTE: &str = "the node daemon has one log for everything";
-const PORT_NOTE: &str = "all messages use the port of cman";
+const PROCESS_NOTE: &str = "it configures a daemon that Plinth does not have";
+const UNICAST_NOTE: &str = "messages are always sent by unicast";
+const KEY_NOTE: &str = "all messages are encrypted with the cluster key (`plinth keygen`)";
+const TOTEM_NOTE: &str = "there is no token ring to tune";
+const LINKS_NOTE: &str = "all addresses of a node are used, and a failed one is avoided automatically";
+const IO_TIMEOUT_NOTE: &str = "a node that does not write in time is evicted by the others";
+const PLOCKS_NOTE: &str = "locking is built into the node daemon";
+const LOG_NOTE: &str = "the node daemon has a single log";
+const PORT_NOTE: &str = "all messages use cman's port";
 
 static DLM: ElementSchema = unused("dlm", PLOCKS_NOTE);
 static GFS_CONTROLD: ElementSchema = unused("gfs_controld", PLOCKS_NOTE);
@@ -66,7 +66,7 @@ static AISEXEC: ElementSchema = unused("aisexec", PROCESS_NOTE);
 static EVENT: ElementSchema = unused("event", PROCESS_NOTE);
 
 pub(crate) static CLUSTER: ElementSchema = ElementSchema {
-    unused: &[("only the name counts", &["alias"])],
+    unused: &[("only the cluster name is used", &["alias"])],
     children: &[
         &CMAN,
         &TOTEM_SECTION,
@@ -108,9 +108,9 @@ static CMAN: ElementSchema = ElementSchema {
         ("the quorum disk has its own interval and tko", &["quorum_dev_poll"]),
         (UNICAST_NOTE, &["broadcast", "transport"]),
         (KEY_NOTE, &["keyfile"]),
-        ("the id follows from the name as it always did; cluster_id sets another", &["hash_cluster_id"]),
-        ("expected votes are agreed and kept by all nodes", &["expected_votes_tracking"]),
-        ("totem's token says when a node is dead", &["deadnode_timeout", "hello_timer"]),
+        ("the ID is always derived from the name with the original hash; set cluster_id to override it", &["hash_cluster_id"]),
+        ("all nodes agree on the expected votes and persist them", &["expected_votes_tracking"]),
+        ("totem's token sets when a node is declared dead", &["deadnode_timeout", "hello_timer"]),
     ],
     children: &[&MULTICAST, &ALTMULTICAST],
     ..element("cman", &[], ElementRule::Parts)
@@ -142,7 +142,7 @@ static TOTEM_SECTION: ElementSchema = ElementSchema {
     ..element("totem", &["token", "consensus", "join"], ElementRule::Parts)
 };
 
-static INTERFACE: ElementSchema = unused("interface", "the addresses are those of clusternode and altname");
+static INTERFACE: ElementSchema = unused("interface", "the addresses are taken from clusternode and altname");
 
 static HEARTBEAT: ElementSchema = once("heartbeat", &["keepalive", "warntime", "deadtime", "initdead"]);
 
@@ -176,14 +176,14 @@ static HEURISTIC: ElementSchema =
 
 static FENCE_DAEMON: ElementSchema = ElementSchema {
     read: &["post_join_delay", "post_fail_delay", "override_time", "clean_start", "skip_undefined"],
-    unused: &[("fence_ack_manual asks the node daemon", &["override_path"])],
+    unused: &[("fence_ack_manual contacts the node daemon directly", &["override_path"])],
     ..element("fence_daemon", &[], ElementRule::Parts)
 };
 
 static CLUSTERNODES: ElementSchema = ElementSchema { children: &[&CLUSTERNODE], ..once("clusternodes", &[]) };
 
 static CLUSTERNODE: ElementSchema = ElementSchema {
-    unused: &[("locks are spread over the nodes evenly", &["weight"])],
+    unused: &[("locks are distributed evenly across the nodes", &["weight"])],
     children: &[&ALTNAME, &NODE_MULTICAST, &FENCE, &UNFENCE],
     ..element("clusternode", &["name", "nodeid", "votes"], ElementRule::Many)
 };

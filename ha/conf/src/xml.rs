@@ -17,7 +17,7 @@ const NAMESPACES_MAX: usize = 16;
 /// Checks `text` against the limits and parses it.
 pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
     if text.len() > BYTES_MAX {
-        let message = format!("{} bytes are too many; {BYTES_MAX} is the most", text.len());
+        let message = format!("the document is too large ({} bytes); the maximum is {BYTES_MAX}", text.len());
         return Err(Diagnostic { line: 1, column: 1, message });
     }
     // An attribute cannot contain `<`, so the text between two `<` holds the attributes of at most one element.
@@ -42,21 +42,21 @@ fn explain(text: &str, error: &Error) -> Diagnostic {
     match error {
         Error::DtdDetected => {
             let at = text.find("<!DOCTYPE").unwrap_or(0);
-            Diagnostic::at(text, at, "a document type has no place here: take it out".to_owned())
+            Diagnostic::at(text, at, "a document type declaration is not allowed; remove it".to_owned())
         }
         Error::NodesLimitReached => {
-            Diagnostic::at(text, 0, format!("more than {NODES_MAX} elements and texts"))
+            Diagnostic::at(text, 0, format!("more than {NODES_MAX} elements and text nodes"))
         }
         Error::UnclosedRootNode => {
-            Diagnostic::at(text, end, "the end comes before the last </...>".to_owned())
+            Diagnostic::at(text, end, "the root element is not closed".to_owned())
         }
-        Error::NoRootNode => Diagnostic::at(text, end, "there is no element".to_owned()),
-        Error::UnexpectedEndOfStream => Diagnostic::at(text, end, "the end comes too early".to_owned()),
+        Error::NoRootNode => Diagnostic::at(text, end, "the document has no root element".to_owned()),
+        Error::UnexpectedEndOfStream => Diagnostic::at(text, end, "unexpected end of document".to_owned()),
         other => {
             let pos = other.pos();
-            let said = other.to_string();
-            let said = said.strip_suffix(&format!(" at {pos}")).unwrap_or(&said);
-            Diagnostic { line: pos.row, column: pos.col, message: said.to_owned() }
+            let description = other.to_string();
+            let description = description.strip_suffix(&format!(" at {pos}")).unwrap_or(&description);
+            Diagnostic { line: pos.row, column: pos.col, message: description.to_owned() }
         }
     }
 }
@@ -94,10 +94,10 @@ pub(crate) fn escape(value: &str) -> String {
 
 /// Whether `name` is a valid attribute name. This accepts a subset of XML names that covers all fence agents.
 pub(crate) fn is_name(name: &str) -> bool {
-    let mut letters = name.chars();
+    let mut chars = name.chars();
     let first = |c: char| c.is_ascii_alphabetic() || c == '_';
-    letters.next().is_some_and(first)
-        && letters.all(|c| first(c) || c.is_ascii_digit() || c == '-' || c == '.')
+    chars.next().is_some_and(first)
+        && chars.all(|c| first(c) || c.is_ascii_digit() || c == '-' || c == '.')
 }
 
 /// Whether XML allows every character of `value`.

@@ -27,7 +27,7 @@ pub(super) enum ConfJobError {
     Address(AddressProblem),
     #[error(transparent)]
     Record(#[from] state::StateError),
-    #[error("{}: {error}", path.display())]
+    #[error("cannot install {}: {error}", path.display())]
     Install { path: PathBuf, error: io::Error },
 }
 
@@ -76,13 +76,13 @@ impl ConfFiles {
     fn work(&self, work: ConfJobKind) -> Result<Addresses, ConfJobError> {
         match work {
             ConfJobKind::Prepare { conf, record, is_new } => {
-                let places = NodeAddresses::find(&conf, Some(self.me));
+                let resolved = NodeAddresses::find(&conf, Some(self.me));
                 // A configuration that other nodes already use is accepted regardless, and its names are resolved again later.
-                if let Some(problem) = places.problems.first().filter(|_| is_new) {
+                if let Some(problem) = resolved.problems.first().filter(|_| is_new) {
                     return Err(ConfJobError::Address(problem.clone()));
                 }
                 record.map_or(Ok(()), |record| self.persist(&record))?;
-                Ok(places.addresses)
+                Ok(resolved.addresses)
             }
             ConfJobKind::Install { text, record } => {
                 self.install(&text)
@@ -98,10 +98,10 @@ impl ConfFiles {
         self,
         done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
     ) -> io::Result<SyncSender<ConfigurationJob>> {
-        let (give, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
+        let (sender, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
         let body = move || jobs.into_iter().for_each(|job| done(job.number, self.work(job.work)));
         task::detach("cluster-conf", body)?;
-        Ok(give)
+        Ok(sender)
     }
 }
 
@@ -117,19 +117,19 @@ mod tests {
         let record = || ConfFiles::read_record(&files.record);
         assert_eq!(record().unwrap(), ConfigurationRecord::default());
         std::fs::write(&files.conf, "one").unwrap();
-        let kept = ConfigurationRecord { settled: base::Epoch(7), prepared: None };
+        let persisted = ConfigurationRecord { settled: base::Epoch(7), prepared: None };
         let install =
-            |text: &str| files.work(ConfJobKind::Install { text: text.into(), record: kept.clone() });
+            |text: &str| files.work(ConfJobKind::Install { text: text.into(), record: persisted.clone() });
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         for (text, old) in [("two", "one"), ("two", "one"), ("three", "two")] {
             assert_eq!(install(text).unwrap(), Addresses::new());
             assert_eq!((read("cluster.conf").as_str(), read("cluster.conf.old").as_str()), (text, old));
         }
-        assert_eq!(record().unwrap(), kept);
+        assert_eq!(record().unwrap(), persisted);
         std::fs::write(&files.record, "{").unwrap();
         assert!(record().is_err());
         // The format of the previous release.
         std::fs::write(&files.record, r#"{"settled":7,"prepared":null}"#).unwrap();
-        assert_eq!(record().unwrap(), kept);
+        assert_eq!(record().unwrap(), persisted);
     }
 }

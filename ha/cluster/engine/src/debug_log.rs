@@ -23,7 +23,7 @@ impl DebugLog {
     /// Logs the state of the links to the other nodes, if a report is due.
     pub fn links(&mut self, now: Mono, node: &Node) {
         if !tracing::enabled!(Level::DEBUG)
-            || self.told.is_some_and(|told| now.since(told) < LINK_REPORT_INTERVAL)
+            || self.told.is_some_and(|logged_at| now.since(logged_at) < LINK_REPORT_INTERVAL)
         {
             return;
         }
@@ -44,12 +44,12 @@ pub(super) fn output(output: &NodeOutput) {
 /// Formats an output. Returns `None` for outputs that are logged anyway.
 fn line(output: &NodeOutput) -> Option<String> {
     let text = match output {
-        NodeOutput::Persist { number, .. } => format!("[TOTEM] state {number} goes to stable storage"),
+        NodeOutput::Persist { number, .. } => format!("[TOTEM] state {number} is being written to stable storage"),
         NodeOutput::Remember { number, memory } => {
-            format!("qdiskd: the quorum device is to remember state {number}, {} bytes", memory.len())
+            format!("qdiskd: writing state {number} ({} bytes) to the quorum device", memory.len())
         }
         NodeOutput::Run(run) => format!(
-            "fenced: {} ({}) is asked: {:?} node {}, within {} s",
+            "fenced: running device {} ({}): {:?} node {}, timeout {} s",
             run.device,
             run.parameters.get("agent").map_or("no agent", String::as_str),
             run.verb,
@@ -71,19 +71,19 @@ fn line(output: &NodeOutput) -> Option<String> {
 
 fn happened(event: &NodeEvent) -> Option<String> {
     let text = match event {
-        NodeEvent::Interrupted => "[TOTEM] the view is being replaced: nothing new begins".to_owned(),
+        NodeEvent::Interrupted => "[TOTEM] the view is being replaced: new operations are suspended".to_owned(),
         NodeEvent::Fenced { node, incarnation, epoch } => {
-            let life = incarnation.map_or_else(|| "all lives".to_owned(), |i| format!("start {}", i.0));
-            format!("fenced: node {node}, {life} until epoch {}, is harmless", epoch.0)
+            let incarnations = incarnation.map_or_else(|| "all incarnations".to_owned(), |i| format!("incarnation {}", i.0));
+            format!("fenced: node {node} is fenced ({incarnations} up to epoch {})", epoch.0)
         }
         NodeEvent::Unfenced { node, incarnation, epoch } => {
-            format!("fenced: node {node}, start {}, may be used from epoch {} on", incarnation.0, epoch.0)
+            format!("fenced: node {node} is unfenced (incarnation {}, from epoch {})", incarnation.0, epoch.0)
         }
-        NodeEvent::News { group, news } => match news {
+        NodeEvent::News { group, news: group_event } => match group_event {
             GroupEvent::Message { from, bytes } => {
                 format!("[CPG] group {group}: {} bytes from node {from}", bytes.len())
             }
-            news => format!("[CPG] group {group}: {news:?}"),
+            group_event => format!("[CPG] group {group}: {group_event:?}"),
         },
         NodeEvent::View(_)
         | NodeEvent::Quorum { .. }
@@ -101,17 +101,17 @@ fn links(node: &Node) -> Vec<String> {
     let link = |l: ha_link::PeerStatus| {
         let name = node.conf().node(l.id).map_or_else(|| format!("Node{}", l.id), |n| n.name.clone());
         let Some(incarnation) = l.incarnation else { return format!("[TOTEM] {name}: no link") };
-        let mut text = format!("[TOTEM] {name}: start {}", incarnation.0);
+        let mut text = format!("[TOTEM] {name}: incarnation {}", incarnation.0);
         for (ring, path) in l.paths.iter().enumerate() {
             let time =
-                path.round_trip.map_or_else(|| "no answer yet".into(), |t| format!("{} us", t.as_micros()));
+                path.round_trip.map_or_else(|| "no reply yet".into(), |t| format!("{} us", t.as_micros()));
             let _ = write!(text, ", ring {ring} {} ({time})", if path.works { "up" } else { "DOWN" });
         }
         if let Some(deadtime) = l.deadtime {
             let _ = write!(text, ", dead after {} ms", deadtime.as_millis());
         }
         let _ =
-            write!(text, ", {} bytes wait, {} datagrams were repeated", l.waiting_bytes, l.retransmit_count);
+            write!(text, ", {} bytes queued, {} datagrams retransmitted", l.waiting_bytes, l.retransmit_count);
         text
     };
     node.links().into_iter().map(link).collect()
@@ -125,13 +125,13 @@ mod tests {
 
     #[test]
     fn debug_log_skips_events_that_are_already_logged() {
-        let news = GroupEvent::Message { from: NodeId(2), bytes: vec![0; 9].into() };
-        let said = line(&NodeOutput::Event(NodeEvent::News { group: "lock".into(), news }));
-        assert_eq!(said.as_deref(), Some("[CPG] group lock: 9 bytes from node 2"));
+        let group_event = GroupEvent::Message { from: NodeId(2), bytes: vec![0; 9].into() };
+        let logged = line(&NodeOutput::Event(NodeEvent::News { group: "lock".into(), news: group_event }));
+        assert_eq!(logged.as_deref(), Some("[CPG] group lock: 9 bytes from node 2"));
         let fenced =
             NodeEvent::Fenced { node: NodeId(3), incarnation: Some(Incarnation(7)), epoch: Epoch(4) };
-        let said = line(&NodeOutput::Event(fenced));
-        assert_eq!(said.as_deref(), Some("fenced: node 3, start 7 until epoch 4, is harmless"));
+        let logged = line(&NodeOutput::Event(fenced));
+        assert_eq!(logged.as_deref(), Some("fenced: node 3, start 7 until epoch 4, is harmless"));
         assert_eq!(line(&NodeOutput::Log("[TOTEM] entering GATHER state".into())), None);
         assert_eq!(line(&NodeOutput::Event(NodeEvent::Left)), None);
     }

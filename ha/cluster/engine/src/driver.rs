@@ -90,8 +90,8 @@ pub(super) struct InboxCloser(pub Arc<Inbox>);
 impl Drop for InboxCloser {
     fn drop(&mut self) {
         // Drop the pending work outside the lock.
-        let late = self.0.lock().take();
-        drop(late);
+        let pending = self.0.lock().take();
+        drop(pending);
     }
 }
 
@@ -140,7 +140,7 @@ fn with_cx<T>(f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
 }
 
 impl Driver {
-    pub fn new(setup: Setup, inbox: Arc<Inbox>, around: DaemonServices) -> Result<Driver, SetupError> {
+    pub fn new(setup: Setup, inbox: Arc<Inbox>, context: DaemonServices) -> Result<Driver, SetupError> {
         let Setup { root, config, sockets, store, files, problems } = setup;
         let done = Arc::clone(&inbox);
         let persisted = move |number| {
@@ -157,9 +157,9 @@ impl Driver {
         let files = files.start(configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
         let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi, disk_ids } =
-            around;
+            context;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
-        let around = quorum_device::QuorumDeviceContext {
+        let context = quorum_device::QuorumDeviceContext {
             root,
             key: key.clone(),
             registry,
@@ -167,7 +167,7 @@ impl Driver {
             liveness,
             inbox: Arc::clone(&inbox),
         };
-        tracing::info!("cluster {}: node {me}, start {}", config.conf.name, incarnation.0);
+        tracing::info!(cluster = %config.conf.name, node = %me, incarnation = incarnation.0, "starting the cluster node");
         let node = with_cx(|cx| Node::new(cx, config));
         let (drills, pending_leaves, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let sockets = Sockets::new(sockets);
@@ -190,7 +190,7 @@ impl Driver {
             uses_iscsi,
             disk_ids,
             back: rejoin::AnnouncedEpoch::default(),
-            around,
+            around: context,
             device: None,
             settings: None,
             stopping: false,
@@ -212,7 +212,7 @@ impl Driver {
                 break;
             }
             if let Err(e) = self.sleep() {
-                tracing::error!("the cluster's thread ends: poll: {e}");
+                tracing::error!(error = %e, "the cluster thread is exiting because poll failed");
                 return;
             }
             with_cx(|cx| self.wake(cx));
@@ -242,7 +242,7 @@ impl Driver {
 
     fn wake(&mut self, cx: &mut Cx<'_>) {
         let node = &mut self.node;
-        self.sockets.receive(|path, from, heard| match heard {
+        self.sockets.receive(|path, from, input| match input {
             SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
             SocketInput::Refusal => node.unheard(cx, path, from),
         });
@@ -278,7 +278,7 @@ impl Driver {
                 NodeOutput::Configure(job) => {
                     let number = job.number;
                     if self.files.try_send(job).is_err() {
-                        self.node.configured(cx, number, Err("too much waits to be written".into()));
+                        self.node.configured(cx, number, Err("too many configuration writes are queued".into()));
                     }
                 }
                 NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
@@ -338,8 +338,8 @@ impl Driver {
 
     /// Retries the lookup of names that did not resolve.
     fn seek(&mut self) {
-        let is_lost = !self.lost.is_empty() || self.node.addresses().values().any(Vec::is_empty);
-        if !is_lost || mem::replace(&mut self.is_resolving_names, true) {
+        let has_unresolved_names = !self.lost.is_empty() || self.node.addresses().values().any(Vec::is_empty);
+        if !has_unresolved_names || mem::replace(&mut self.is_resolving_names, true) {
             return;
         }
         let (conf, me, inbox) = (self.node.conf().clone(), self.node.me(), Arc::clone(&self.inbox));
@@ -355,7 +355,7 @@ impl Driver {
             }));
         };
         if let Err(e) = task::detach("cluster-names", body) {
-            tracing::error!("no thread looks for names that are not found: {e}");
+            tracing::error!(error = %e, "cannot start a thread to retry unresolved node names");
         }
     }
 
@@ -363,11 +363,11 @@ impl Driver {
     pub fn look_around(&mut self) {
         self.report.device = self.device.as_ref().map(|device| device.status());
         let store =
-            self.store.trouble().map(|why| format!("{why}: this node agrees to no view until that is done"));
+            self.store.trouble().map(|error| format!("{error}; this node cannot agree to a new view until the write succeeds"));
         let absent = self.device.iter().flat_map(|device| device.absent_members());
         let absent = absent.filter_map(|id| self.node.conf().node(id)).map(|node| {
             let name = &node.name;
-            format!("{name} does not write to the quorum disk and cannot use its votes: run `plinth cluster status` on {name}")
+            format!("{name} is not writing to the quorum disk and cannot use its votes; run `plinth cluster status` on {name}")
         });
         let mut problems: Vec<String> = store.into_iter().chain(absent).chain(self.node.problems()).collect();
         problems.extend(self.lost.iter().map(ToString::to_string));
@@ -376,9 +376,9 @@ impl Driver {
     }
 
     fn answer(&mut self, ticket: u64, result: Result<ConfChange, ConfRejection>) {
-        if let Some(asker) = self.askers.remove(&ticket) {
+        if let Some(waiter) = self.askers.remove(&ticket) {
             // The caller may have timed out.
-            let _ = asker.send(result);
+            let _ = waiter.send(result);
         }
     }
 
@@ -400,7 +400,7 @@ impl Driver {
                 rejoin::tell(&self.node, &self.agent, &self.back);
             }
             NodeEvent::Left => self.left = true,
-            NodeEvent::News { group, news } => self.groups.put(&group, news),
+            NodeEvent::News { group, news: group_event } => self.groups.put(&group, group_event),
             _ => {}
         }
     }
@@ -413,13 +413,13 @@ impl Driver {
         let claimed = Arc::clone(&self.claimed_disks);
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
-        let tell = move |result: Result<(), FenceAgentError>| {
+        let report_result = move |result: Result<(), FenceAgentError>| {
             let is_unused = matches!(result, Err(FenceAgentError::Unreachable(_))) && !uses_iscsi();
             inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-                tracing::debug!("fenced: request {id} {}", if result.is_ok() { "done" } else { "failed" });
+                tracing::debug!(request = id, succeeded = result.is_ok(), "fenced: request finished");
                 let refused = matches!(result, Err(FenceAgentError::Refused(_)));
-                match result.map_err(|why| why.to_string()) {
-                    Err(why) if is_unused => driver.node.unused_storage_unreachable(cx, id, why),
+                match result.map_err(|error| error.to_string()) {
+                    Err(error) if is_unused => driver.node.unused_storage_unreachable(cx, id, error),
                     result => driver.node.device_done(cx, id, result),
                 }
                 // The node may have rejoined since it made the request.
@@ -428,15 +428,15 @@ impl Driver {
                 }
             }));
         };
-        let failed = tell.clone();
+        let failed = report_result.clone();
         let built_in = Arc::clone(&self.agent);
         let body = move || {
             let program =
                 || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::failed);
-            tell(built_in(&run, &name).unwrap_or_else(program));
+            report_result(built_in(&run, &name).unwrap_or_else(program));
         };
         if let Err(e) = task::detach("fence-agent", body) {
-            failed(Err(FenceAgentError::Failed(format!("no thread for the fence agent: {e}"))));
+            failed(Err(FenceAgentError::Failed(format!("cannot start a thread for the fence agent: {e}"))));
         }
     }
 }

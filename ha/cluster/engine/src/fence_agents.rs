@@ -30,11 +30,11 @@ const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum AgentProgramError {
     /// There is no executable at this path.
-    #[error("there is no program {0} on this node")]
+    #[error("program {0} does not exist on this node or is not executable")]
     NoProgram(String),
     /// No agent with this name is installed.
     #[error(
-        "there is no fence agent {agent} in {} of this node (Debian's package fence-agents has many)",
+        "fence agent {agent} is not installed in {} on this node (Debian's package fence-agents has many)",
         AGENT_DIRS.join(", ")
     )]
     NotInstalled {
@@ -43,7 +43,8 @@ pub enum AgentProgramError {
     },
     /// The victim must be powered off, but the agent only cuts it off from storage.
     #[error(
-        "{agent} only cuts {victim} off, which may run: make sure that it is off, then say so: fence_ack_manual {victim}"
+        "{agent} only cuts {victim} off, so that node may still be running; make sure that it is powered off, then run \
+         `fence_ack_manual {victim}`"
     )]
     NoPowerControl {
         /// The agent's name.
@@ -73,8 +74,8 @@ pub enum AgentProgramError {
 }
 
 fn exit_text(code: Option<i32>, output: &str) -> String {
-    let code = code.map_or_else(|| "was killed".to_owned(), |code| format!("ended with {code}"));
-    if output.is_empty() { format!("{code}, without a word") } else { format!("{code}: {output}") }
+    let code = code.map_or_else(|| "was killed".to_owned(), |code| format!("exited with status {code}"));
+    if output.is_empty() { format!("{code} and printed nothing") } else { format!("{code}: {output}") }
 }
 
 /// Why an external agent did not fence, or could not.
@@ -88,14 +89,14 @@ pub(super) enum ExternalFenceError {
 
 /// Finds an agent's executable by name or absolute path.
 pub(super) fn program(agent: &str) -> Result<PathBuf, AgentProgramError> {
-    let runs = |path: &Path| {
+    let is_executable = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
     };
     if agent.starts_with('/') {
         let path = PathBuf::from(agent);
-        return if runs(&path) { Ok(path) } else { Err(AgentProgramError::NoProgram(agent.into())) };
+        return if is_executable(&path) { Ok(path) } else { Err(AgentProgramError::NoProgram(agent.into())) };
     }
-    let found = AGENT_DIRS.iter().map(|dir| Path::new(dir).join(agent)).find(|path| runs(path));
+    let found = AGENT_DIRS.iter().map(|dir| Path::new(dir).join(agent)).find(|path| is_executable(path));
     found.ok_or_else(|| AgentProgramError::NotInstalled { agent: agent.into() })
 }
 
@@ -128,10 +129,10 @@ fn reason_to_skip_on(
     };
     Ok(match kind {
         Some(FenceKind::Power) => None,
-        Some(FenceKind::Fabric) => Some(format!("{name} stays cut off until it is back")),
+        Some(FenceKind::Fabric) => Some(format!("{name} stays cut off until it rejoins")),
         None => Some(format!(
-            "{name} stays off, because {} does not say whether it controls power; turn the node on by hand, and set action=\"reboot\" in \
-             cluster.conf if the device is a power switch",
+            "{name} stays off because {} does not report whether it controls power; turn the node on manually, and set \
+             action=\"reboot\" in cluster.conf if the device is a power switch",
             agent_name(&run.parameters)
         )),
     })
@@ -165,8 +166,8 @@ pub(super) fn run(
     declared: Option<FenceKind>,
     claimed: &ClaimedDisks,
 ) -> Result<(), ExternalFenceError> {
-    if let Some(why) = reason_to_skip_on(run, name, declared)? {
-        tracing::info!("{}: {why}", run.device);
+    if let Some(reason) = reason_to_skip_on(run, name, declared)? {
+        tracing::info!(device = %run.device, %reason, "skipping the fence device's on action");
         return Ok(());
     }
     ensure_agent_powers_off(run, name, declared)?;
@@ -221,14 +222,14 @@ fn invoke(
     let mut parameters = key.map_or_else(|| run.parameters.clone(), |key| scsi_program::parameters(run, key));
     parameters.remove("agent");
     let text = input(&parameters, action, name)?;
-    let ended = execute(path, &[], &text, limit)?;
-    let code = ended.status.code();
+    let output = execute(path, &[], &text, limit)?;
+    let code = output.status.code();
     match outcome(action, code) {
         FenceOutcome::Done => Ok(()),
         // A status check only needs the device to respond.
         FenceOutcome::Off if run.verb == DeviceAction::Status => Ok(()),
         FenceOutcome::Off | FenceOutcome::Failed => {
-            Err(AgentProgramError::Exit { path: path.into(), code, output: output_tail(&ended) })
+            Err(AgentProgramError::Exit { path: path.into(), code, output: output_tail(&output) })
         }
     }
 }
@@ -245,8 +246,8 @@ fn execute(
     program.run().map_err(AgentProgramError::Program)
 }
 
-fn output_tail(ended: &ProgramOutput) -> String {
-    plain(&ended.last(REPORTED_BYTES_MAX))
+fn output_tail(output: &ProgramOutput) -> String {
+    plain(&output.last(REPORTED_BYTES_MAX))
 }
 
 /// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
@@ -286,8 +287,8 @@ fn metadata(
     if !supports_metadata(&path) {
         return Ok(None);
     }
-    let ended = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_TIMEOUT))?;
-    let text = ended.first(ha_conf::BYTES_MAX);
+    let output = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_TIMEOUT))?;
+    let text = output.first(ha_conf::BYTES_MAX);
     // Any output before the XML comes from the agent's libraries.
     let start = text.find("<?xml").or_else(|| text.find("<resource-agent"));
     Ok(start.and_then(|at| FenceAgentMetadata::parse(text.get(at..)?).ok()))
@@ -321,11 +322,11 @@ pub struct AgentFindings {
 /// Checks the fence devices in a cluster.conf against the agents on this node.
 pub fn check_agents(text: &str) -> AgentFindings {
     let end = Instant::now() + TOTAL_METADATA_TIMEOUT;
-    let mut known: BTreeMap<String, AgentProbe> = BTreeMap::new();
+    let mut probes: BTreeMap<String, AgentProbe> = BTreeMap::new();
     let mut probe = |parameters: &Parameters| {
         let agent = parameters.get("agent").cloned().unwrap_or_default();
-        let ask = |_: &String| probe_agent(parameters, end.saturating_duration_since(Instant::now()));
-        known.entry(agent).or_insert_with_key(ask).clone()
+        let query = |_: &String| probe_agent(parameters, end.saturating_duration_since(Instant::now()));
+        probes.entry(agent).or_insert_with_key(query).clone()
     };
     let warnings = ha_conf::check_agents(text, &mut probe);
     AgentFindings { notes: ha_conf::unknown_agents(text, probe), warnings }
@@ -338,14 +339,14 @@ pub(super) fn log_unusable_devices(text: &str) {
         let warnings = ha_conf::read(&text).map(|r| r.warnings).unwrap_or_default();
         let agents = check_agents(&text);
         for warning in warnings.into_iter().chain(agents.warnings) {
-            tracing::warn!("{}: {warning}", super::CONF_PATH);
+            tracing::warn!(path = super::CONF_PATH, %warning, "configuration warning");
         }
         for note in agents.notes {
-            tracing::info!("{}: {note}", super::CONF_PATH);
+            tracing::info!(path = super::CONF_PATH, %note, "configuration note");
         }
     };
     if let Err(e) = task::detach("cluster-check", body) {
-        tracing::error!("no thread looks at the fence agents: {e}");
+        tracing::error!(error = %e, "cannot start a thread to check the fence agents");
     }
 }
 
@@ -362,7 +363,7 @@ mod tests {
     impl Agents {
         fn script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
             let done = execute(&self.0.program("agent", text), &[], "port=7\naction=off\n", limit);
-            done.map(|ended| (ended.status.code(), output_tail(&ended))).map_err(|error| error.to_string())
+            done.map(|output| (output.status.code(), output_tail(&output))).map_err(|error| error.to_string())
         }
 
         /// Probes an agent that is configured by its path.
@@ -375,25 +376,25 @@ mod tests {
     #[test]
     fn agent_result_requires_exit_code_before_timeout() {
         let _programs = PROGRAMS.lock();
-        let folder = Agents(world::TestDir::new());
+        let agents = Agents(world::TestDir::new());
         let long = Duration::from_secs(60);
-        assert_eq!(folder.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
-        assert_eq!(folder.script("exit 0", long), Ok((Some(0), String::new())));
-        assert_eq!(folder.script("kill -9 $$", long), Ok((None, String::new())));
-        let colours = folder.script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
+        assert_eq!(agents.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
+        assert_eq!(agents.script("exit 0", long), Ok((Some(0), String::new())));
+        assert_eq!(agents.script("kill -9 $$", long), Ok((None, String::new())));
+        let colours = agents.script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
         assert_eq!(colours, Ok((Some(0), "red]0;title; end".into())));
-        let why = folder.script("sleep 600", Duration::from_millis(50)).unwrap_err();
-        assert!(why.contains("no end within"), "{why}");
-        let why = folder.script("exec cat /dev/zero", long).unwrap_err();
-        assert!(why.contains("said more than"), "{why}");
+        let message = agents.script("sleep 600", Duration::from_millis(50)).unwrap_err();
+        assert!(message.contains("no end within"), "{message}");
+        let message = agents.script("exec cat /dev/zero", long).unwrap_err();
+        assert!(message.contains("said more than"), "{message}");
 
-        let says = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
+        let metadata_script = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
                     </parameters><actions><action name='metadata'/></actions></resource-agent>\nX";
-        let AgentProbe::Told(told) = folder.known(says) else { panic!("it says what it knows") };
-        assert_eq!((told.name.as_str(), told.parameters.len()), ("fence_case", 1));
-        let mark = folder.0.path("mark");
-        assert_eq!(folder.known(&format!("touch {}", mark.display())), AgentProbe::Silent);
-        assert!(!mark.exists(), "who does not know the question may fence instead of an answer");
+        let AgentProbe::Told(metadata) = agents.known(metadata_script) else { panic!("the agent must return its metadata") };
+        assert_eq!((metadata.name.as_str(), metadata.parameters.len()), ("fence_case", 1));
+        let mark = agents.0.path("mark");
+        assert_eq!(agents.known(&format!("touch {}", mark.display())), AgentProbe::Silent);
+        assert!(!mark.exists(), "an agent without metadata support must not be run, because it might fence");
         // Storage switch ports stay off until their node returns and turns them on itself.
         let port = |actions: &str| {
             format!(
@@ -403,7 +404,7 @@ mod tests {
         };
         let (off, reboot) = ("<action name='off'/><action name='on'/>", "<action name='reboot'/>");
         let turns_on = |text: &str, by: u32, declared| {
-            let path = folder.0.program("fence_port", text).display().to_string();
+            let path = agents.0.program("fence_port", text).display().to_string();
             let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
             // The agent fails whenever it is run.
             run(&order, "web3", declared, &ClaimedDisks::default()).is_err()
@@ -416,21 +417,21 @@ mod tests {
         assert_eq!(by_declaration(&port("")), [false, true, false], "metadata without actions");
         assert!(turns_on(&port(off), 3, fabric), "a node unfences itself");
         // In a two-node cluster, a node that starts alone must know that its peer is powered off.
-        let record_powered_off = |actions: &str, power: bool| {
+        let power_off = |actions: &str, power: bool| {
             let text = port(actions).replace("exit 7", "exit 0");
-            let path = folder.0.program("fence_port", &text).display().to_string();
+            let path = agents.0.program("fence_port", &text).display().to_string();
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
             run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", None, &ClaimedDisks::default())
         };
-        let why = record_powered_off(off, true).unwrap_err().to_string();
+        let message = power_off(off, true).unwrap_err().to_string();
         assert_eq!(
-            why,
+            message,
             "fence_port only cuts web3 off, which may run: make sure that it is off, then say so: fence_ack_manual web3"
         );
-        record_powered_off(off, false).unwrap();
-        record_powered_off(&format!("{off}{reboot}"), true).unwrap();
+        power_off(off, false).unwrap();
+        power_off(&format!("{off}{reboot}"), true).unwrap();
         let check =
-            |text: &str| check_power_switch(&folder.0.program("fence_port", text).display().to_string());
+            |text: &str| check_power_switch(&agents.0.program("fence_port", text).display().to_string());
         check(&port(&format!("{off}{reboot}"))).unwrap();
         assert!(check(&port(off)).is_err());
         assert!(
@@ -438,19 +439,19 @@ mod tests {
             "the declaration is optional"
         );
         assert!(check_power_switch("fence_nobody_has").is_err());
-        let path = folder
+        let path = agents
             .0
             .program("fence_slow", "case \"$*\" in *metadata*) sleep 600;; esac")
             .display()
             .to_string();
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
-        let why = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
-        assert!(why.contains("no end within"), "it may have to stay off: {why}");
-        assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
+        let message = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
+        assert!(message.contains("no end within"), "a metadata timeout must fail the on action: {message}");
+        assert_eq!(agents.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
         assert!(
-            matches!(probe_agent(&missing, METADATA_TIMEOUT), AgentProbe::Missing(why) if why.contains("fence-agents has many"))
+            matches!(probe_agent(&missing, METADATA_TIMEOUT), AgentProbe::Missing(message) if message.contains("fence-agents has many"))
         );
     }
 

@@ -56,9 +56,9 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
         for device in peer.methods.iter().filter(|m| conf.is_automatic(m)).flat_map(|m| &m.devices) {
             match conf.fence_request(peer, device) {
                 Ok(request) => drop(devices.entry(&device.name).or_insert((peer.id, request.parameters))),
-                Err(why) => problems.push(format!(
-                    "the fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
-                    device.name, peer.name, ha_conf::fence_agent::plain(&why.to_string())
+                Err(error) => problems.push(format!(
+                    "fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
+                    device.name, peer.name, ha_conf::fence_agent::plain(&error.to_string())
                 )),
             }
         }
@@ -84,12 +84,12 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
 }
 
 fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
-    let why = match agent(run, "") {
+    let error = match agent(run, "") {
         Some(result) => result.err()?.to_string(),
         None => fence_agents::check_external(run).err()?.to_string(),
     };
-    let (device, why) = (&run.device, ha_conf::fence_agent::plain(&why));
-    Some(format!("the fence device {device} cannot fence: {why}; repair it, then run `plinth fence --drill`"))
+    let (device, error) = (&run.device, ha_conf::fence_agent::plain(&error));
+    Some(format!("fence device {device} cannot fence: {error}; repair it, then run `plinth fence --drill`"))
 }
 
 impl FenceMonitor {
@@ -127,7 +127,7 @@ impl FenceMonitor {
         };
         match task::detach("fence-check", body) {
             Ok(()) => self.is_running = true,
-            Err(e) => self.finished(now, vec![format!("cannot check the fence devices: no thread: {e}")]),
+            Err(e) => self.finished(now, vec![format!("cannot start a thread to check the fence devices: {e}")]),
         }
     }
 

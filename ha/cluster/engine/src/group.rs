@@ -61,8 +61,8 @@ pub(super) struct GroupEventQueue {
     until: AtomicU64,
 }
 
-fn bytes(news: &GroupEvent) -> usize {
-    if let GroupEvent::Message { bytes, .. } = news { bytes.len() } else { 0 }
+fn bytes(event: &GroupEvent) -> usize {
+    if let GroupEvent::Message { bytes, .. } = event { bytes.len() } else { 0 }
 }
 
 impl GroupEventQueue {
@@ -71,30 +71,30 @@ impl GroupEventQueue {
     }
 
     /// Queues an event without waiting for the reader. Returns false if the reader is too slow or the group has already ended.
-    fn put(&self, news: GroupEvent) -> bool {
-        let mut post = self.post();
-        if post.ended {
+    fn put(&self, event: GroupEvent) -> bool {
+        let mut state = self.post();
+        if state.ended {
             return false;
         }
-        post.bytes += bytes(&news);
-        post.news.push_back(news);
-        let keeps_up = post.news.len() <= UNREAD_EVENTS_MAX && post.bytes <= UNREAD_BYTES_MAX;
+        state.bytes += bytes(&event);
+        state.news.push_back(event);
+        let keeps_up = state.news.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
-            let why = "too much waits for this member to read it";
-            (post.news, post.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
+            let why = "this member has too many unread events";
+            (state.news, state.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
         }
-        post.ended = matches!(post.news.back(), Some(GroupEvent::Ended { .. }));
+        state.ended = matches!(state.news.back(), Some(GroupEvent::Ended { .. }));
         self.more.notify_all();
         keeps_up
     }
 
-    fn next(&self, patience: Duration) -> Option<GroupEvent> {
-        let waits = |post: &mut EventQueueState| post.news.is_empty() && !post.ended;
-        let post = self.more.wait_timeout_while(self.post(), patience, waits);
-        let mut post = post.unwrap_or_else(PoisonError::into_inner).0;
-        let news = post.news.pop_front()?;
-        post.bytes -= bytes(&news);
-        Some(news)
+    fn next(&self, timeout: Duration) -> Option<GroupEvent> {
+        let is_waiting = |state: &mut EventQueueState| state.news.is_empty() && !state.ended;
+        let state = self.more.wait_timeout_while(self.post(), timeout, is_waiting);
+        let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
+        let event = state.news.pop_front()?;
+        state.bytes -= bytes(&event);
+        Some(event)
     }
 }
 
@@ -112,9 +112,9 @@ pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 
 impl GroupMemberships {
     /// Delivers an event to a group's queue.
-    pub fn put(&mut self, group: &str, news: GroupEvent) {
+    pub fn put(&mut self, group: &str, event: GroupEvent) {
         let Some(MembershipEntry { mail, active, holds }) = self.0.get_mut(group) else { return };
-        match news {
+        match event {
             GroupEvent::Active { .. } => (*active, *holds) = (true, true),
             GroupEvent::Suspended => *active = false,
             GroupEvent::Evicted { .. } => (*active, *holds) = (false, false),
@@ -122,7 +122,7 @@ impl GroupMemberships {
             GroupEvent::Ended { .. } => *active = *holds,
             _ => {}
         }
-        *active &= mail.put(news);
+        *active &= mail.put(event);
         if !*active {
             mail.until.store(0, Ordering::Release);
         }
@@ -140,7 +140,7 @@ impl Drop for GroupMemberships {
     /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
         for MembershipEntry { mail, .. } in self.0.values() {
-            mail.put(GroupEvent::Ended { why: "the cluster's thread has ended".into() });
+            mail.put(GroupEvent::Ended { why: "the cluster thread has exited".into() });
             mail.until.store(0, Ordering::Release);
         }
     }
@@ -158,22 +158,22 @@ impl Engine {
     pub fn join(
         &self,
         group: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Result<Group, GroupJoinError>, NodeUnavailable> {
         self.start.look()?;
         let (name, mail) = (group.to_owned(), Arc::new(GroupEventQueue::default()));
         // Create the handle now, so that dropping it leaves the group again if the request times out.
         let member = Group { name: name.clone(), mail: Arc::clone(&mail), inbox: Arc::clone(&self.inbox) };
-        let (tell, told) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
             let result = driver.node.join(cx, &name);
             if result.is_ok() {
                 driver.groups.0.insert(name, MembershipEntry { mail, ..MembershipEntry::default() });
             }
             // The caller may have timed out.
-            let _ = tell.send(result);
+            let _ = reply_tx.send(result);
         }));
-        match told.recv_timeout(limit) {
+        match reply_rx.recv_timeout(timeout) {
             Ok(result) => Ok(result.map(|()| member)),
             Err(why) => Err(why.into()),
         }
@@ -182,8 +182,8 @@ impl Engine {
 
 impl Group {
     /// Waits for the group's next event. Returns `None` on timeout, or if the group has ended.
-    pub fn next(&self, patience: Duration) -> Option<GroupEvent> {
-        self.mail.next(patience)
+    pub fn next(&self, timeout: Duration) -> Option<GroupEvent> {
+        self.mail.next(timeout)
     }
 
     /// Whether this node holds a valid lease right now. The check costs one clock read, and is correct even if the daemon was
@@ -198,24 +198,24 @@ impl Group {
     }
 
     /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
-    pub fn send(&self, message: &[u8], limit: Duration) -> Result<(), GroupSendError> {
-        let until = Instant::now() + limit;
+    pub fn send(&self, message: &[u8], timeout: Duration) -> Result<(), GroupSendError> {
+        let until = Instant::now() + timeout;
         loop {
             let (name, bytes) = (self.name.clone(), message.to_vec());
-            let (tell, told) = sync_channel(1);
+            let (reply_tx, reply_rx) = sync_channel(1);
             self.inbox.put(Box::new(move |driver, cx| {
                 // A caller that has already timed out needs no reply.
-                let _ = tell.send(driver.node.send(cx, &name, &bytes));
+                let _ = reply_tx.send(driver.node.send(cx, &name, &bytes));
             }));
             let left = until.saturating_duration_since(Instant::now()).max(SEND_RETRY_DELAY);
-            let answer = match told.recv_timeout(left) {
-                Ok(answer) => answer,
+            let reply = match reply_rx.recv_timeout(left) {
+                Ok(reply) => reply,
                 // The cluster thread is busy, so the message may still be sent.
                 Err(RecvTimeoutError::Timeout) => Err(GroupSendError::Late),
                 // The node has stopped, and so has the group.
                 Err(RecvTimeoutError::Disconnected) => Err(GroupSendError::NoMember),
             };
-            match answer {
+            match reply {
                 Err(GroupSendError::Full) if Instant::now() < until => std::thread::sleep(SEND_RETRY_DELAY),
                 result => return result,
             }
@@ -229,11 +229,11 @@ impl Group {
         self.inbox.put(Box::new(move |driver, cx| driver.node.released(cx, &name)));
     }
 
-    /// Starts a thread that calls `hear` for each event until the group ends.
-    pub fn listen(self, mut hear: impl FnMut(&Group, GroupEvent) + Send + 'static) -> io::Result<task::Task> {
+    /// Starts a thread that calls `on_event` for each event until the group ends.
+    pub fn listen(self, mut on_event: impl FnMut(&Group, GroupEvent) + Send + 'static) -> io::Result<task::Task> {
         let body = move || {
-            while let Some(news) = self.next(Duration::MAX) {
-                hear(&self, news);
+            while let Some(event) = self.next(Duration::MAX) {
+                on_event(&self, event);
             }
         };
         task::spawn("cluster-group", body)
@@ -259,39 +259,39 @@ mod tests {
 
     #[test]
     fn member_that_stops_reading_is_removed_from_group() {
-        let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
-        mails.0.insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
-        mails.renew(Some(Mono::NEVER));
-        let news = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
+        let (mail, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+        memberships.0.insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
+        memberships.renew(Some(Mono::NEVER));
+        let event = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
         for _ in 0..UNREAD_BYTES_MAX >> 20 {
-            mails.put("g", news());
+            memberships.put("g", event());
         }
         assert_eq!(
             (mail.next(SEND_RETRY_DELAY), mail.until.load(Ordering::Acquire)),
-            (Some(news()), u64::MAX)
+            (Some(event()), u64::MAX)
         );
-        mails.put("g", news());
-        mails.put("g", news());
+        memberships.put("g", event());
+        memberships.put("g", event());
         assert_eq!(mail.until.load(Ordering::Acquire), 0);
         assert!(matches!(mail.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
         assert_eq!(mail.next(Duration::MAX), None);
-        mails.renew(Some(Mono::NEVER));
+        memberships.renew(Some(Mono::NEVER));
         assert_eq!(mail.until.load(Ordering::Acquire), 0);
     }
 
     #[test]
     fn ended_member_regains_lease_if_suspended_but_not_if_evicted() {
         for evicted in [false, true] {
-            let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
-            mails
+            let (mail, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+            memberships
                 .0
                 .insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
             let why = String::new();
-            mails.put("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
-            mails.put("g", GroupEvent::Ended { why: String::new() });
-            mails.renew(None);
+            memberships.put("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
+            memberships.put("g", GroupEvent::Ended { why: String::new() });
+            memberships.renew(None);
             assert_eq!(mail.until.load(Ordering::Acquire), 0);
-            mails.renew(Some(Mono::NEVER));
+            memberships.renew(Some(Mono::NEVER));
             assert_eq!(mail.until.load(Ordering::Acquire) > 0, !evicted);
         }
     }

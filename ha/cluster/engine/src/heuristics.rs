@@ -17,22 +17,22 @@ const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Dropping this stops the threads. Each stops once its current program has exited or been killed.
 pub(super) struct HeuristicThreads(#[allow(dead_code)] Vec<SyncSender<()>>);
 
-/// Starts the heuristics. `tell` receives a heuristic's index and the number of consecutive attempts that failed, which is 0 on
+/// Starts the heuristics. `report` receives a heuristic's index and the number of consecutive attempts that failed, which is 0 on
 /// success.
 pub(super) fn start(
     all: &[Heuristic],
-    tell: impl Fn(usize, u32) + Clone + Send + 'static,
+    report: impl Fn(usize, u32) + Clone + Send + 'static,
 ) -> HeuristicThreads {
-    let one = |(place, heuristic): (usize, &Heuristic)| {
+    let one = |(index, heuristic): (usize, &Heuristic)| {
         // Nothing is ever sent: closing the channel is the stop signal.
         let (stop, stopped) = sync_channel(0);
-        let tell = tell.clone();
+        let report = report.clone();
         let mut program = ShellCommand { text: heuristic.program.clone(), last: None };
         let interval = Duration::from_secs(heuristic.interval.max(1).into());
         let times = (interval, heuristic.tko.max(1));
-        let body = move || poll(times, &mut program, &stopped, |missed| tell(place, missed));
+        let body = move || poll(times, &mut program, &stopped, |missed| report(index, missed));
         if let Err(e) = task::detach("heuristic", body) {
-            tracing::error!("qdiskd: no thread for a heuristic: {e}");
+            tracing::error!(error = %e, "qdiskd: cannot start a thread for a heuristic");
         }
         stop
     };
@@ -52,21 +52,21 @@ fn poll(
     (interval, tko): (Duration, u32),
     program: &mut impl HeuristicProgram,
     stopped: &Receiver<()>,
-    tell: impl Fn(u32),
+    report: impl Fn(u32),
 ) {
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let missed = if program.hangs() {
             1
         } else {
-            match program.run(began + interval * tko) {
+            match program.run(started_at + interval * tko) {
                 Some(success) => u32::from(!success),
                 // The program took as long as `tko` attempts.
                 None => tko,
             }
         };
-        tell(missed);
-        let pause = interval.saturating_sub(began.elapsed());
+        report(missed);
+        let pause = interval.saturating_sub(started_at.elapsed());
         if !matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
             return;
         }
@@ -96,7 +96,7 @@ fn group(child: &Child) -> Option<Pid> {
 impl HeuristicProgram for ShellCommand {
     fn run(&mut self, until: Instant) -> Option<bool> {
         let failed = |e: std::io::Error| {
-            tracing::error!("qdiskd: Heuristic: '{}': {e}", self.text);
+            tracing::error!(program = %self.text, error = %e, "qdiskd: cannot run the heuristic");
             Some(false)
         };
         let mut child = match self.spawn() {
@@ -111,8 +111,8 @@ impl HeuristicProgram for ShellCommand {
         // The process may have exited just now.
         let _ = group(&child).map(|all| kill_process_group(all, Signal::KILL));
         self.last = Some(child);
-        let dead = Instant::now() + KILL_TIMEOUT;
-        while Instant::now() < dead && self.hangs() {
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while Instant::now() < deadline && self.hangs() {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         None
@@ -169,14 +169,14 @@ mod tests {
     #[test]
     fn hung_heuristic_counts_as_missed_and_is_not_restarted() {
         let (stop, stopped) = sync_channel(1);
-        let said = RefCell::new(Vec::new());
-        let tell = |missed| {
-            said.borrow_mut().push(missed);
-            if said.borrow().len() == 4 {
+        let reported = RefCell::new(Vec::new());
+        let report = |missed| {
+            reported.borrow_mut().push(missed);
+            if reported.borrow().len() == 4 {
                 stop.send(()).unwrap();
             }
         };
-        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { begun: false, looks: 2 }, &stopped, tell);
-        assert_eq!(said.into_inner(), [5, 1, 1, 0]);
+        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { begun: false, looks: 2 }, &stopped, report);
+        assert_eq!(reported.into_inner(), [5, 1, 1, 0]);
     }
 }

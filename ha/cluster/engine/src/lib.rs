@@ -141,13 +141,13 @@ impl Default for DaemonServices {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeUnavailable {
     /// The node is waiting for a prerequisite before it can start.
-    #[error("this node is not in its cluster yet: {0}")]
+    #[error("this node has not joined its cluster yet: {0}")]
     Waits(String),
     /// The node has left the cluster.
     #[error("this node has left the cluster")]
     Left,
     /// The node did not respond in time.
-    #[error("the cluster's thread does not answer")]
+    #[error("the cluster thread is not responding")]
     Silent,
 }
 
@@ -166,14 +166,11 @@ pub(crate) fn hurry() {
     static PRIORITY: Once = Once::new();
     MEMORY.call_once(|| {
         if let Err(e) = reactor::realtime::lock_memory() {
-            tracing::warn!(
-                "[TOTEM] memory is not locked: {e}; while this machine swaps, others may take it for dead"
-            );
+            tracing::warn!(error = %e, "[TOTEM] cannot lock memory; other nodes may declare this node dead while the host is swapping");
         }
     });
     if let Err(e) = reactor::realtime::hurry() {
-        let why = "while this machine is busy, others may take it for dead";
-        PRIORITY.call_once(|| tracing::warn!("[TOTEM] no real-time priority: {e}; {why}"));
+        PRIORITY.call_once(|| tracing::warn!(error = %e, "[TOTEM] cannot set real-time priority; other nodes may declare this node dead while the host is busy"));
     }
 }
 
@@ -187,9 +184,9 @@ pub struct Engine {
 impl Engine {
     /// Starts the node that the files below `root` describe. If a prerequisite such as a host name or the network is only
     /// temporarily missing, the node starts once it is available (see [`Engine::problems`]).
-    pub fn start(root: &Root, around: DaemonServices) -> Result<Engine, SetupError> {
+    pub fn start(root: &Root, services: DaemonServices) -> Result<Engine, SetupError> {
         let inbox = Arc::new(Inbox::new().map_err(SetupError::Thread)?);
-        let (start, thread) = start::begin(root, &inbox, around)?;
+        let (start, thread) = start::begin(root, &inbox, services)?;
         Ok(Engine { inbox, start, thread: Mutex::new(Some(thread)) })
     }
 
@@ -204,46 +201,46 @@ impl Engine {
         match self.ask(PROBLEM_QUERY_TIMEOUT, |_, report, _| report.problems.clone()) {
             Ok(problems) => problems,
             Err(NodeUnavailable::Left) => Vec::new(),
-            Err(why) => vec![why.to_string()],
+            Err(error) => vec![error.to_string()],
         }
     }
 
     /// Runs `f` on the cluster thread.
     pub fn ask<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, NodeUnavailable> {
         self.start.look()?;
-        let (tell, told) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
             driver.look_around();
             // The caller may have timed out.
-            let _ = tell.send(f(&mut driver.node, &driver.report, cx));
+            let _ = reply_tx.send(f(&mut driver.node, &driver.report, cx));
         }));
-        Ok(told.recv_timeout(limit)?)
+        Ok(reply_rx.recv_timeout(timeout)?)
     }
 
     /// Checks that all fence devices work, and reports progress. The outer error means that the node is unavailable, and the
     /// inner one that the drill could not start.
     pub fn drill(
         &self,
-        limit: Duration,
+        timeout: Duration,
         mut progress: impl FnMut(DrillProgress),
     ) -> Result<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>, NodeUnavailable> {
         self.start.look()?;
-        let (tell, told) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match driver.node.drill(cx) {
-            Ok(()) => driver.drills.push(tell),
-            Err(why) => {
-                let _ = tell.send(Err(why));
+            Ok(()) => driver.drills.push(reply_tx),
+            Err(error) => {
+                let _ = reply_tx.send(Err(error));
             }
         }));
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         loop {
-            match told.recv_timeout(DRILL_PROGRESS_INTERVAL) {
+            match reply_rx.recv_timeout(DRILL_PROGRESS_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if let Some(now) = self.ask(limit, |node, _, _| node.drill_progress())? {
+                    if let Some(now) = self.ask(timeout, |node, _, _| node.drill_progress())? {
                         progress(now);
                     }
                 }
@@ -256,22 +253,22 @@ impl Engine {
     /// means that the node is unavailable, and the inner one that the change was rejected.
     pub fn configure(
         &self,
-        limit: Duration,
+        timeout: Duration,
         change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
     ) -> Result<Result<ConfChange, ConfRejection>, NodeUnavailable> {
         self.start.look()?;
-        let (tell, told) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match change(&driver.node) {
             Ok(text) => {
                 // The node always emits the result later, never during this call.
                 let ticket = driver.node.propose(cx, text);
-                driver.askers.insert(ticket, tell);
+                driver.askers.insert(ticket, reply_tx);
             }
-            Err(why) => {
-                let _ = tell.send(Err(why));
+            Err(error) => {
+                let _ = reply_tx.send(Err(error));
             }
         }));
-        Ok(told.recv_timeout(limit)?)
+        Ok(reply_rx.recv_timeout(timeout)?)
     }
 
     /// Whether the node is running or starting.
@@ -280,36 +277,36 @@ impl Engine {
     }
 
     /// Hands the quorum disk's master role to another node, so that the remaining nodes never lack the disk's votes. Call this
-    /// before leaving, while the disk is still reachable. Returns false if the handover does not finish within `limit`.
-    pub fn give_way(&self, limit: Duration) -> bool {
+    /// before leaving, while the disk is still reachable. Returns false if the handover does not finish within `timeout`.
+    pub fn give_way(&self, timeout: Duration) -> bool {
         if self.start.look().is_err() {
             return true;
         }
-        let (done, over) = sync_channel(1);
+        let (done, finished) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, _| driver.give_way(done)));
-        over.recv_timeout(limit) != Err(RecvTimeoutError::Timeout)
+        finished.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
     }
 
     /// Leaves the cluster and waits until that has finished. All users of the cluster must have stopped.
-    pub fn leave(&self, limit: Duration) -> Result<(), NodeUnavailable> {
-        self.go(limit, Node::leave)
+    pub fn leave(&self, timeout: Duration) -> Result<(), NodeUnavailable> {
+        self.go(timeout, Node::leave)
     }
 
     /// Leaves the cluster permanently, so that the other nodes no longer expect this node's votes.
-    pub fn resign(&self, limit: Duration) -> Result<(), NodeUnavailable> {
-        self.go(limit, Node::resign)
+    pub fn resign(&self, timeout: Duration) -> Result<(), NodeUnavailable> {
+        self.go(timeout, Node::resign)
     }
 
-    fn go(&self, limit: Duration, how: fn(&mut Node, &mut Cx<'_>)) -> Result<(), NodeUnavailable> {
+    fn go(&self, timeout: Duration, start_leaving: fn(&mut Node, &mut Cx<'_>)) -> Result<(), NodeUnavailable> {
         if self.start.give_up() {
             return Ok(());
         }
-        let (tell, told) = sync_channel::<()>(1);
+        let (reply_tx, reply_rx) = sync_channel::<()>(1);
         self.inbox.put(Box::new(move |driver, cx| {
-            driver.pending_leaves.push(tell);
-            how(&mut driver.node, cx);
+            driver.pending_leaves.push(reply_tx);
+            start_leaving(&mut driver.node, cx);
         }));
-        match told.recv_timeout(limit) {
+        match reply_rx.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => return Err(NodeUnavailable::Silent),
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {}
         }

@@ -18,7 +18,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressProblem {
     /// The name does not resolve.
-    #[error("node {name}: {why}; its name has to be in /etc/hosts or the DNS, or be an address")]
+    #[error("cannot resolve node {name}: {why}; add the name to /etc/hosts or DNS, or use an IP address")]
     Unknown {
         /// The node that has the name.
         node: NodeId,
@@ -29,8 +29,8 @@ pub enum AddressProblem {
     },
     /// The name resolves to a loopback address, although other nodes have external addresses.
     #[error(
-        "node {name} has the address {address} here, where no other machine reaches it: /etc/hosts has to have the one that the \
-         other nodes know"
+        "node {name} resolves to the loopback address {address}, which other hosts cannot reach; in /etc/hosts, map it to the address \
+         that the other nodes use"
     )]
     Loopback {
         /// The node that has the name.
@@ -69,14 +69,14 @@ impl NodeAddresses {
             all.and_then(|all| all.first().copied().ok_or(resolver::ResolveError::NoAddress))
                 .map_err(|error| error.to_string())
         };
-        let mut places = NodeAddresses::default();
+        let mut resolved = NodeAddresses::default();
         for node in &conf.nodes {
             let mut addresses = Vec::new();
             for name in all_names(node) {
                 match find(name) {
                     Ok(address) => addresses.push(address),
                     Err(why) => {
-                        places.problems.push(AddressProblem::Unknown {
+                        resolved.problems.push(AddressProblem::Unknown {
                             node: node.id,
                             name: name.clone(),
                             why,
@@ -85,12 +85,12 @@ impl NodeAddresses {
                     }
                 }
             }
-            places.addresses.insert(node.id, addresses);
+            resolved.addresses.insert(node.id, addresses);
         }
         if let Some(me) = me {
-            places.replace_loopback_address(conf, me, facing);
+            resolved.replace_loopback_address(conf, me, facing);
         }
-        places
+        resolved
     }
 
     /// Replaces this node's loopback address with the address that faces the other nodes. Debian's installer maps the host name
@@ -113,9 +113,7 @@ impl NodeAddresses {
                 let ip = address.ip();
                 let Some(all) = self.addresses.get_mut(&node.id) else { continue };
                 if let Some(own) = own {
-                    tracing::warn!(
-                        "{name} is {ip} in /etc/hosts; {own} is taken, which faces the other nodes"
-                    );
+                    tracing::warn!(node = %name, loopback = %ip, address = %own, "the node's name maps to a loopback address in /etc/hosts; using the address that faces the other nodes");
                     all[path].set_ip(own);
                 } else {
                     all.truncate(path);
@@ -137,9 +135,9 @@ impl NodeAddresses {
 
     /// Returns the node whose addresses are all local to this host, if there is exactly one.
     pub fn sole_local_node(&self) -> Option<NodeId> {
-        let ours = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
-        let mut here = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(ours));
-        here.next().filter(|_| here.next().is_none()).map(|(&id, _)| id)
+        let is_local = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
+        let mut local_nodes = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(is_local));
+        local_nodes.next().filter(|_| local_nodes.next().is_none()).map(|(&id, _)| id)
     }
 }
 
@@ -170,9 +168,9 @@ mod tests {
     }
 
     fn places(conf: &ClusterConf, facing: &str) -> NodeAddresses {
-        let mut places = NodeAddresses::find(conf, None);
-        places.replace_loopback_address(conf, NodeId(1), |_| Some(ip(facing)));
-        places
+        let mut resolved = NodeAddresses::find(conf, None);
+        resolved.replace_loopback_address(conf, NodeId(1), |_| Some(ip(facing)));
+        resolved
     }
 
     #[test]
@@ -180,10 +178,10 @@ mod tests {
         let conf = conf(&["127.0.1.1", "192.168.7.2", "192.168.7.3"]);
         let found = places(&conf, "192.168.7.1");
         assert_eq!((found.addresses[&NodeId(1)][0].ip(), found.problems.len()), (ip("192.168.7.1"), 0));
-        for no_use in ["192.168.7.2", "127.0.0.1"] {
-            let found = places(&conf, no_use);
-            let told = found.local_address_error(NodeId(1)).unwrap().to_string();
-            assert!(found.addresses[&NodeId(1)].is_empty() && told.contains("127.0.1.1"), "{told}");
+        for unusable in ["192.168.7.2", "127.0.0.1"] {
+            let found = places(&conf, unusable);
+            let message = found.local_address_error(NodeId(1)).unwrap().to_string();
+            assert!(found.addresses[&NodeId(1)].is_empty() && message.contains("127.0.1.1"), "{message}");
         }
     }
 
@@ -194,6 +192,6 @@ mod tests {
             found.local_address_error(NodeId(1)).is_none() && found.local_address_error(NodeId(2)).is_some()
         );
         let all = ["127.0.0.1", "127.0.0.2"];
-        assert!(places(&conf(&all), "127.0.0.1").problems.is_empty(), "a cluster on one machine");
+        assert!(places(&conf(&all), "127.0.0.1").problems.is_empty(), "all nodes are on one host");
     }
 }

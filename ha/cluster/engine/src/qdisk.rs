@@ -61,33 +61,33 @@ pub(super) struct QuorumDiskThread {
 }
 
 impl QuorumDiskThread {
-    pub fn start(settings: &Quorumd, node: &Node, around: &QuorumDeviceContext) -> QuorumDiskThread {
+    pub fn start(settings: &Quorumd, node: &Node, context: &QuorumDeviceContext) -> QuorumDiskThread {
         let device = settings.label.clone().or_else(|| settings.device.clone()).unwrap_or_default();
-        let state = "it is looked for".to_owned();
+        let state = "searching for the disk".to_owned();
         let status =
             Arc::new(Mutex::new(QuorumDeviceStatus { device, state, ..QuorumDeviceStatus::default() }));
-        let (mail, post) = sync_channel(QUEUE_CAPACITY);
+        let (mail, receiver) = sync_channel(QUEUE_CAPACITY);
         let this =
             QuorumDiskThread { mail: mail.clone(), status: Arc::clone(&status), absent: Arc::default() };
-        if let Err(e) = run(settings, node, around, (mail, post), status, Arc::clone(&this.absent)) {
-            tracing::error!("qdiskd: no thread for the quorum disk: {e}");
+        if let Err(e) = run(settings, node, context, (mail, receiver), status, Arc::clone(&this.absent)) {
+            tracing::error!(error = %e, "qdiskd: cannot start the quorum disk thread");
             this.status.lock().unwrap_or_else(PoisonError::into_inner).state =
-                format!("no thread for it: {e}");
+                format!("cannot start the quorum disk thread: {e}");
         }
         this
     }
 
-    fn post(&self, mail: QdiskMessage) {
+    fn post(&self, message: QdiskMessage) {
         // The thread drains its queue promptly unless it has exited.
-        if self.mail.try_send(mail).is_err() {
-            tracing::error!("qdiskd: the quorum disk's thread takes no more");
+        if self.mail.try_send(message).is_err() {
+            tracing::error!("qdiskd: the quorum disk thread is not accepting messages");
         }
     }
 }
 
 impl QuorumDevice for QuorumDiskThread {
-    fn side(&self, side: LocalPartition, _: NodeIncarnation) {
-        self.post(QdiskMessage::Side(side));
+    fn side(&self, partition: LocalPartition, _: NodeIncarnation) {
+        self.post(QdiskMessage::Side(partition));
     }
 
     fn remember(&self, number: u64, memory: Vec<u8>) {
@@ -111,36 +111,36 @@ impl QuorumDevice for QuorumDiskThread {
     }
 
     fn stop(self: Box<Self>) {
-        let (tell, told) = sync_channel(1);
-        self.post(QdiskMessage::Stop(tell));
+        let (done_tx, done_rx) = sync_channel(1);
+        self.post(QdiskMessage::Stop(done_tx));
         // If the disk hangs, nothing is written, and the lease expires instead.
-        let _ = told.recv_timeout(SHUTDOWN_WRITE_TIMEOUT);
+        let _ = done_rx.recv_timeout(SHUTDOWN_WRITE_TIMEOUT);
     }
 }
 
 fn run(
     settings: &Quorumd,
     node: &Node,
-    around: &QuorumDeviceContext,
-    (mail, post): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
+    context: &QuorumDeviceContext,
+    (mail, receiver): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
     status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 ) -> std::io::Result<()> {
     let to = mail.clone();
-    let tell = move |done| {
+    let on_done = move |done| {
         // The receiver is gone during shutdown.
         let _ = to.send(QdiskMessage::Done(done));
     };
-    let io = qdisk_io::start(around, settings, tell)?;
+    let io = qdisk_io::start(context, settings, on_done)?;
     let to = mail.clone();
-    let programs = heuristics::start(&settings.heuristics, move |place, missed| {
-        let _ = to.send(QdiskMessage::Heuristic(place, missed));
+    let programs = heuristics::start(&settings.heuristics, move |index, missed| {
+        let _ = to.send(QdiskMessage::Heuristic(index, missed));
     });
-    let life = node.life();
+    let identity = node.life();
     let mut this = QdiskWorker {
         settings: settings.clone(),
-        me: life.node,
-        incarnation: life.incarnation,
+        me: identity.node,
+        incarnation: identity.incarnation,
         handover: node.timing().handover(),
         disk: None,
         search: Some(clock::now()),
@@ -154,17 +154,17 @@ fn run(
         stopping: None,
         io,
         mail,
-        inbox: Arc::clone(&around.inbox),
+        inbox: Arc::clone(&context.inbox),
         status,
         absent,
         absent_since: BTreeMap::new(),
-        liveness: Arc::clone(&around.liveness),
+        liveness: Arc::clone(&context.liveness),
         _programs: programs,
     };
     let body = move || {
         hurry();
         let probe = thread_probe("the quorum disk's thread", health::FailureScope::Node, STALL_TIMEOUT);
-        while this.turn(&post) {
+        while this.turn(&receiver) {
             probe.set_oldest(Some(Instant::now()));
         }
     };
@@ -212,12 +212,12 @@ fn cx() -> DiskCx {
 
 impl QdiskWorker {
     /// Handles one message or timeout. Returns false when the thread should exit.
-    fn turn(&mut self, post: &Receiver<QdiskMessage>) -> bool {
+    fn turn(&mut self, receiver: &Receiver<QdiskMessage>) -> bool {
         let now = clock::now();
         let due = self.disk.as_ref().map_or(Mono::NEVER, Qdisk::next_deadline);
         let due = due.min(self.search.filter(|_| self.disk.is_none()).unwrap_or(Mono::NEVER));
-        match post.recv_timeout(due.since(now).min(SLEEP_MAX)) {
-            Ok(mail) => self.take(mail),
+        match receiver.recv_timeout(due.since(now).min(SLEEP_MAX)) {
+            Ok(message) => self.take(message),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
         }
@@ -233,8 +233,8 @@ impl QdiskWorker {
         });
         self.tell();
         self.find_absent_members();
-        let is_coming = |disk: &Qdisk| disk.has_candidate() && disk.status(cx()).master.is_none();
-        self.next_master_waiter.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
+        let is_electing = |disk: &Qdisk| disk.has_candidate() && disk.status(cx()).master.is_none();
+        self.next_master_waiter.take_if(|_| !self.disk.as_ref().is_some_and(is_electing));
         !self.is_over()
     }
 
@@ -245,25 +245,25 @@ impl QdiskWorker {
 
     /// Whether a stop was requested, and either the disk records it or there is no disk.
     fn is_over(&mut self) -> bool {
-        let over = self.stopping.is_some() && self.disk.is_none();
-        if let Some(tell) = self.stopping.take_if(|_| over) {
+        let has_stopped = self.stopping.is_some() && self.disk.is_none();
+        if let Some(done_tx) = self.stopping.take_if(|_| has_stopped) {
             // The caller may have timed out.
-            let _ = tell.send(());
+            let _ = done_tx.send(());
         }
-        over
+        has_stopped
     }
 
-    fn take(&mut self, mail: QdiskMessage) {
-        match mail {
-            QdiskMessage::Side(side) => {
-                self.side = side.clone();
-                self.with(|disk, cx| disk.side(cx, side));
+    fn take(&mut self, message: QdiskMessage) {
+        match message {
+            QdiskMessage::Side(partition) => {
+                self.side = partition.clone();
+                self.with(|disk, cx| disk.side(cx, partition));
             }
             QdiskMessage::Remember(number, memory) => self.with(|disk, cx| disk.remember(cx, number, memory)),
-            QdiskMessage::Fenced(node, life) => self.with(|disk, cx| disk.fenced(cx, node, life)),
-            QdiskMessage::Heuristic(place, missed) => {
+            QdiskMessage::Fenced(node, identity) => self.with(|disk, cx| disk.fenced(cx, node, identity)),
+            QdiskMessage::Heuristic(index, missed) => {
                 let results = std::iter::repeat_n(missed == 0, missed.max(1) as usize);
-                for line in results.filter_map(|ok| self.heuristics.ended(place, ok)) {
+                for line in results.filter_map(|ok| self.heuristics.ended(index, ok)) {
                     tracing::info!("qdiskd: {line}");
                 }
                 self.score();
@@ -273,14 +273,14 @@ impl QdiskWorker {
             // The last node keeps the votes, because it needs them to leave.
             QdiskMessage::GiveWay(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
-                    tracing::info!("qdiskd: this node is about to leave, and gives way to another master");
+                    tracing::info!("qdiskd: this node is about to leave; handing over the master role");
                 }
                 (self.gives_way, self.next_master_waiter) = (true, Some(done));
                 self.score();
             }
             QdiskMessage::GiveWay(_) => {}
-            QdiskMessage::Stop(tell) => {
-                self.stopping = Some(tell);
+            QdiskMessage::Stop(done_tx) => {
+                self.stopping = Some(done_tx);
                 self.with(Qdisk::shut_down);
             }
         }
@@ -289,7 +289,7 @@ impl QdiskWorker {
     fn done(&mut self, done: QdiskIoResult) {
         match done {
             QdiskIoResult::Found { name, layout, disk_created_s } => {
-                tracing::info!("qdiskd: the quorum disk is {name}");
+                tracing::info!(device = %name, "qdiskd: found the quorum disk");
                 (self.missing, self.failing) = (None, None);
                 self.status.lock().unwrap_or_else(PoisonError::into_inner).device = name;
                 let config = DiskConfig {
@@ -302,15 +302,15 @@ impl QdiskWorker {
                 };
                 self.disk = Some(Qdisk::new(cx(), config));
                 self.score();
-                let side = self.side.clone();
-                self.with(|disk, cx| disk.side(cx, side));
+                let partition = self.side.clone();
+                self.with(|disk, cx| disk.side(cx, partition));
             }
             QdiskIoResult::Missing(error) => {
-                let why = error.to_string();
-                if self.missing.as_ref() != Some(&why) {
-                    tracing::warn!("qdiskd: {why}; it is looked for again");
+                let reason = error.to_string();
+                if self.missing.as_ref() != Some(&reason) {
+                    tracing::warn!(error = %reason, "qdiskd: cannot find the quorum disk; retrying");
                 }
-                (self.missing, self.search) = (Some(why), Some(clock::now() + SEARCH_RETRY_DELAY));
+                (self.missing, self.search) = (Some(reason), Some(clock::now() + SEARCH_RETRY_DELAY));
             }
             QdiskIoResult::Read(result) => {
                 self.count(result.is_ok());
@@ -324,20 +324,20 @@ impl QdiskWorker {
     }
 
     /// Tracks I/O failures, and restarts the search if the disk has been failing for long.
-    fn count(&mut self, works: bool) {
+    fn count(&mut self, succeeded: bool) {
         let now = clock::now();
         let since = *self.failing.get_or_insert(now);
-        if works {
+        if succeeded {
             self.failing = None;
         } else if now >= since + DISK_LOST_TIMEOUT && self.disk.as_ref().is_some_and(|d| !d.claims()) {
             (self.disk, self.search, self.failing) = (None, Some(now), None);
         }
     }
 
-    fn order(&mut self, order: QdiskIoRequest) {
+    fn order(&mut self, request: QdiskIoRequest) {
         // Only one request is in flight at a time, so the queue is never full.
-        if self.io.try_send(order).is_err() {
-            tracing::error!("qdiskd: the thread that reads and writes the quorum disk is gone");
+        if self.io.try_send(request).is_err() {
+            tracing::error!("qdiskd: the quorum disk I/O thread has exited");
         }
     }
 
@@ -360,11 +360,11 @@ impl QdiskWorker {
         match output {
             // To the other nodes, an unhealthy node looks like one that has lost the disk.
             QdiskOutput::Read { offset, bytes } => match self.heartbeat_suspend_reason() {
-                Some(why) => self.with(|disk, cx| disk.read_done(cx, Err(why))),
+                Some(reason) => self.with(|disk, cx| disk.read_done(cx, Err(reason))),
                 None => self.order(QdiskIoRequest::Read { offset, bytes }),
             },
             QdiskOutput::Write { offset, data } => match self.heartbeat_suspend_reason() {
-                Some(why) => self.with(|disk, cx| disk.write_done(cx, Err(why))),
+                Some(reason) => self.with(|disk, cx| disk.write_done(cx, Err(reason))),
                 None => self.order(QdiskIoRequest::Write { offset, data }),
             },
             QdiskOutput::Holds { until, memory } => {
@@ -376,9 +376,9 @@ impl QdiskWorker {
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::LetGo { why } => {
+            QdiskOutput::LetGo { why: reason } => {
                 self.holds = false;
-                tracing::warn!("qdiskd: this node lets the quorum disk go: {why}");
+                tracing::warn!(%reason, "qdiskd: releasing the quorum disk");
                 if self.stopping.is_some() {
                     // The caller that stops this thread has already withdrawn the votes.
                     self.with(Qdisk::let_go);
@@ -393,8 +393,8 @@ impl QdiskWorker {
             }
             QdiskOutput::Remembered(number) => self.put(move |node, cx| node.remembered(cx, number)),
             QdiskOutput::Kill(victim) => self.put(move |node, cx| {
-                if let Err(why) = node.fence(cx, victim) {
-                    tracing::warn!("qdiskd: node {victim} is not killed: {why}");
+                if let Err(reason) = node.fence(cx, victim) {
+                    tracing::warn!(node = %victim, error = %reason, "qdiskd: cannot evict the node");
                 }
             }),
             QdiskOutput::Log(text) => tracing::info!("qdiskd: {text}"),
@@ -410,10 +410,10 @@ impl QdiskWorker {
     fn find_absent_members(&mut self) {
         let now = clock::now();
         let status = self.disk.as_ref().map(|disk| disk.status(cx())).filter(|status| status.online);
-        let is_not_in_cluster =
+        let is_absent_from_disk =
             |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
         let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
-        self.absent_since = self.side.members.keys().copied().filter(is_not_in_cluster).map(since).collect();
+        self.absent_since = self.side.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
         // A new member has to find the disk, and write `tko_up` times before it counts.
         let Quorumd { interval, tko, tko_up, .. } = self.settings;
         let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);
@@ -426,13 +426,13 @@ impl QdiskWorker {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(disk) = &self.disk else {
             (status.online, status.master) = (false, None);
-            status.state = self.missing.clone().unwrap_or_else(|| "it is looked for".into());
+            status.state = self.missing.clone().unwrap_or_else(|| "searching for the disk".into());
             return;
         };
         let now = disk.status(cx());
         status.online = now.online;
         status.master = now.master;
         status.state =
-            format!("{}; score {}/{}, {} is needed", now.why, now.score, now.score_max, now.score_needed);
+            format!("{}; score {}/{}, minimum {}", now.why, now.score, now.score_max, now.score_needed);
     }
 }

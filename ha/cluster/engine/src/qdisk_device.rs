@@ -19,7 +19,7 @@ pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub enum QuorumDeviceError {
     /// A system call failed while the device was being opened.
-    #[error("{device}: {error}")]
+    #[error("cannot open {device}: {error}")]
     Open {
         /// The device's name or path.
         device: String,
@@ -30,7 +30,7 @@ pub enum QuorumDeviceError {
     #[error("{0}")]
     File(FileError),
     /// The quorum disk format does not support the device's sector size.
-    #[error("{device}: no quorum disk has sectors of {sector} bytes")]
+    #[error("{device}: a quorum disk cannot use a sector size of {sector} bytes")]
     SectorSize {
         /// The device's name or path.
         device: String,
@@ -41,10 +41,10 @@ pub enum QuorumDeviceError {
     #[error("offset {0} is beyond the end of the partition")]
     OutOfRange(u64),
     /// The read at this offset failed.
-    #[error("read at {0}: {1}")]
+    #[error("read at offset {0} failed: {1}")]
     Read(u64, IoError),
     /// The write at this offset failed.
-    #[error("write at {0}: {1}")]
+    #[error("write at offset {0} failed: {1}")]
     Write(u64, IoError),
 }
 
@@ -191,8 +191,8 @@ impl QuorumDevice {
 
 /// Returns the host's block devices that have no holders, sorted by name. If `root` has no /sys, the host's real root is used.
 pub fn block_devices(root: &Root) -> Vec<PathBuf> {
-    let machine = Root::default();
-    let root = if root.join("/sys").exists() { root } else { &machine };
+    let host_root = Root::default();
+    let root = if root.join("/sys").exists() { root } else { &host_root };
     let Ok(entries) = std::fs::read_dir(root.join("/sys/class/block")) else { return Vec::new() };
     let free =
         |dir: &Path| std::fs::read_dir(dir.join("holders")).map_or(true, |mut all| all.next().is_none());
@@ -211,21 +211,21 @@ mod tests {
 
     #[test]
     fn io_to_a_partition_stays_inside_it() {
-        let folder = world::TestDir::new();
+        let dir = world::TestDir::new();
         for (name, text) in
             [("dev", "7:3"), ("size", "64"), ("p1/partition", "1"), ("p1/start", "8"), ("p1/size", "2")]
         {
-            folder.put(&format!("/loop3/{name}"), format!("{text}\n"));
+            dir.put(&format!("/loop3/{name}"), format!("{text}\n"));
         }
         let disk = rustix::fs::makedev(7, 3);
         assert_eq!(
-            DiskExtent::read(&folder.path("/loop3")),
+            DiskExtent::read(&dir.path("/loop3")),
             Some(DiskExtent { disk, offset: 0, bytes: 32768 })
         );
-        let extent = DiskExtent::read(&folder.path("/loop3/p1")).unwrap();
+        let extent = DiskExtent::read(&dir.path("/loop3/p1")).unwrap();
         assert_eq!(extent, DiskExtent { disk, offset: 4096, bytes: 1024 });
 
-        let path = folder.put("/lun", vec![0; 32768]);
+        let path = dir.put("/lun", vec![0; 32768]);
         let partition = QuorumDevice::open(&path, true, false).unwrap().within(extent);
         partition.write(512, &[7; 512]).unwrap();
         assert!(partition.write(1024, &[7; 512]).is_err());

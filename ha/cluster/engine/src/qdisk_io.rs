@@ -43,25 +43,25 @@ pub(super) enum QdiskIoResult {
 pub(super) enum QdiskIoError {
     #[error(transparent)]
     Device(#[from] QuorumDeviceError),
-    #[error("it was not found yet")]
+    #[error("the quorum disk has not been found yet")]
     NotFoundYet,
-    #[error("there is no device {0} any more")]
+    #[error("no device named {0} exists any more")]
     Unregistered(String),
-    #[error("{0} is another quorum disk now")]
+    #[error("{0} now holds a different quorum disk")]
     Replaced(DiskLocation),
-    #[error("{0}: the header: {1}")]
+    #[error("cannot read the quorum disk header of {0}: {1}")]
     Header(DiskLocation, HeaderError),
     #[error("no device has the label {0:?}")]
     UnknownLabel(String),
-    #[error("cluster.conf names neither a device nor a label")]
+    #[error("cluster.conf specifies neither a device nor a label")]
     NotConfigured,
     #[error("cannot read {0}: {1}; check the path to it with `iscsiadm -m session -P 1` or `dmesg`")]
     Unreadable(DiskLocation, QuorumDeviceError),
-    #[error("{0} is no quorum disk: {1}; `mkqdisk -c {0} -l LABEL` makes it one")]
+    #[error("{0} is not a quorum disk: {1}; format it with `mkqdisk -c {0} -l LABEL`")]
     NotFormatted(DiskLocation, BlockError),
-    #[error("{location} was made for other sectors than the {sector} bytes here")]
+    #[error("{location} was formatted for a different sector size than the {sector} bytes that it has on this node")]
     SectorSize { location: DiskLocation, sector: u32 },
-    #[error("{location} has {size} bytes; a quorum disk needs {needed}")]
+    #[error("{location} is too small: it has {size} bytes, and a quorum disk needs {needed}")]
     TooSmall { location: DiskLocation, size: u64, needed: u64 },
 }
 
@@ -98,13 +98,13 @@ pub(super) struct QdiskIoWorker {
 
 /// Starts the thread, which exits when all senders have been dropped.
 pub(super) fn start(
-    around: &QuorumDeviceContext,
+    context: &QuorumDeviceContext,
     settings: &Quorumd,
-    tell: impl Fn(QdiskIoResult) + Send + 'static,
+    on_done: impl Fn(QdiskIoResult) + Send + 'static,
 ) -> std::io::Result<SyncSender<QdiskIoRequest>> {
-    let (send, orders) = sync_channel::<QdiskIoRequest>(1);
-    let (root, registry) = (around.root.clone(), Arc::clone(&around.registry));
-    let attached_as = Arc::clone(&around.attached_as);
+    let (send, requests) = sync_channel::<QdiskIoRequest>(1);
+    let (root, registry) = (context.root.clone(), Arc::clone(&context.registry));
+    let attached_as = Arc::clone(&context.attached_as);
     // After this timeout the node loses the disk's votes, but it may continue without them.
     let probe = Probe::new(ProbeSubject {
         name: "the quorum disk".into(),
@@ -118,7 +118,7 @@ pub(super) fn start(
     let body = move || {
         hurry();
         let hanging = BTreeMap::new();
-        let mut finder = QdiskIoWorker {
+        let mut worker = QdiskIoWorker {
             root,
             registry,
             attached_as,
@@ -129,10 +129,10 @@ pub(super) fn start(
             open: None,
             requests_since_check: 0,
         };
-        while let Ok(order) = orders.recv() {
+        while let Ok(request) = requests.recv() {
             // Do not time a search, because it waits for each of the host's devices in turn.
-            let _in_flight = (!matches!(order, QdiskIoRequest::Find)).then(|| probe.begin());
-            tell(finder.handle(order));
+            let _in_flight = (!matches!(request, QdiskIoRequest::Find)).then(|| probe.begin());
+            on_done(worker.handle(request));
         }
     };
     task::detach("qdisk-io", body)?;
@@ -140,8 +140,8 @@ pub(super) fn start(
 }
 
 impl QdiskIoWorker {
-    fn handle(&mut self, order: QdiskIoRequest) -> QdiskIoResult {
-        match order {
+    fn handle(&mut self, request: QdiskIoRequest) -> QdiskIoResult {
+        match request {
             QdiskIoRequest::Find => self.find().unwrap_or_else(QdiskIoResult::Missing),
             QdiskIoRequest::Read { offset, bytes } => {
                 QdiskIoResult::Read(self.with(|disk| disk.read(offset, bytes)))
@@ -244,30 +244,30 @@ impl QdiskIoWorker {
 
     /// Reads a device's header on a separate thread, because the device may hang.
     fn probe(&mut self, location: &DiskLocation) -> Option<Header> {
-        let answer = match self.hanging.remove(location) {
-            Some(answer) => answer,
+        let pending = match self.hanging.remove(location) {
+            Some(pending) => pending,
             None => {
-                let (tell, told) = sync_channel(1);
+                let (header_tx, header_rx) = sync_channel(1);
                 let (registry, location) = (Arc::clone(&self.registry), location.clone());
                 let attached_as = Arc::clone(&self.attached_as);
-                let look = move || {
+                let read_header = move || {
                     let disk = open(&registry, &attached_as, &location, false).ok();
                     let header = disk.and_then(|d| d.header().ok().filter(|h| h.fits(d.layout)));
                     // The caller may have timed out.
-                    let _ = tell.send(header);
+                    let _ = header_tx.send(header);
                 };
-                task::detach("qdisk-probe", look).ok()?;
-                match told.recv_timeout(PROBE_TIMEOUT) {
+                task::detach("qdisk-probe", read_header).ok()?;
+                match header_rx.recv_timeout(PROBE_TIMEOUT) {
                     Ok(header) => return header,
-                    Err(_) => told,
+                    Err(_) => header_rx,
                 }
             }
         };
-        match answer.try_recv() {
+        match pending.try_recv() {
             Ok(header) => header,
             Err(TryRecvError::Disconnected) => None,
             Err(TryRecvError::Empty) => {
-                self.hanging.insert(location.clone(), answer);
+                self.hanging.insert(location.clone(), pending);
                 None
             }
         }

@@ -21,7 +21,7 @@ use super::witness::vote::WitnessThread;
 /// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
 pub(super) trait QuorumDevice: Send {
     /// Reports this node's partition and incarnation.
-    fn side(&self, side: LocalPartition, life: NodeIncarnation);
+    fn side(&self, partition: LocalPartition, incarnation: NodeIncarnation);
     /// Asks the device to persist `memory` while this node holds it. The device confirms with `remembered` and the same number. A
     /// newer request supersedes older ones.
     fn remember(&self, number: u64, memory: Vec<u8>);
@@ -51,10 +51,10 @@ pub(super) struct QuorumDeviceContext {
 }
 
 /// Starts the quorum device in the node's configuration, if there is one.
-pub(super) fn start(node: &Node, around: &QuorumDeviceContext) -> Option<Box<dyn QuorumDevice>> {
+pub(super) fn start(node: &Node, context: &QuorumDeviceContext) -> Option<Box<dyn QuorumDevice>> {
     let settings = node.conf().quorumd.as_ref()?;
     match &settings.witness {
-        Some(server) => Some(Box::new(WitnessThread::start(server, node, around))),
-        None => Some(Box::new(QuorumDiskThread::start(settings, node, around))),
+        Some(server) => Some(Box::new(WitnessThread::start(server, node, context))),
+        None => Some(Box::new(QuorumDiskThread::start(settings, node, context))),
     }
 }

@@ -37,9 +37,9 @@ fn devices(node: &Node) -> Vec<(String, Parameters)> {
 }
 
 /// Notifies each device from its own thread, which retries until it succeeds.
-pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
+pub(super) fn tell(node: &Node, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
     let by = node.life();
-    told.store(by.epoch.0, Ordering::Release);
+    announced.store(by.epoch.0, Ordering::Release);
     for (device, parameters) in devices(node) {
         let run = FenceRun {
             id: 0,
@@ -57,26 +57,26 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
             other_keys: Vec::new(),
             registrations: ha_node::Registrations::default(),
         };
-        let (agent, told) = (Arc::clone(agent), Arc::clone(told));
-        if let Err(e) = task::detach("fence-back", move || persist(&run, &agent, &told)) {
-            tracing::error!("no thread tells the storage that this node is back: {e}");
+        let (agent, announced) = (Arc::clone(agent), Arc::clone(announced));
+        if let Err(e) = task::detach("fence-back", move || persist(&run, &agent, &announced)) {
+            tracing::error!(error = %e, "cannot start a thread to notify the storage that this node has rejoined");
         }
     }
 }
 
 /// Stops the notifications, because the node has left the cluster.
-pub(super) fn forget(told: &AnnouncedEpoch) {
-    told.store(0, Ordering::Release);
+pub(super) fn forget(announced: &AnnouncedEpoch) {
+    announced.store(0, Ordering::Release);
 }
 
-fn persist(run: &FenceRun, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
-    let mut pause = RETRY_DELAY_RANGE.0;
-    while told.load(Ordering::Acquire) == run.epoch.0 {
-        let Some(Err(why)) = agent(run, "") else { return };
-        if pause == RETRY_DELAY_RANGE.0 {
-            tracing::warn!("{}: it is not told yet that this node is back: {why}", run.device);
+fn persist(run: &FenceRun, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
+    let mut retry_delay = RETRY_DELAY_RANGE.0;
+    while announced.load(Ordering::Acquire) == run.epoch.0 {
+        let Some(Err(error)) = agent(run, "") else { return };
+        if retry_delay == RETRY_DELAY_RANGE.0 {
+            tracing::warn!(device = %run.device, %error, "cannot notify the fence device that this node has rejoined; retrying");
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(RETRY_DELAY_RANGE.1);
+        std::thread::sleep(retry_delay);
+        retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
     }
 }

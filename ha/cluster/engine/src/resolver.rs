@@ -14,7 +14,7 @@ const NAMES_MAX: usize = 1024;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ResolveError {
     /// The resolver did not reply within this time.
-    #[error("the name service has not answered for {} s", .0.as_secs_f32())]
+    #[error("name resolution timed out after {} s", .0.as_secs_f32())]
     TimedOut(Duration),
     /// The resolver returned an empty list.
     #[error("the name has no address")]
@@ -23,7 +23,7 @@ pub enum ResolveError {
     #[error(transparent)]
     Lookup(Arc<io::Error>),
     /// The lookup's thread could not be started.
-    #[error("no thread asks the name service: {0}")]
+    #[error("cannot start a thread for name resolution: {0}")]
     Thread(Arc<io::Error>),
 }
 
@@ -82,19 +82,19 @@ impl CachingResolver {
             return Ok(vec![(address, 0).into()]);
         }
         let until = Instant::now() + timeout;
-        let question = self.question(name)?;
+        let lookup_id = self.question(name)?;
         let mut known = self.known();
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let now = known.0.get(name).cloned().unwrap_or_default();
-            let waits = now.lookup_in_flight == Some(question);
-            if waits && !left.is_zero() {
+            let is_pending = now.lookup_in_flight == Some(lookup_id);
+            if is_pending && !left.is_zero() {
                 known = self.answered.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
             }
-            let error = if waits { Some(ResolveError::TimedOut(timeout)) } else { now.error };
+            let error = if is_pending { Some(ResolveError::TimedOut(timeout)) } else { now.error };
             return match error {
-                Some(why) if now.addresses.is_empty() => Err(why),
+                Some(error) if now.addresses.is_empty() => Err(error),
                 _ => Ok(now.addresses),
             };
         }
@@ -103,27 +103,27 @@ impl CachingResolver {
     /// Starts a lookup unless one is in flight, and returns its number.
     fn question(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
         let mut known = self.known();
-        if let Some(question) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
-            return Ok(question);
+        if let Some(lookup_id) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
+            return Ok(lookup_id);
         }
         if known.0.len() >= NAMES_MAX && !known.0.contains_key(name) {
             known.0.retain(|_, k| k.lookup_in_flight.is_some());
         }
         known.1 += 1;
-        let question = known.1;
-        let (names, asked) = (Arc::clone(self), name.to_owned());
-        let body = move || names.answer(&asked, (names.ask)(&asked));
+        let lookup_id = known.1;
+        let (names, host) = (Arc::clone(self), name.to_owned());
+        let body = move || names.answer(&host, (names.ask)(&host));
         let thread = task::detach("name", body);
         thread.map_err(|e| ResolveError::Thread(Arc::new(e)))?;
-        known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(question);
-        Ok(question)
+        known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(lookup_id);
+        Ok(lookup_id)
     }
 
-    fn answer(&self, name: &str, answer: io::Result<Vec<SocketAddr>>) {
+    fn answer(&self, name: &str, result: io::Result<Vec<SocketAddr>>) {
         let mut known = self.known();
         let known = known.0.entry(name.to_owned()).or_default();
         known.lookup_in_flight = None;
-        known.error = match answer {
+        known.error = match result {
             Ok(found) if found.is_empty() => Some(ResolveError::NoAddress),
             Ok(mut found) => {
                 found.sort_by_key(|a| (a.ip().is_loopback(), a.is_ipv6()));
@@ -147,29 +147,29 @@ mod tests {
 
     #[test]
     fn resolver_times_out_and_keeps_cached_addresses() {
-        let (tell, told) = sync_channel::<io::Result<Vec<SocketAddr>>>(1);
-        let told = Mutex::new(told);
+        let (result_tx, result_rx) = sync_channel::<io::Result<Vec<SocketAddr>>>(1);
+        let result_rx = Mutex::new(result_rx);
         let names = CachingResolver::new(move |name| match name {
-            "web1" => told.lock().unwrap().recv().unwrap(),
+            "web1" => result_rx.lock().unwrap().recv().unwrap(),
             _ => Err(io::Error::other("no such name")),
         });
         let addresses = |all: [&str; 3]| all.map(|text| (text.parse::<IpAddr>().unwrap(), 0).into()).to_vec();
         assert_eq!(names.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
         assert_eq!(names.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
-        let why = names.find("web1", SHORT).unwrap_err().to_string();
-        assert!(why.contains("has not answered"), "{why}");
-        let questions = names.known().1;
+        let error = names.find("web1", SHORT).unwrap_err().to_string();
+        assert!(error.contains("has not answered"), "{error}");
+        let lookup_count = names.known().1;
         assert!(names.find("web1", SHORT).is_err());
-        assert_eq!(names.known().1, questions, "one at a time");
+        assert_eq!(names.known().1, lookup_count, "only one lookup may be in flight");
 
-        tell.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
+        result_tx.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
         let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
         while names.find("web1", SHORT).is_err() {}
-        assert_eq!(names.find("web1", SHORT).unwrap(), found, "nobody answers any more");
-        tell.send(Err(io::Error::other("no such name"))).unwrap();
+        assert_eq!(names.find("web1", SHORT).unwrap(), found, "the cached addresses are used while a lookup hangs");
+        result_tx.send(Err(io::Error::other("no such name"))).unwrap();
         while names.known().0["web1"].error.is_none() {
             std::thread::sleep(SHORT);
         }
-        assert_eq!(names.find("web1", SHORT).unwrap(), found, "it was there once");
+        assert_eq!(names.find("web1", SHORT).unwrap(), found, "the cached addresses are used after a lookup fails");
     }
 }

@@ -35,7 +35,7 @@ pub enum ScsiKeyError {
     #[error("node {0}: an ID above 65535 needs its own `key` for fence_scsi")]
     NoDefault(NodeId),
     /// The `key` parameter is malformed.
-    #[error("key {0:?}: expected 1 to 16 hexadecimal digits, other than 0")]
+    #[error("invalid key {0:?}: expected a nonzero value of 1 to 16 hexadecimal digits")]
     Invalid(String),
     /// A disk has a key that the victim may be using.
     #[error(

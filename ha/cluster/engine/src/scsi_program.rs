@@ -99,7 +99,7 @@ impl<'a> KernelDisks<'a> {
             present.extend(to_remove(device)?);
         }
         for key in present {
-            tracing::info!("fence_scsi: removing key {key:#x}");
+            tracing::info!(key = %format_args!("{key:#x}"), "fence_scsi: removing key");
             remove(key, self.time_left()).map_err(KernelDiskError::Agent)?;
         }
         for &device in &self.devices {
@@ -157,7 +157,7 @@ impl<'a> KernelDisks<'a> {
         for (path, keys) in claims {
             let registered = self.keys(path)?;
             for &key in keys.iter().filter(|key| registered.contains(key)) {
-                tracing::info!("fence_scsi: {path}: removing the earlier registrations of key {key:#x}");
+                tracing::info!(%path, key = %format_args!("{key:#x}"), "fence_scsi: removing earlier registrations of the key");
                 self.change(path, "--preempt-abort", temporary, key)?;
             }
         }
@@ -171,7 +171,7 @@ impl<'a> KernelDisks<'a> {
             match self.change(&path, "--register-ignore", 0, key) {
                 Ok(()) => registered.push(path),
                 Err(error) => {
-                    tracing::warn!("fence_scsi: {error}");
+                    tracing::warn!(%error, "fence_scsi: cannot register a path");
                     failure = Some(error);
                 }
             }
@@ -249,9 +249,9 @@ impl<'a> KernelDisks<'a> {
                 limit: self.time_left(),
                 output_bytes_max: OUTPUT_BYTES_MAX as u64,
             };
-            let ended = program.run()?;
-            output = ended.first(OUTPUT_BYTES_MAX);
-            match ended.status.code() {
+            let finished = program.run()?;
+            output = finished.first(OUTPUT_BYTES_MAX);
+            match finished.status.code() {
                 Some(0) => return Ok(Ok(output)),
                 Some(UNIT_ATTENTION) => {}
                 _ => break,
@@ -364,9 +364,9 @@ fi"#;
             for (disk, keys) in disks.iter().zip([on_a, on_b]) {
                 std::fs::write(disk, format!("ddb40001\n{keys}")).unwrap();
             }
-            let asked = RefCell::new(Vec::new());
+            let requested = RefCell::new(Vec::new());
             let remove = |key: u64, _| {
-                asked.borrow_mut().push(key);
+                requested.borrow_mut().push(key);
                 for disk in disks.iter().filter(|_| is_effective) {
                     let rest = std::fs::read_to_string(disk).unwrap().replace(&format!("{key:x}\n"), "");
                     std::fs::write(disk, rest).unwrap();
@@ -374,7 +374,7 @@ fi"#;
                 Ok(())
             };
             let keys = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
-            KernelDisks::with_reader(&run, sg_persist.clone())?.fence(&keys, remove).map(|()| asked.take())
+            KernelDisks::with_reader(&run, sg_persist.clone())?.fence(&keys, remove).map(|()| requested.take())
         };
         dir.put("a.type", "Write Exclusive, registrants only");
         assert!(matches!(fence("", "", true), Err(KernelDiskError::NotReserved(_))));

@@ -37,25 +37,25 @@ pub enum SetupError {
     #[error("{0}: {1}")]
     Configuration(PathBuf, String),
     /// There is no cluster.conf.
-    #[error("there is no {0}: copy it from another node, or make the first one (`plinth cluster init`)")]
+    #[error("{0} does not exist; copy it from another node, or create it with `plinth cluster init` if this is the first node")]
     NoConfiguration(PathBuf),
     /// There is no key.
-    #[error("there is no {0}: copy it from another node, or make the first one (`plinth keygen`)")]
+    #[error("{0} does not exist; copy it from another node, or create it with `plinth keygen` if this is the first node")]
     NoKey(PathBuf),
     /// The key file is invalid.
-    #[error("{0}: a cluster key has 32 bytes; `plinth keygen` makes one")]
+    #[error("{0}: a cluster key must be 32 bytes long; `plinth keygen` creates one")]
     Key(PathBuf),
     /// This node has no address that the others could reach.
     #[error(transparent)]
     Address(#[from] AddressProblem),
     /// The local node cannot be identified in cluster.conf.
-    #[error("{CONF_PATH} does not tell which node this is: write its name there into {NODE_NAME_PATH}")]
+    #[error("cannot identify this node in {CONF_PATH}; write the name that it has there to {NODE_NAME_PATH}")]
     WhoAmI,
     /// An address cannot be bound.
-    #[error("UDP {0}: {1}")]
+    #[error("cannot bind UDP address {0}: {1}")]
     Socket(std::net::SocketAddr, #[source] io::Error),
     /// A thread, or a resource that it needs, cannot be created.
-    #[error("the cluster's thread cannot be started: {0}")]
+    #[error("cannot start the cluster thread: {0}")]
     Thread(#[source] io::Error),
 }
 
@@ -142,21 +142,21 @@ impl NodeSettings {
         let me = match self.me {
             Some(me) => me,
             None => {
-                let places = NodeAddresses::find(&self.conf, None);
+                let resolved = NodeAddresses::find(&self.conf, None);
                 let unknown =
-                    || places.problems.first().cloned().map_or(SetupError::WhoAmI, SetupError::from);
-                places.sole_local_node().ok_or_else(unknown)?
+                    || resolved.problems.first().cloned().map_or(SetupError::WhoAmI, SetupError::from);
+                resolved.sole_local_node().ok_or_else(unknown)?
             }
         };
-        let places = NodeAddresses::find(&self.conf, Some(me));
-        if let Some(problem) = places.local_address_error(me) {
+        let resolved = NodeAddresses::find(&self.conf, Some(me));
+        if let Some(problem) = resolved.local_address_error(me) {
             return Err(problem.clone().into());
         }
         let bind = |&a: &std::net::SocketAddr| {
             let socket = UdpSocket::bind(a).and_then(|s| s.set_nonblocking(true).map(|()| s));
             socket.map_err(|e| SetupError::Socket(a, e))
         };
-        let own = places.addresses.get(&me).map_or(&[][..], Vec::as_slice);
+        let own = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
         let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin()?;
         let Some(store) = self.store.take() else { return Err(SetupError::WhoAmI) };
@@ -167,12 +167,12 @@ impl NodeSettings {
             incarnation: store.incarnation(),
             key: self.key.clone(),
             conf: self.conf.clone(),
-            addresses: places.addresses,
+            addresses: resolved.addresses,
             stored: store.stored(),
             mark: store.mark(),
             file: self.file.clone(),
         };
-        Ok(Setup { root: self.root.clone(), config, sockets, store, files, problems: places.problems })
+        Ok(Setup { root: self.root.clone(), config, sockets, store, files, problems: resolved.problems })
     }
 }
 
@@ -205,7 +205,7 @@ pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
 pub fn warn_if_key_exposed(key: &Path) {
     if std::fs::metadata(key).is_ok_and(|m| m.permissions().mode() & 0o077 != 0) {
         let path = key.display();
-        tracing::warn!("{path}: others than its owner may read this key; `chmod 600 {path}` ends that");
+        tracing::warn!(%path, remedy = %format_args!("chmod 600 {path}"), "the cluster key is accessible to users other than its owner");
     }
 }
 

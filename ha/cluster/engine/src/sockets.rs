@@ -55,7 +55,7 @@ impl Sockets {
                 match self.near(path, peer) {
                     Ok(socket) => self.peers.push((path, peer, socket)),
                     // The peer's datagrams still arrive on the unconnected socket.
-                    Err(e) => tracing::warn!("UDP from {peer} has no queue of its own: {e}"),
+                    Err(e) => tracing::warn!(%peer, error = %e, "cannot create a dedicated UDP socket for the peer"),
                 }
             }
         }
@@ -89,14 +89,14 @@ impl Sockets {
     }
 
     /// Reads a batch of datagrams from each socket, starting with the peers' sockets.
-    pub fn receive(&self, mut take: impl FnMut(usize, SocketAddr, SocketInput<'_>)) {
+    pub fn receive(&self, mut on_input: impl FnMut(usize, SocketAddr, SocketInput<'_>)) {
         let mut buffer = [0; DATAGRAM_BYTES];
         for (path, peer, socket) in self.all() {
             for _ in 0..BATCH {
                 match (socket.recv_from(&mut buffer), peer) {
-                    (Ok((n, from)), _) => take(path, from, SocketInput::Datagram(&buffer[..n])),
+                    (Ok((n, from)), _) => on_input(path, from, SocketInput::Datagram(&buffer[..n])),
                     (Err(e), Some(peer)) if e.kind() == io::ErrorKind::ConnectionRefused => {
-                        take(path, peer, SocketInput::Refusal);
+                        on_input(path, peer, SocketInput::Refusal);
                     }
                     (Err(e), _) if e.kind() == io::ErrorKind::WouldBlock => break,
                     // The error concerns an earlier datagram, and the peer's silence is signal enough.
@@ -110,7 +110,7 @@ impl Sockets {
     pub fn send(&self, path: usize, to: SocketAddr, bytes: &[u8]) {
         // A failed send is like a packet lost on the network, and is retransmitted.
         if let Some(Err(e)) = self.own.get(path).map(|s| s.send_to(bytes, to)) {
-            tracing::debug!("UDP to {to}: {e}");
+            tracing::debug!(peer = %to, error = %e, "cannot send a UDP datagram");
         }
     }
 }
@@ -121,37 +121,37 @@ mod tests {
 
     #[test]
     fn peer_datagrams_arrive_while_unknown_senders_fill_queue() {
-        let [own, peer, stranger] =
+        let [own, peer, unknown_sender] =
             [1, 2, 3].map(|n| UdpSocket::bind(SocketAddr::from(([127, 0, 0, n], 0))).unwrap());
         own.set_nonblocking(true).unwrap();
-        let [here, there] = [&own, &peer].map(|s| s.local_addr().unwrap());
+        let [own_address, peer_address] = [&own, &peer].map(|s| s.local_addr().unwrap());
         let mut sockets = Sockets::new(vec![own]);
-        let addresses = [(NodeId(1), vec![here]), (NodeId(2), vec![there])].into();
+        let addresses = [(NodeId(1), vec![own_address]), (NodeId(2), vec![peer_address])].into();
         sockets.follow(NodeId(1), &addresses);
-        assert!(UdpSocket::bind(here).is_err(), "the address is taken");
+        assert!(UdpSocket::bind(own_address).is_err(), "the address must stay reserved");
         // More than the kernel buffers.
-        (0..20_000).for_each(|_| assert_eq!(stranger.send_to(&[0; 64], here).unwrap(), 64));
-        peer.send_to(b"alive", here).unwrap();
-        let mut heard = Vec::new();
-        sockets.receive(|path, from, what| match what {
-            SocketInput::Datagram(bytes) => heard.push((path, from, bytes.to_vec())),
-            SocketInput::Refusal => panic!("{from} listens"),
+        (0..20_000).for_each(|_| assert_eq!(unknown_sender.send_to(&[0; 64], own_address).unwrap(), 64));
+        peer.send_to(b"alive", own_address).unwrap();
+        let mut received = Vec::new();
+        sockets.receive(|path, from, input| match input {
+            SocketInput::Datagram(bytes) => received.push((path, from, bytes.to_vec())),
+            SocketInput::Refusal => panic!("unexpected refusal from {from}"),
         });
-        assert_eq!(heard[0], (0, there, b"alive".to_vec()));
-        assert_eq!(heard.len(), 1 + BATCH, "strangers wait for their turn");
-        sockets.send(0, there, b"back");
+        assert_eq!(received[0], (0, peer_address, b"alive".to_vec()));
+        assert_eq!(received.len(), 1 + BATCH, "only one batch is read from unknown senders");
+        sockets.send(0, peer_address, b"back");
         let mut buffer = [0; 8];
-        assert_eq!(peer.recv_from(&mut buffer).unwrap(), (4, here));
+        assert_eq!(peer.recv_from(&mut buffer).unwrap(), (4, own_address));
 
         // The peer's process exits while its host stays up.
         drop(peer);
-        sockets.send(0, there, b"are you there?");
+        sockets.send(0, peer_address, b"are you there?");
         let mut refused = Vec::new();
         while refused.is_empty() {
-            sockets.receive(|path, from, what| {
-                refused.extend((what == SocketInput::Refusal).then_some((path, from)));
+            sockets.receive(|path, from, input| {
+                refused.extend((input == SocketInput::Refusal).then_some((path, from)));
             });
         }
-        assert_eq!(refused, [(0, there)]);
+        assert_eq!(refused, [(0, peer_address)]);
     }
 }

@@ -43,10 +43,10 @@ impl StartProgress {
     /// Checks that the node can accept requests.
     pub fn look(&self) -> Result<(), NodeUnavailable> {
         match &self.state().0 {
-            StartPhase::Begins => Err(NodeUnavailable::Waits("it is about to begin".into())),
-            StartPhase::Waits(why) => Err(NodeUnavailable::Waits(format!("{why}. It is tried again"))),
+            StartPhase::Begins => Err(NodeUnavailable::Waits("it is still starting".into())),
+            StartPhase::Waits(error) => Err(NodeUnavailable::Waits(format!("{error}; retrying"))),
             StartPhase::Runs => Ok(()),
-            StartPhase::Failed(why) => Err(NodeUnavailable::Waits(why.to_string())),
+            StartPhase::Failed(error) => Err(NodeUnavailable::Waits(error.to_string())),
             StartPhase::Over => Err(NodeUnavailable::Left),
         }
     }
@@ -58,46 +58,46 @@ impl StartProgress {
     /// Cancels an unfinished start. Returns false if there is no start in progress.
     pub fn give_up(&self) -> bool {
         let mut state = self.state();
-        let waits = matches!(state.0, StartPhase::Begins | StartPhase::Waits(_));
-        if waits {
+        let is_starting = matches!(state.0, StartPhase::Begins | StartPhase::Waits(_));
+        if is_starting {
             state.0 = StartPhase::Over;
             self.changed.notify_all();
         }
-        waits
+        is_starting
     }
 
     /// Marks the node as running. Returns false if the start was cancelled.
-    fn runs(&self, life: NodeIncarnation) -> bool {
+    fn runs(&self, incarnation: NodeIncarnation) -> bool {
         let mut state = self.state();
         if matches!(state.0, StartPhase::Over) {
             return false;
         }
-        *state = (StartPhase::Runs, Some(life));
+        *state = (StartPhase::Runs, Some(incarnation));
         self.changed.notify_all();
         true
     }
 
     /// Records a failed attempt and waits for the retry. Returns false if there will be none.
-    fn goes_on(&self, why: SetupError) -> bool {
+    fn goes_on(&self, error: SetupError) -> bool {
         let mut state = self.state();
         match state.0 {
             StartPhase::Over => return false,
             // Only on the first attempt is the caller still waiting to receive a permanent error.
-            StartPhase::Begins if !why.passes() => {
-                state.0 = StartPhase::Failed(why);
+            StartPhase::Begins if !error.passes() => {
+                state.0 = StartPhase::Failed(error);
                 self.changed.notify_all();
                 return false;
             }
             _ => {}
         }
-        let why = why.to_string();
-        if !matches!(&state.0, StartPhase::Waits(before) if *before == why) {
-            tracing::error!("this node is not in its cluster yet: {why}; it is tried again");
+        let error = error.to_string();
+        if !matches!(&state.0, StartPhase::Waits(before) if *before == error) {
+            tracing::error!(%error, "this node cannot join its cluster yet; retrying");
         }
-        state.0 = StartPhase::Waits(why);
+        state.0 = StartPhase::Waits(error);
         self.changed.notify_all();
-        let over = |(phase, _): &mut (StartPhase, _)| !matches!(phase, StartPhase::Over);
-        let waited = self.changed.wait_timeout_while(state, RETRY_DELAY, over);
+        let is_pending = |(phase, _): &mut (StartPhase, _)| !matches!(phase, StartPhase::Over);
+        let waited = self.changed.wait_timeout_while(state, RETRY_DELAY, is_pending);
         !matches!(waited.unwrap_or_else(PoisonError::into_inner).0.0, StartPhase::Over)
     }
 }
@@ -114,16 +114,16 @@ impl StartProgress {
             // Sessions that are created before the setup finishes use this incarnation.
             let begun = settings.begin();
             self.state().1 = settings.life();
-            let mut trouble = match begun.and_then(|()| settings.complete()) {
+            let mut failure = match begun.and_then(|()| settings.complete()) {
                 Ok(setup) => return Some(setup),
-                Err(why) => Some(why),
+                Err(error) => Some(error),
             };
             // An administrator may fix cluster.conf in the meantime.
-            while let Some(why) = trouble {
-                if !self.goes_on(why) {
+            while let Some(error) = failure {
+                if !self.goes_on(error) {
                     return None;
                 }
-                trouble = settings.reload_cluster_conf().err();
+                failure = settings.reload_cluster_conf().err();
             }
         }
     }
@@ -133,34 +133,34 @@ impl StartProgress {
 pub(super) fn begin(
     root: &Root,
     inbox: &Arc<Inbox>,
-    around: DaemonServices,
+    services: DaemonServices,
 ) -> Result<(Arc<StartProgress>, task::Task), SetupError> {
     let settings = NodeSettings::read(root)?;
     let start = Arc::new(StartProgress::default());
-    let (inbox, teller) = (Arc::clone(inbox), Arc::clone(&start));
+    let (inbox, progress) = (Arc::clone(inbox), Arc::clone(&start));
     let body = move || {
         let _closer = InboxCloser(Arc::clone(&inbox));
-        let Some(setup) = teller.complete(settings) else { return };
-        match Driver::new(setup, inbox, around) {
-            Ok(driver) if teller.runs(driver.node.life()) => {
+        let Some(setup) = progress.complete(settings) else { return };
+        match Driver::new(setup, inbox, services) {
+            Ok(driver) if progress.runs(driver.node.life()) => {
                 hurry();
                 driver.run();
             }
             Ok(_) => {}
-            Err(why) => {
-                tracing::error!("{why}");
-                teller.end(StartPhase::Failed(why));
+            Err(error) => {
+                tracing::error!(%error, "cannot start the cluster node");
+                progress.end(StartPhase::Failed(error));
             }
         }
     };
     let thread = task::spawn("cluster", body).map_err(SetupError::Thread)?;
-    let begins = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::Begins);
-    let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, begins);
+    let is_first_attempt = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::Begins);
+    let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, is_first_attempt);
     let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
     if let StartPhase::Failed(_) = &state.0
-        && let StartPhase::Failed(why) = std::mem::replace(&mut state.0, StartPhase::Over)
+        && let StartPhase::Failed(error) = std::mem::replace(&mut state.0, StartPhase::Over)
     {
-        return Err(why);
+        return Err(error);
     }
     drop(state);
     Ok((start, thread))

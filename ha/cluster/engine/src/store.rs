@@ -72,7 +72,7 @@ impl state::Stored for PersistedNodeState {
             if fields.get("epoch") == Some(&json!(0)) { LastPeerState::Nothing } else { LastPeerState::Both };
         fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
         for name in ["knowledge", "views"] {
-            let bytes = fields.remove(name).ok_or_else(|| format!("it has no {name}"))?;
+            let bytes = fields.remove(name).ok_or_else(|| format!("the field {name} is missing"))?;
             fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
         }
         Ok(fields)
@@ -87,16 +87,16 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, Startu
         let (knowledge, views) =
             (knowledge.open(ARBITER_STATE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
         let stored = PersistedMembership { epoch: Epoch(epoch), knowledge, views };
-        let whole =
+        let is_valid =
             incarnation < INCARNATION_MAX && stored.is_whole() && is_valid_arbiter_state(&stored.knowledge);
-        whole
+        is_valid
             .then_some((incarnation + 1, stored, mark))
-            .ok_or_else(|| state::DecodeError::Content("no node writes that".into()))
+            .ok_or_else(|| state::DecodeError::Content("it contains values that no node would write".into()))
     };
-    read().map_err(|damage: state::DecodeError| {
+    read().map_err(|error: state::DecodeError| {
         let hint =
-            "Once the other nodes have quorum without this one, take the file away: the node comes in anew";
-        io::Error::new(io::ErrorKind::InvalidData, format!("{damage}. {hint}"))
+            "Remove the file once the other nodes have quorum without this node; it then joins as a new node";
+        io::Error::new(io::ErrorKind::InvalidData, format!("{error}. {hint}"))
     })
 }
 
@@ -133,7 +133,7 @@ fn lock(dir: &Path) -> io::Result<File> {
     let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER_TIMEOUT);
     while let Err(e) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
         if Instant::now() >= until {
-            let busy = "another node of a cluster has it, or its last write hangs";
+            let busy = "the directory is locked by another cluster node instance, or that instance's last write is hanging";
             let busy = io::Error::new(io::ErrorKind::ResourceBusy, busy);
             return Err(if e == rustix::io::Errno::WOULDBLOCK { busy } else { e.into() });
         }
@@ -207,16 +207,16 @@ impl Store {
     }
 
     fn work(&mut self, queue: &WriteQueue, done: impl Fn(u64)) {
-        let (mut pause, mut last) = (RETRY_DELAY_RANGE.0, None);
+        let (mut retry_delay, mut last) = (RETRY_DELAY_RANGE.0, None);
         let probe = Probe::new(ProbeSubject {
             name: format!("the disk that holds {}", self.path.display()),
             scope: FailureScope::Node,
             stall_timeout: WRITE_STALL_TIMEOUT,
-            remedy: "look for its errors with `dmesg`".into(),
+            remedy: "check `dmesg` for disk errors".into(),
         });
-        while let Some(news) = queue.next() {
-            self.mark = news.mark.unwrap_or_else(|| self.mark());
-            if let Some((number, stored)) = news.state {
+        while let Some(update) = queue.next() {
+            self.mark = update.mark.unwrap_or_else(|| self.mark());
+            if let Some((number, stored)) = update.state {
                 (self.stored, last) = (stored, Some(number));
             }
             let writing = probe.begin();
@@ -225,10 +225,10 @@ impl Store {
             let failed = result.is_err();
             queue.tell(result.err().map(|e| e.to_string()));
             if !failed {
-                pause = RETRY_DELAY_RANGE.0;
+                retry_delay = RETRY_DELAY_RANGE.0;
                 last.take().into_iter().for_each(&done);
-            } else if queue.rest(pause) {
-                pause = (pause * 2).min(RETRY_DELAY_RANGE.1);
+            } else if queue.rest(retry_delay) {
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             } else {
                 return;
             }
@@ -273,20 +273,20 @@ impl WriteQueue {
         (!is_idle(&pending)).then(|| std::mem::take(&mut pending.news))
     }
 
-    fn tell(&self, trouble: Option<String>) {
-        let before = std::mem::replace(&mut self.pending().trouble, trouble.clone());
-        match trouble {
-            Some(why) if before.as_ref() != Some(&why) => {
-                tracing::error!("{why}: this node agrees to no view until that is done; it tries again");
+    fn tell(&self, failure: Option<String>) {
+        let before = std::mem::replace(&mut self.pending().trouble, failure.clone());
+        match failure {
+            Some(error) if before.as_ref() != Some(&error) => {
+                tracing::error!(%error, "cannot write the cluster state; retrying, and agreeing to no new view until the write succeeds");
             }
-            None if before.is_some() => tracing::info!("the state of this node can be written again"),
+            None if before.is_some() => tracing::info!("the cluster state can be written again"),
             _ => {}
         }
     }
 
     /// Waits before a retry. Returns false if the writer has been dropped.
-    fn rest(&self, pause: Duration) -> bool {
-        let waited = self.more.wait_timeout_while(self.pending(), pause, |pending| !pending.ends);
+    fn rest(&self, retry_delay: Duration) -> bool {
+        let waited = self.more.wait_timeout_while(self.pending(), retry_delay, |pending| !pending.ends);
         !waited.unwrap_or_else(PoisonError::into_inner).0.ends
     }
 }
@@ -366,7 +366,7 @@ mod tests {
         let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
         assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
         assert_eq!((&stored.knowledge[..3], stored.views.len()), (&[24, 3, 3][..], 35));
-        assert_eq!(serde_json::to_value(LastPeerState::Race).unwrap(), "feud", "as releases wrote it");
+        assert_eq!(serde_json::to_value(LastPeerState::Race).unwrap(), "feud", "the stored name must match earlier releases");
         let later = VERSION_0.replace("{\"life", "{\"version\":2,\"life");
         assert!(read(later.as_bytes()).unwrap_err().to_string().contains("a later release wrote it"));
     }
@@ -404,12 +404,12 @@ mod tests {
     fn newest_write_supersedes_queued_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let (tell, told) = channel();
+        let (done_tx, done_rx) = channel();
         let store = Store::open(path.clone()).unwrap();
-        let write = store.start(move |number| tell.send(number).unwrap()).unwrap();
+        let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
         (1..=30).for_each(|n| write.put(n, number(n)));
         drop(write);
-        let done: Vec<u64> = told.iter().collect();
+        let done: Vec<u64> = done_rx.iter().collect();
         assert!(done.is_sorted() && done.last() == Some(&30), "{done:?}");
         assert_eq!(Store::open(path).unwrap().stored().epoch, Epoch(30));
     }
@@ -418,23 +418,23 @@ mod tests {
     fn failed_write_is_retried() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster/state");
-        let (tell, told) = channel();
+        let (done_tx, done_rx) = channel();
         let store = Store::open(path.clone()).unwrap();
-        let write = store.start(move |number| tell.send(number).unwrap()).unwrap();
-        let (folder, away) = (dir.path().join("cluster"), dir.path().join("away"));
-        std::fs::rename(&folder, &away).unwrap();
-        std::fs::write(&folder, "no folder").unwrap();
+        let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
+        let (state_dir, moved_dir) = (dir.path().join("cluster"), dir.path().join("away"));
+        std::fs::rename(&state_dir, &moved_dir).unwrap();
+        std::fs::write(&state_dir, "no folder").unwrap();
         write.put(1, number(7));
         while write.trouble().is_none() {
             std::thread::sleep(RETRY_DELAY_RANGE.0);
         }
-        assert!(told.try_recv().is_err(), "{:?}", write.trouble());
-        std::fs::remove_file(&folder).unwrap();
-        std::fs::rename(&away, &folder).unwrap();
-        assert_eq!(told.recv(), Ok(1));
+        assert!(done_rx.try_recv().is_err(), "{:?}", write.trouble());
+        std::fs::remove_file(&state_dir).unwrap();
+        std::fs::rename(&moved_dir, &state_dir).unwrap();
+        assert_eq!(done_rx.recv(), Ok(1));
         assert_eq!(write.trouble(), None);
         drop(write);
-        assert!(told.recv().is_err(), "written once");
+        assert!(done_rx.recv().is_err(), "the state is written only once");
         assert_eq!(Store::open(path).unwrap().stored().epoch, Epoch(7));
     }
 }

@@ -21,10 +21,8 @@ pub fn release_evicted<E: Display>(
     delay: Duration,
     release: impl Fn() -> Result<(), E>,
 ) {
-    tracing::warn!(
-        "this node was evicted from its cluster: its iSCSI sessions end, and their disks are detached by force; file systems on \
-         them get errors"
-    );
+    tracing::warn!("this node was evicted from its cluster; ending its iSCSI sessions and forcibly detaching their disks, so file systems on them \
+         will get errors");
     // The others may be taking over already, so a node that cannot release its disks must not count as healthy.
     let probe = Probe::new(ProbeSubject {
         name: "the release of this evicted node's disks".into(),
@@ -34,14 +32,14 @@ pub fn release_evicted<E: Display>(
     });
     probe.set_oldest(Some(Instant::now()));
     while let Err(error) = release() {
-        tracing::error!("this node cannot join its cluster again yet: {error:#}");
+        tracing::error!(error = %format_args!("{error:#}"), "this node cannot rejoin its cluster yet");
         if !membership.wait(RETRY_DELAY) {
             return;
         }
     }
     drop(probe);
     if !delay.is_zero() {
-        tracing::warn!("the storage refused this node again: it waits for {delay:?} before it joins");
+        tracing::warn!(?delay, "the storage refused this node again; waiting before rejoining");
     }
     if membership.wait(delay) {
         member.report_release();

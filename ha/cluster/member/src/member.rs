@@ -80,8 +80,8 @@ pub struct ClusterMember(Mutex<EngineState>);
 /// Returns a watcher that forwards eviction, unfencing and leave events to `membership`.
 fn watcher(membership: Arc<Membership>) -> EventWatcher {
     Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &NodeEvent| match event {
-        NodeEvent::Evicted { why } => membership.end(node.life(), why),
-        NodeEvent::Unfenced { node: who, .. } if *who == node.me() => membership.begin(&node.life()),
+        NodeEvent::Evicted { why: reason } => membership.end(node.life(), reason),
+        NodeEvent::Unfenced { node: unfenced, .. } if *unfenced == node.me() => membership.begin(&node.life()),
         NodeEvent::Left => membership.leave(),
         _ => {}
     })
@@ -115,10 +115,8 @@ impl ClusterMember {
             let engine = Engine::start(host.root(), host.daemon_services(watcher(Arc::clone(&membership))))?;
             // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.
             match engine.life() {
-                Some(life) => membership.begin(&life),
-                None => tracing::error!(
-                    "sessions that are made now cannot be fenced: it is not known yet which node this is"
-                ),
+                Some(incarnation) => membership.begin(&incarnation),
+                None => tracing::error!("this node has not been identified yet, so sessions that are created now cannot be fenced"),
             }
             *state = EngineState::Running(Arc::new(engine));
         }
@@ -136,13 +134,14 @@ impl ClusterMember {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
             let mut lines = Vec::new();
             if !cluster.quorum.quorate {
-                let why = &cluster.quorum.why;
-                lines.push(format!("this node has no quorum: {why}; start or reconnect the other nodes (`plinth cluster status`)"));
+                let reason = &cluster.quorum.why;
+                lines.push(format!("this node has no quorum: {reason}; start or reconnect the other nodes (`plinth cluster status`)"));
             }
             lines.extend(fencing.victims.iter().map(|victim| {
                 let name = node.conf().node(victim.node).map_or_else(|| victim.node.to_string(), |node| node.name.clone());
                 format!(
-                    "locks and failovers wait until {name} is fenced: {}; if you are sure that it is off, run `fence_ack_manual {name}`",
+                    "locks and failovers are blocked until {name} is fenced: {}; if you are sure that it is off, run `fence_ack_manual \
+                     {name}`",
                     victim.state
                 )
             }));
@@ -161,14 +160,14 @@ impl ClusterMember {
     /// Tells the cluster that a target rejects this node, which means that it was fenced.
     pub fn report_refusal(&self) {
         if let Err(e) = self.query(|node, _, cx| node.refused(cx)) {
-            tracing::error!("the cluster does not hear that the storage refuses this node: {e}");
+            tracing::error!(error = %e, "cannot report to the cluster that the storage refuses this node");
         }
     }
 
     /// Tells the cluster that this node has released everything that it held before its eviction.
     pub(crate) fn report_release(&self) {
         if let Err(e) = self.query(|node, _, cx| node.gave_up(cx)) {
-            tracing::error!("this node does not join its cluster again: {e}");
+            tracing::error!(error = %e, "this node cannot rejoin its cluster");
         }
     }
 
@@ -177,7 +176,7 @@ impl ClusterMember {
         match &*self.state() {
             EngineState::Running(engine) => Ok(Arc::clone(engine)),
             EngineState::Never | EngineState::Left => {
-                Err(Failure::new(NOT_JOINED, "this node is in no cluster; `cman_tool join` brings it in"))
+                Err(Failure::new(NOT_JOINED, "this node is not in a cluster; run `cman_tool join` to join"))
             }
         }
     }
@@ -192,7 +191,7 @@ impl ClusterMember {
         match self.query(|node, report, _| report.cluster(node)) {
             Err(failure) if failure.kind == NOT_JOINED => MembershipStatus::Out,
             Err(failure) => {
-                MembershipStatus::NoQuorum(format!("no quorum that it knows of: {}", failure.message))
+                MembershipStatus::NoQuorum(format!("no quorum as far as this node knows: {}", failure.message))
             }
             Ok(cluster) if !cluster.quorum.quorate => {
                 MembershipStatus::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
@@ -217,7 +216,7 @@ impl ClusterMember {
 
     pub(crate) fn join(&self, host: &impl MemberHost) -> Result<(), Failure> {
         if self.is_running() {
-            return Err(Failure::new(JOINED, "this node is in its cluster already"));
+            return Err(Failure::new(JOINED, "this node is already in its cluster"));
         }
         *self.state() = EngineState::Never;
         self.start(host).map_err(|error| Failure::new(REFUSED, error))
@@ -237,7 +236,7 @@ impl ClusterMember {
         let mounted = host.shared_mounts();
         if !mounted.is_empty() && !request.force {
             let message =
-                format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
+                format!("a GFS2 file system of the cluster is mounted at {}; unmount it first", mounted.join(", "));
             return Err(Failure::new(Failure::BUSY, message));
         }
         self.hand_over_quorum_disk(MASTER_HANDOVER_TIMEOUT);
@@ -247,18 +246,18 @@ impl ClusterMember {
     }
 
     /// Hands over the role of quorum disk master; see [`Engine::give_way`].
-    pub fn hand_over_quorum_disk(&self, limit: Duration) {
-        if self.engine().is_ok_and(|engine| !engine.give_way(limit)) {
-            tracing::warn!("qdiskd: no other master yet; nodes that need the disk's votes wait for one");
+    pub fn hand_over_quorum_disk(&self, timeout: Duration) {
+        if self.engine().is_ok_and(|engine| !engine.give_way(timeout)) {
+            tracing::warn!("qdiskd: no new master yet; nodes that need the quorum disk's votes must wait for one");
         }
     }
 
     /// Leaves the cluster when the daemon shuts down.
-    pub fn stop(&self, limit: Duration) {
+    pub fn stop(&self, timeout: Duration) {
         if let Ok(engine) = self.engine()
-            && let Err(e) = engine.leave(limit)
+            && let Err(e) = engine.leave(timeout)
         {
-            tracing::error!("the cluster was not left: {e}; the others will fence this node");
+            tracing::error!(error = %e, "cannot leave the cluster; the other nodes will fence this node");
         }
     }
 

@@ -105,7 +105,7 @@ impl Membership {
         match &state.evicted {
             Some(evicted) if state.current.is_none() && !evicted.has_rejoined => {
                 let message = format!(
-                    "this node was evicted from its cluster, and logs in again once it is back ({})",
+                    "this node was evicted from its cluster, and will log in again after it rejoins ({})",
                     evicted.reason
                 );
                 Err(InitiatorError { kind: InitiatorErrorKind::Login, message })
@@ -143,9 +143,7 @@ impl Membership {
         let rejoined = state.evicted.as_mut().filter(|f| !f.has_rejoined);
         let all = rejoined.is_some();
         if let Some(evicted) = rejoined {
-            tracing::warn!(
-                "this node is back in its cluster, as {incarnation}: its automatic sessions log in again"
-            );
+            tracing::warn!(%incarnation, "this node has rejoined its cluster; logging in its automatic sessions again");
             evicted.has_rejoined = true;
         }
         state.log_in = Some(all);
@@ -154,7 +152,7 @@ impl Membership {
 
     /// Ends the current incarnation, because the other nodes continued without this one. `incarnation` is the node's own current
     /// identity.
-    pub fn end(&self, incarnation: NodeIncarnation, why: &str) {
+    pub fn end(&self, incarnation: NodeIncarnation, reason: &str) {
         let mut state = self.state();
         let is_new_eviction =
             state.current.is_some() || state.evicted.as_ref().is_none_or(|f| f.has_rejoined);
@@ -165,7 +163,7 @@ impl Membership {
             state.evicted = Some(Eviction {
                 incarnation: incarnation.clone(),
                 unix_time,
-                reason: why.to_owned(),
+                reason: reason.to_owned(),
                 has_rejoined: false,
             });
         }
@@ -215,8 +213,8 @@ impl Membership {
         let line = |s: &SessionOwner<'_>| {
             let target = if s.target.is_empty() { "a target" } else { s.target };
             format!(
-                "session {} to {target} is older than this node's part in its cluster, so that the storage cannot fence it: log out \
-                 and in again",
+                "session {} to {target} was created before this node joined its cluster, so the storage cannot fence it; log out and \
+                 log in again",
                 s.sid
             )
         };
@@ -272,7 +270,7 @@ mod tests {
     #[test]
     fn sessions_carry_the_current_incarnation_and_none_after_eviction() {
         let membership = Membership::default();
-        assert_eq!(names(&membership), None, "in no cluster");
+        assert_eq!(names(&membership), None, "not in a cluster");
         membership.begin(&incarnation("c/1/3/0"));
         assert_eq!((names(&membership), membership.state().log_in), (Some("c/1/3/0".into()), None));
         membership.begin(&incarnation("c/1/3/7"));
@@ -288,7 +286,7 @@ mod tests {
             Some(EvictionAction::Release(incarnation("c/1/3/7"), Duration::ZERO))
         );
         membership.begin(&incarnation("c/1/3/7"));
-        assert!(membership.for_session().is_err(), "that one is over");
+        assert!(membership.for_session().is_err(), "an ended incarnation must not be reused");
         membership.end(incarnation("c/1/3/0"), "and again, before it was back");
         assert_eq!(
             membership.next_action(),
@@ -314,9 +312,9 @@ mod tests {
             assert!(membership.refused(&current));
             assert_eq!(membership.next_action(), Some(EvictionAction::ReportRefusal));
             membership.end(incarnation("c/1/3/0"), "the storage refuses this node");
-            assert!(!membership.refused(&current), "it is known");
+            assert!(!membership.refused(&current), "the refusal has already been handled");
             let Some(EvictionAction::Release(_, delay)) = membership.next_action() else {
-                panic!("nothing to do")
+                panic!("expected a release")
             };
             delays.push(delay.as_secs());
         }
@@ -327,7 +325,7 @@ mod tests {
         membership.end(incarnation("c/1/3/0"), "others went on");
         assert!(
             matches!(membership.next_action(), Some(EvictionAction::Release(..))),
-            "the cluster knows it by itself"
+            "an eviction supersedes the refusal report"
         );
     }
 }

@@ -85,87 +85,87 @@ fn one(name: &'static str, help: &'static str, value: f64) -> Metric {
     metric(name, help, vec![(Vec::new(), value)])
 }
 
-fn flag(is: bool) -> f64 {
-    f64::from(u8::from(is))
+fn flag(value: bool) -> f64 {
+    f64::from(u8::from(value))
 }
 
 /// Builds the gauges. The casts to `f64` lose precision only above 2^53.
-fn gauges(f: &ClusterMetrics) -> Vec<Metric> {
-    let (c, q) = (&f.cluster, &f.cluster.quorum);
-    let votes = [("expected", q.expected), ("total", q.total), ("needed", q.quorum)];
-    let votes = votes.into_iter().chain(q.device.map(|d| ("device", d)));
+fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
+    let (cluster, quorum) = (&snapshot.cluster, &snapshot.cluster.quorum);
+    let votes = [("expected", quorum.expected), ("total", quorum.total), ("needed", quorum.quorum)];
+    let votes = votes.into_iter().chain(quorum.device.map(|d| ("device", d)));
     let votes = votes.map(|(kind, n)| (vec![("kind", kind.to_owned())], f64::from(n))).collect();
-    let members = c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
-    let paths = || c.nodes.iter().filter(|n| n.id != c.me).flat_map(|n| n.paths.iter().map(move |p| (n, p)));
+    let members = cluster.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
+    let paths = || cluster.nodes.iter().filter(|n| n.id != cluster.me).flat_map(|n| n.paths.iter().map(move |p| (n, p)));
     let labels = |n: &ha_node::api::NodeStatus, p: &ha_node::api::NodePathStatus| {
         vec![("node", n.name.clone()), ("address", p.address.to_string())]
     };
     let round_trip = |p: &ha_node::api::NodePathStatus| p.round_trip_us.map(|us| us as f64 / 1e6);
     let node = |name: &str| vec![("node", name.to_owned())];
-    let budget_ms = c.budget.detection_ms.saturating_add(c.budget.agreement_ms);
-    let failover = f.counts.failover.map(|time| (Vec::new(), time.as_secs_f64()));
+    let budget_ms = cluster.budget.detection_ms.saturating_add(cluster.budget.agreement_ms);
+    let failover = snapshot.counts.failover.map(|time| (Vec::new(), time.as_secs_f64()));
     let seconds = |metric| Metric { unit: Some(Unit::Seconds), ..metric };
     vec![
-        one("cluster_quorate", "Whether this side of the cluster may go on", flag(q.quorate)),
-        metric("cluster_votes", "Votes: expected, present, needed, and those of the quorum device", votes),
-        one("cluster_members", "Nodes that take part", members as f64),
-        one("cluster_epoch", "The epoch of the present view", c.generation as f64),
-        one("cluster_config_version", "config_version that this node goes by", c.config_version as f64),
+        one("cluster_quorate", "Whether this node's partition has quorum", flag(quorum.quorate)),
+        metric("cluster_votes", "Votes: expected, present, needed for quorum, and those of the quorum device", votes),
+        one("cluster_members", "Number of cluster members", members as f64),
+        one("cluster_epoch", "Epoch of the current view", cluster.generation as f64),
+        one("cluster_config_version", "Active config_version on this node", cluster.config_version as f64),
         seconds(metric(
             "cluster_last_failover",
-            "From the last sign of life of the node that was lost last to the view without it",
+            "Time from the last heartbeat of the most recently failed node to the first view without it",
             failover.into_iter().collect(),
         )),
-        seconds(one("cluster_failover_budget", "What that takes at most", budget_ms as f64 / 1e3)),
+        seconds(one("cluster_failover_budget", "Upper bound on the time to detect a failed node and agree on a view without it", budget_ms as f64 / 1e3)),
         metric(
             "cluster_link_up",
-            "Whether this node is connected with another one, on any path",
-            f.links.iter().map(|(name, up, ..)| (node(name), flag(*up))).collect(),
+            "Whether this node is connected to the peer on any path",
+            snapshot.links.iter().map(|(name, up, ..)| (node(name), flag(*up))).collect(),
         ),
         metric(
             "cluster_path_up",
-            "Whether datagrams pass to an address of another node and back",
+            "Whether datagrams reach the peer's address and return",
             paths().map(|(n, p)| (labels(n, p), flag(p.works))).collect(),
         ),
         seconds(metric(
             "cluster_path_round_trip",
-            "How long they take there and back",
+            "Round-trip time to the peer's address",
             paths().filter_map(|(n, p)| Some((labels(n, p), round_trip(p)?))).collect(),
         )),
         Metric {
             unit: Some(Unit::Bytes),
             ..metric(
                 "cluster_link_queue",
-                "What another node has not acknowledged yet",
-                f.links.iter().map(|(name, _, bytes, _)| (node(name), *bytes as f64)).collect(),
+                "Data that the peer has not acknowledged yet",
+                snapshot.links.iter().map(|(name, _, bytes, _)| (node(name), *bytes as f64)).collect(),
             )
         },
-        one("cluster_messages_waiting", "Messages of this node that are not delivered yet", f.waiting as f64),
-        one("cluster_fence_victims", "Nodes that somebody still has to make harmless", f.victims as f64),
+        one("cluster_messages_waiting", "Messages from this node that have not been delivered yet", snapshot.waiting as f64),
+        one("cluster_fence_victims", "Nodes that are waiting to be fenced", snapshot.victims as f64),
     ]
 }
 
 /// A counter's name, help text and values.
 type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
-fn counters(f: &ClusterMetrics) -> Vec<Counter> {
+fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
     let one = |n| vec![(Vec::new(), n)];
-    let retransmit_count = f.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
+    let retransmit_count = snapshot.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
     vec![
-        ("cluster_view_changes", "Views that this node had", one(f.counts.views)),
-        ("cluster_messages", "Messages that were delivered here in the total order", one(f.counts.messages)),
+        ("cluster_view_changes", "Views installed on this node", one(snapshot.counts.views)),
+        ("cluster_messages", "Messages delivered to this node in total order", one(snapshot.counts.messages)),
         (
             "cluster_link_repetitions",
-            "Datagrams that were sent again over the present link",
+            "Datagrams retransmitted on the current link",
             retransmit_count,
         ),
-        ("cluster_foreign_datagrams", "Datagrams that came from no node of this cluster", one(f.foreign)),
+        ("cluster_foreign_datagrams", "Datagrams received from senders that are not nodes of this cluster", one(snapshot.foreign)),
         (
             "cluster_handshakes",
-            "Handshakes that were computed, with nodes that have the key",
-            one(f.handshakes),
+            "Handshakes computed with nodes that have the cluster key",
+            one(snapshot.handshakes),
         ),
-        ("cluster_fence_attempts", "Fence devices that this node asked", one(f.counts.fence_attempts)),
-        ("cluster_fence_failures", "Of these, how many did not do it", one(f.counts.fence_failures)),
+        ("cluster_fence_attempts", "Fence device requests made by this node", one(snapshot.counts.fence_attempts)),
+        ("cluster_fence_failures", "Fence device requests made by this node that failed", one(snapshot.counts.fence_failures)),
     ]
 }

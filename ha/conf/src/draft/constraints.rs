@@ -57,12 +57,12 @@ impl Draft {
         }
     }
 
-    /// Removes the constraints for which `goes` returns true, and returns their IDs.
-    pub fn remove_constraints(&mut self, goes: impl Fn(&str, &Element) -> bool) -> Vec<String> {
+    /// Removes the constraints for which `should_remove` returns true, and returns their IDs.
+    pub fn remove_constraints(&mut self, should_remove: impl Fn(&str, &Element) -> bool) -> Vec<String> {
         let verdicts: Vec<Option<String>> = self
             .constraints()
             .into_iter()
-            .map(|(id, constraint)| goes(&id, constraint).then_some(id))
+            .map(|(id, constraint)| should_remove(&id, constraint).then_some(id))
             .collect();
         if verdicts.iter().any(Option::is_some) {
             let mut next = verdicts.iter();
@@ -73,7 +73,7 @@ impl Draft {
 
     pub(super) fn remove_constraints_of(&mut self, resources: &[String]) -> Vec<String> {
         self.remove_constraints(|_, constraint| {
-            referenced_resources(constraint).any(|id| resources.iter().any(|gone| gone == id))
+            referenced_resources(constraint).any(|id| resources.iter().any(|removed| removed == id))
         })
     }
 

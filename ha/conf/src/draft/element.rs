@@ -146,9 +146,9 @@ impl Element {
         };
         out.extend([self.gap.as_str(), ">"]);
         let elements = self.items.iter().filter(|item| matches!(item.body, ItemBody::Element(_)));
-        let beside = elements.filter_map(|item| item.lead.indent()).next();
-        let step = beside.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
-        let inner = beside.map_or_else(|| format!("{indent}{step}"), str::to_owned);
+        let sibling_indent = elements.filter_map(|item| item.lead.indent()).next();
+        let step = sibling_indent.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
+        let inner = sibling_indent.map_or_else(|| format!("{indent}{step}"), str::to_owned);
         for ChildItem { lead, body } in &self.items {
             lead.write(out, end, &inner);
             match body {
@@ -238,14 +238,14 @@ impl Element {
         self.children().filter(move |child| child.tag == tag)
     }
 
-    /// Returns the first child for which `fits` is true. If there is none, appends `new` and returns that.
-    pub fn child_or_insert(&mut self, fits: impl Fn(&Element) -> bool, new: Element) -> &mut Element {
-        if !self.children().any(&fits) {
+    /// Returns the first child for which `is_match` is true. If there is none, appends `new` and returns that.
+    pub fn child_or_insert(&mut self, is_match: impl Fn(&Element) -> bool, new: Element) -> &mut Element {
+        if !self.children().any(&is_match) {
             self.push(new);
             let last = self.children().count() - 1;
-            return self.children_mut().nth(last).expect("it was put in");
+            return self.children_mut().nth(last).expect("the child was just appended");
         }
-        self.children_mut().find(|child| fits(child)).expect("it was seen")
+        self.children_mut().find(|child| is_match(child)).expect("a matching child was just found")
     }
 
     /// Returns the first child with the given tag, creating it if necessary.
@@ -260,13 +260,13 @@ impl Element {
 
     /// Inserts `child` before the child element at index `at`, and before any comment lines above that element.
     pub fn insert(&mut self, at: usize, child: Element) {
-        let places = self.items.iter().enumerate().filter(|(_, item)| item.element().is_some());
-        let mut place = places.map(|(place, _)| place).nth(at);
-        while let Some(above) = place.and_then(|place| place.checked_sub(1))
+        let indexes = self.items.iter().enumerate().filter(|(_, item)| item.element().is_some());
+        let mut index = indexes.map(|(index, _)| index).nth(at);
+        while let Some(above) = index.and_then(|index| index.checked_sub(1))
             && self.items[above].element().is_none()
             && self.items[above].lead.begins_line()
         {
-            place = Some(above);
+            index = Some(above);
         }
         if self.close.is_none() && self.gap.trim().is_empty() {
             self.gap.clear();
@@ -277,15 +277,15 @@ impl Element {
         }
         let item =
             ChildItem { lead: LeadingText::Line, body: ItemBody::Element(child.without_indentation()) };
-        self.items.insert(place.unwrap_or(self.items.len()), item);
+        self.items.insert(index.unwrap_or(self.items.len()), item);
     }
 
-    /// Removes and returns the children for which `goes` is true. Adjacent comments are preserved.
-    pub fn take(&mut self, mut goes: impl FnMut(&Element) -> bool) -> Vec<Element> {
+    /// Removes and returns the children for which `should_remove` is true. Adjacent comments are preserved.
+    pub fn take(&mut self, mut should_remove: impl FnMut(&Element) -> bool) -> Vec<Element> {
         let (mut taken, mut free_line) = (Vec::new(), None);
         for ChildItem { lead, body } in std::mem::take(&mut self.items) {
             match body {
-                ItemBody::Element(element) if goes(&element) => {
+                ItemBody::Element(element) if should_remove(&element) => {
                     taken.push(element);
                     free_line = Some(lead).filter(LeadingText::begins_line).or(free_line);
                 }

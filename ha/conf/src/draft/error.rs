@@ -6,10 +6,10 @@ use crate::diagnostics::shown;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DraftError {
     /// An attribute's name is not valid in XML.
-    #[error("{} cannot be a name: a letter or _, then letters, digits, _, - and dots, is right", shown(.0))]
+    #[error("invalid name {}: expected a letter or _, followed by letters, digits, _, - and dots", shown(.0))]
     InvalidName(String),
     /// An attribute's value has characters that XML does not allow.
-    #[error("{} has letters that XML cannot hold", shown(.0))]
+    #[error("{} contains characters that XML does not allow", shown(.0))]
     InvalidValue(String),
     /// No resource has this ID.
     #[error("Resource '{0}' does not exist")]
@@ -23,6 +23,6 @@ pub enum DraftError {
         group: String,
     },
     /// Both sides of a merge changed this element or attribute, in different ways.
-    #[error("{0} was changed in the cluster as well, and in another way")]
+    #[error("{0} has a conflicting change in the cluster")]
     Conflict(String),
 }

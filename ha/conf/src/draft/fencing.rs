@@ -100,14 +100,14 @@ impl Draft {
                 )
                 .push(new());
         }
-        let tell = |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
+        let apply_parameters = |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
         fence
             .children_mut()
             .flat_map(Element::children_mut)
             .filter(|child| uses(child, device))
-            .for_each(tell);
+            .for_each(apply_parameters);
         if unfences {
-            tell(
+            apply_parameters(
                 node.section("unfence")
                     .child_or_insert(|child| uses(child, device), new().with("action", "on")),
             );
@@ -160,11 +160,11 @@ impl Draft {
     /// Removes a fencing level. Each of its devices that no other level uses continues to fence the node, in a separate method.
     pub fn remove_level(&mut self, node: &str, number: u32) {
         let fence = self.node_mut(node).section("fence");
-        let gone = fence.take(|method| level(method) == Some(number));
-        for name in gone.iter().flat_map(Element::children).map(|device| device.text("name")) {
+        let removed = fence.take(|method| level(method) == Some(number));
+        for name in removed.iter().flat_map(Element::children).map(|device| device.text("name")) {
             if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
                 let method = Element::new("method").with("name", name);
-                fence.push(device_entries(gone.iter(), name).into_iter().fold(method, Element::around));
+                fence.push(device_entries(removed.iter(), name).into_iter().fold(method, Element::around));
             }
         }
     }

@@ -47,20 +47,20 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
         }
     }
     let (olds, news, nows) = (by_key(old), by_key(new), keys(now));
-    let nothing = Element::new("");
+    let empty = Element::new("");
     for (key, child) in nows.iter().zip(now.children_mut()) {
         match (olds.get(key), news.get(key)) {
             (Some(old), Some(new)) => merge(child, old, new)?,
             // Both sides have created this section.
-            (None, Some(new)) if !key.0.contains(' ') => merge(child, &nothing, new)?,
+            (None, Some(new)) if !key.0.contains(' ') => merge(child, &empty, new)?,
             (None, Some(one)) | (Some(one), None) if **one != *child => return Err(conflict(&key.0)),
             _ => {}
         }
     }
     let present: BTreeSet<&SiblingKey> = nows.iter().collect();
-    let is_lost =
+    let was_removed =
         |key: &&SiblingKey| !present.contains(key) && news.get(key).is_some_and(|new| *new != olds[key]);
-    if let Some(key) = olds.keys().find(is_lost) {
+    if let Some(key) = olds.keys().find(was_removed) {
         return Err(conflict(&key.0));
     }
     merge_children(now, old, new)
@@ -84,14 +84,14 @@ fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(),
             .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
         return Ok(());
     }
-    let stays = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
+    let is_retained = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
     let mut next = nows.iter();
-    now.take(|_| !next.next().is_some_and(stays));
-    nows.retain(stays);
+    now.take(|_| !next.next().is_some_and(is_retained));
+    nows.retain(is_retained);
     let mut at = 0;
     for (key, child) in news.iter().zip(new.children()) {
         match nows.iter().position(|own| own == key) {
-            Some(place) => at = place + 1,
+            Some(index) => at = index + 1,
             None if was.contains(key) => {}
             None => {
                 now.insert(at, child.clone());

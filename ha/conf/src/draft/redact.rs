@@ -4,22 +4,22 @@
 use super::{Draft, DraftError, Element};
 use crate::rm::{ELEMENTS, ResourceType};
 
-fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
-    let attributes = element.attributes().filter(|(name, _)| stays(name));
+fn with(element: &Element, is_included: impl Fn(&str) -> bool) -> Element {
+    let attributes = element.attributes().filter(|(name, _)| is_included(name));
     attributes.fold(Element::new(element.tag()), |new, (name, value)| new.with(name, value))
 }
 
 /// Redacts an rgmanager resource, whose attributes are its parameters.
 fn resource(element: &Element) -> Element {
     let (kind, service) = (ResourceType::of(element.tag()), ResourceType::of("service"));
-    let stays = |name: &str| match element.tag() {
+    let is_included = |name: &str| match element.tag() {
         "action" => true,
         "service" | "vm" if service.attributes().any(|known| known == name) => true,
         _ => {
             name == kind.primary() || kind.required.contains(&name) || name == "ref" || name.starts_with("__")
         }
     };
-    element.children().map(resource).fold(with(element, stays), Element::around)
+    element.children().map(resource).fold(with(element, is_included), Element::around)
 }
 
 fn part(element: &Element) -> Element {

@@ -73,15 +73,15 @@ impl Draft {
     /// Returns the path from the outermost enclosing resource down to resource `id`. The path is empty if the resource does not
     /// exist.
     pub fn path_to_resource(&self, id: &str) -> Vec<&Element> {
-        let (mut way, mut at) = (Vec::new(), self.rm());
+        let (mut path, mut at) = (Vec::new(), self.rm());
         while let Some(next) = at.children().find(|child| holds(child, id)) {
-            way.push(next);
+            path.push(next);
             if next.id() == id {
                 break;
             }
             at = next;
         }
-        way
+        path
     }
 
     /// Looks up a primitive, group or clone.
@@ -137,10 +137,10 @@ impl Draft {
     /// Deletes a resource, its children, any parents that become empty, and the constraints that refer to any of these. Returns
     /// the IDs of the deleted constraints.
     pub fn delete(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
-        let mut gone = vec![id.to_owned()];
-        let taken = extract(self.rm_mut(), id, &mut gone).ok_or_else(|| missing(id))?;
-        gone.extend(within(&taken).iter().map(|inner| inner.id().to_owned()));
-        Ok(self.remove_constraints_of(&gone))
+        let mut removed = vec![id.to_owned()];
+        let taken = extract(self.rm_mut(), id, &mut removed).ok_or_else(|| missing(id))?;
+        removed.extend(within(&taken).iter().map(|inner| inner.id().to_owned()));
+        Ok(self.remove_constraints_of(&removed))
     }
 
     /// Moves primitives into a group, creating the group if necessary. Returns the IDs of the constraints that were deleted
@@ -149,7 +149,7 @@ impl Draft {
         &mut self,
         group: &str,
         members: &[&str],
-        beside: GroupPosition,
+        position: GroupPosition,
     ) -> Result<Vec<String>, DraftError> {
         if self.resource(group).is_none() {
             self.add(Element::new("group").with("id", group));
@@ -162,14 +162,14 @@ impl Draft {
         }
         let element = self.resource_mut(group)?;
         element.take(|member| is(member, ""));
-        let place = |id: &str| {
-            let found = element.children().position(|member| is(member, id));
-            found.ok_or_else(|| DraftError::NotInGroup { id: id.into(), group: group.into() })
+        let index_of = |id: &str| {
+            let index = element.children().position(|member| is(member, id));
+            index.ok_or_else(|| DraftError::NotInGroup { id: id.into(), group: group.into() })
         };
-        let at = match beside {
+        let at = match position {
             GroupPosition::End => element.children().count(),
-            GroupPosition::Before(id) => place(id)?,
-            GroupPosition::After(id) => place(id)? + 1,
+            GroupPosition::Before(id) => index_of(id)?,
+            GroupPosition::After(id) => index_of(id)? + 1,
         };
         taken.into_iter().enumerate().for_each(|(n, member)| element.insert(at + n, member));
         if let Some(clone) = self.enclosing_clone(group).map(|clone| clone.id().to_owned()) {

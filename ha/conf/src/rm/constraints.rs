@@ -16,8 +16,8 @@ const ACTIONS: [(&str, Role); 2] = [("start", Role::Started), ("promote", Role::
 /// Parses one constraint. All services must have been parsed already.
 pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
     reader.children(node, &[]);
-    let have = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
-    if !reader.has_room(node, have, CONSTRAINTS_MAX, "constraints") {
+    let count = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
+    if !reader.has_room(node, count, CONSTRAINTS_MAX, "constraints") {
         return;
     }
     match tag(node) {
@@ -36,7 +36,7 @@ fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
     let role = possible(reader, node, "role", role, resource)?;
     let expires_unix = node.attribute("expires").map(|text| text.trim().parse());
     if matches!(expires_unix, Some(Err(_))) {
-        reader.wrong(node, "expires", "seconds since 1970");
+        reader.wrong(node, "expires", "a time in seconds since 1970");
     }
     let expires_unix = expires_unix.transpose().ok()?;
     Some(Location {
@@ -61,7 +61,7 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
     if reader.rm.resources[resource].service == reader.rm.resources[with].service {
         let service = &reader.rm.service_of(with).name;
         let message =
-            format!("both are of {}, which is on one node anyway: take this colocation out", shown(service));
+            format!("both resources belong to {}, which always runs on one node; remove this colocation", shown(service));
         reader.found.problem(start(node), message);
         return None;
     }
@@ -95,7 +95,8 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
     if restarts && first.clone.is_some() && then.clone.is_some_and(|clone| !clone.interleave) {
         let (first, then) = (&first.name, &then.name);
         let message = format!(
-            "{then} restarts on all nodes whenever one instance of {first} comes or goes; interleave=\"1\" on {then} keeps that to one node"
+            "{then} restarts on all nodes whenever an instance of {first} starts or stops; set interleave=\"1\" on {then} to limit \
+             that to one node"
         );
         reader.found.warn(start(node), message);
     }
@@ -137,12 +138,12 @@ fn named(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usiz
 fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
     let Some(resources) = reader.rm.named(name) else {
         let hint = reader.found.hint(name, reader.rm.names.keys().map(String::as_str));
-        reader.found.problem(at, format!("there is no service or resource {}{hint}", shown(name)));
+        reader.found.problem(at, format!("unknown service or resource {}{hint}", shown(name)));
         return None;
     };
     let service = reader.rm.service_of(resources.start);
     if service.clone.is_some() && service.name != name {
-        let message = format!("{} is in a clone; the clone's id, {}, is right", shown(name), service.name);
+        let message = format!("{} is part of a clone; use the clone's id, {}", shown(name), service.name);
         reader.found.problem(at, message);
         return None;
     }
@@ -166,7 +167,7 @@ fn possible(
     let service = reader.rm.service_of(resource);
     if role == Some(Role::Promoted) && service.clone.is_none_or(|clone| clone.promoted_max.is_none()) {
         let message =
-            format!("{} is never promoted: it is no clone with promotable=\"1\"", shown(&service.name));
+            format!("{} is never promoted: it is not a clone with promotable=\"1\"", shown(&service.name));
         reader.found.problem(place(node, attribute), message);
         return None;
     }

@@ -14,31 +14,31 @@ struct Edge {
 pub(super) fn check(reader: &mut RmReader) {
     let rm = &reader.rm;
     let service = |resource: usize| rm.resources[resource].service;
-    let beside: Vec<Edge> = rm
+    let colocation_edges: Vec<Edge> = rm
         .colocations
         .iter()
         .map(|c| Edge { from: service(c.with), to: service(c.resource), line: Some(c.line) })
         .collect();
     let event = |resource: usize, role: Role| 2 * resource + usize::from(role == Role::Promoted);
-    let mut after = Vec::new();
+    let mut order_edges = Vec::new();
     for (index, resource) in rm.resources.iter().enumerate() {
-        after.push(Edge { from: event(index, Role::Started), to: event(index, Role::Promoted), line: None });
+        order_edges.push(Edge { from: event(index, Role::Started), to: event(index, Role::Promoted), line: None });
         if resource.needs.is_some() {
             let edge = |role| Edge { from: event(index - 1, role), to: event(index, role), line: None };
-            after.extend([Role::Started, Role::Promoted].map(edge));
+            order_edges.extend([Role::Started, Role::Promoted].map(edge));
         }
     }
-    after.extend(rm.orders.iter().map(|order| Edge {
+    order_edges.extend(rm.orders.iter().map(|order| Edge {
         from: event(order.first.end - 1, order.first_role),
         to: event(order.then.start, order.then_role),
         line: Some(order.line),
     }));
-    let (services, events) = (sorted(rm.services.len(), &beside), sorted(2 * rm.resources.len(), &after));
+    let (services, events) = (sorted(rm.services.len(), &colocation_edges), sorted(2 * rm.resources.len(), &order_edges));
     if let Err(lines) = services {
-        refuse(reader, &lines, "colocations", "no service of it can choose its node first");
+        refuse(reader, &lines, "colocations", "none of its services can be placed first");
     }
     match events {
-        Err(lines) => refuse(reader, &lines, "orders", "nothing of it can start first"),
+        Err(lines) => refuse(reader, &lines, "orders", "none of its resources can start first"),
         Ok(events) => {
             let role = |event: usize| if event.is_multiple_of(2) { Role::Started } else { Role::Promoted };
             reader.rm.events = events.into_iter().map(|event| (event / 2, role(event))).collect();
@@ -46,43 +46,43 @@ pub(super) fn check(reader: &mut RmReader) {
     }
 }
 
-fn refuse(reader: &mut RmReader, lines: &[u32], what: &str, why: &str) {
-    const TOLD_MAX: usize = 10;
-    let told: Vec<String> = lines.iter().take(TOLD_MAX).map(u32::to_string).collect();
+fn refuse(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) {
+    const LISTED_MAX: usize = 10;
+    let listed: Vec<String> = lines.iter().take(LISTED_MAX).map(u32::to_string).collect();
     let at = lines.last().map_or(0, |line| reader.begin(*line));
-    let message = format!("a circle of {what} (line {}): {why}; take one of them out", told.join(", "));
+    let message = format!("cycle of {kind} (line {}): {reason}; remove one of these constraints", listed.join(", "));
     reader.found.problem(at, message);
 }
 
 /// Sorts `0..count` topologically, or returns the line numbers of one cycle.
 fn sorted(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
-    let (mut waits, mut next) = (vec![0usize; count], vec![Vec::new(); count]);
+    let (mut in_degree, mut next) = (vec![0usize; count], vec![Vec::new(); count]);
     for edge in edges {
-        waits[edge.to] += 1;
+        in_degree[edge.to] += 1;
         next[edge.from].push(edge.to);
     }
-    let mut done: Vec<usize> = (0..count).filter(|&vertex| waits[vertex] == 0).collect();
+    let mut done: Vec<usize> = (0..count).filter(|&vertex| in_degree[vertex] == 0).collect();
     let mut at = 0;
     while let Some(&vertex) = done.get(at) {
         for &to in &next[vertex] {
-            waits[to] -= 1;
-            if waits[to] == 0 {
+            in_degree[to] -= 1;
+            if in_degree[to] == 0 {
                 done.push(to);
             }
         }
         at += 1;
     }
-    let Some(mut vertex) = waits.iter().position(|&left| left > 0) else { return Ok(done) };
+    let Some(mut vertex) = in_degree.iter().position(|&left| left > 0) else { return Ok(done) };
     // Each remaining vertex has a remaining predecessor, so walking backwards from any of them reaches a cycle.
     let mut back: Vec<Option<&Edge>> = vec![None; count];
-    edges.iter().filter(|edge| waits[edge.from] > 0).for_each(|edge| back[edge.to] = Some(edge));
-    let mut way: Vec<&Edge> = Vec::new();
+    edges.iter().filter(|edge| in_degree[edge.from] > 0).for_each(|edge| back[edge.to] = Some(edge));
+    let mut path: Vec<&Edge> = Vec::new();
     while let Some(edge) = back[vertex].take() {
-        way.push(edge);
+        path.push(edge);
         vertex = edge.from;
     }
     let mut lines: Vec<u32> =
-        way.iter().skip_while(|edge| edge.to != vertex).filter_map(|edge| edge.line).collect();
+        path.iter().skip_while(|edge| edge.to != vertex).filter_map(|edge| edge.line).collect();
     lines.sort_unstable();
     lines.dedup();
     Err(lines)

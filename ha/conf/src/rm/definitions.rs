@@ -29,18 +29,18 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
             return;
         }
         if reader.rm.domains.iter().any(|domain| domain.name == name) {
-            reader.found.problem(place(node, "name"), format!("a second failoverdomain {}", shown(name)));
+            reader.found.problem(place(node, "name"), format!("duplicate failoverdomain {}", shown(name)));
         }
         let [ordered, restricted, nofailback] = ["ordered", "restricted", "nofailback"]
             .map(|flag| reader.found.flag(node, flag).unwrap_or_default());
         if nofailback && !ordered {
-            reader.unused(node, "nofailback", "without ordered=\"1\" no member is better than another one");
+            reader.unused(node, "nofailback", "without ordered=\"1\", no member is preferred over another");
         }
         let members = members(reader, node, ordered);
         if restricted && members.is_empty() {
             reader.found.warn(
                 start(node),
-                format!("{} is restricted to no node: its services never run", shown(name)),
+                format!("{} is restricted but has no nodes, so its services can never run", shown(name)),
             );
         }
         reader.rm.domains.push(FailoverDomain {
@@ -63,25 +63,25 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
             let hint = reader.near(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
             reader.found.warn(
                 place(node, "name"),
-                format!("{} is left out: it is no clusternode{hint}", shown(name)),
+                format!("{} is ignored: it is not a clusternode{hint}", shown(name)),
             );
             continue;
         };
         if members.iter().any(|(other, _)| *other == host) {
-            reader.found.problem(place(node, "name"), format!("{} is in this domain already", shown(name)));
+            reader.found.problem(place(node, "name"), format!("{} is already in this domain", shown(name)));
             continue;
         }
         let priority =
             node.attribute("priority").and_then(|p| p.trim().parse().ok()).filter(|p| (1..=100).contains(p));
         if ordered && priority.is_none() {
             let message = format!(
-                "{} has no priority from 1 (the best) to 100: it comes after all that have one",
+                "{} has no priority from 1 (most preferred) to 100, so it ranks after all nodes that have one",
                 shown(name)
             );
             reader.found.note(place(node, "priority"), message);
         }
         if !ordered && priority.is_some() && members.first().is_some_and(|(_, first)| *first != priority) {
-            reader.unused(node, "priority", "the domain lacks ordered=\"1\"");
+            reader.unused(node, "priority", "the domain does not have ordered=\"1\"");
         }
         members.push((host, priority));
     }
@@ -100,7 +100,7 @@ pub(super) fn shared<'a, 'i>(
         if let Some(child) = elements(node).find(|child| tag(*child) != "action") {
             reader.found.warn(
                 start(child),
-                format!("{} has no effect here: trees are built in a service", shown(tag(child))),
+                format!("{} has no effect here: resources can be nested only in a service", shown(tag(child))),
             );
         }
         define(reader, catalog, node, false);
@@ -118,11 +118,11 @@ pub(super) fn define<'a, 'i>(
     if ["primitive", "group", "clone", "master"].contains(&element) {
         reader.found.problem(
             start(node),
-            format!("{element} has no place among rgmanager's resources: it belongs directly into rm"),
+            format!("{element} is not allowed among rgmanager's resources; put it directly in rm"),
         );
         return None;
     }
-    if !reader.has_room(node, element.len() - 1, NAME_BYTES_MAX, "bytes in the name of an element") {
+    if !reader.has_room(node, element.len() - 1, NAME_BYTES_MAX, "bytes in an element name") {
         return None;
     }
     let kind = kind_of(reader, node);
@@ -132,7 +132,7 @@ pub(super) fn define<'a, 'i>(
     }
     if catalog.index.contains_key(&(element, name)) {
         let message =
-            format!("a second {element} {}: one in resources can be named by ref=\"...\"", shown(name));
+            format!("duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"", shown(name));
         reader.found.problem(start(node), message);
         return None;
     }
@@ -143,7 +143,7 @@ pub(super) fn define<'a, 'i>(
         if let Some(value) =
             node.attribute(attribute).filter(|value| !catalog.taken.insert((element, attribute, value)))
         {
-            let message = format!("another {element} has the {attribute} {} already", shown(value));
+            let message = format!("another {element} already has the {attribute} {}", shown(value));
             reader.found.problem(place(node, attribute), message);
         }
     }
@@ -167,7 +167,7 @@ fn kind_of(reader: &mut RmReader, node: Xml) -> &'static ResourceType {
     RESOURCE_TYPES.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
         let hint = reader.near(tag(node), RESOURCE_TYPES.iter().map(|kind| kind.name));
         let message = format!(
-            "{} is none of rgmanager's types, and is taken for an agent of your own{hint}",
+            "{} is not an rgmanager resource type, and is treated as a custom agent{hint}",
             shown(tag(node))
         );
         reader.found.warn(start(node), message);
@@ -206,9 +206,9 @@ pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
             ("monitor", Operation::Monitor),
         ];
         let Some(operation) = reader.choice(node, "name", names) else { continue };
-        reader.unused(node, "depth", "there is one depth of checks");
+        reader.unused(node, "depth", "there is only one check depth");
         let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
-        if reader.has_room(node, ops.len(), OPS_MAX, "actions of one resource") {
+        if reader.has_room(node, ops.len(), OPS_MAX, "actions for one resource") {
             ops.push(Op { operation, role: Role::Started, interval_ms, timeout_ms, on_fail: None });
         }
     }

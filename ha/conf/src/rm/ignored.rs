@@ -24,7 +24,7 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
         matching_values: ON,
         ..idle(
             &["stonith-enabled"],
-            "a lost node's services wait until it is fenced, or until fence_ack_manual says that it is off",
+            "a failed node's services always wait until it is fenced, or until fence_ack_manual confirms that it is off",
         )
     },
     idle(
@@ -38,10 +38,10 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
             "priority-fencing-delay",
             "have-watchdog",
         ],
-        "fence_daemon and the fence devices say how nodes are fenced",
+        "fencing is configured in fence_daemon and the fence devices",
     ),
-    idle(&["cluster-recheck-interval"], "each time limit has a timer of its own"),
-    idle(&["expected-quorum-votes"], "cman's expected_votes says that"),
+    idle(&["cluster-recheck-interval"], "each timeout has its own timer"),
+    idle(&["expected-quorum-votes"], "use expected_votes in cman instead"),
     idle(
         &[
             "batch-limit",
@@ -52,50 +52,50 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
             "pe-input-series-max",
             "pe-warn-series-max",
         ],
-        "it was about a process that is not here",
+        "it configures a daemon that Plinth does not have",
     ),
     IgnoredAttributes {
         matching_values: &["default"],
-        ..idle(&["placement-strategy"], "there is no utilization")
+        ..idle(&["placement-strategy"], "utilization is not supported")
     },
 ];
 
 pub(super) const META: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: &["stop_start"],
-        ..idle(&["multiple-active"], "what is found twice is stopped, and started once")
+        ..idle(&["multiple-active"], "a resource that is active more than once is always stopped, and then started once")
     },
     IgnoredAttributes {
         matching_values: &["fencing"],
-        ..idle(&["requires"], "everything waits for quorum, and until lost nodes are fenced")
+        ..idle(&["requires"], "all resources wait for quorum, and for failed nodes to be fenced")
     },
     IgnoredAttributes {
         matching_values: OFF,
-        ..idle(&["allow-migrate"], "what moves is stopped and started")
+        ..idle(&["allow-migrate"], "a resource is always moved by stopping and starting it")
     },
 ];
 
 pub(super) const OUTSIDE_CLONES: &[IgnoredAttributes] =
-    &[idle(&["interleave", "notify", "globally-unique"], "it is an attribute of a clone")];
+    &[idle(&["interleave", "notify", "globally-unique"], "it applies only to clones")];
 
 pub(super) const OP: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: &["0"],
-        ..idle(&["OCF_CHECK_LEVEL", "depth"], "monitors have one depth")
+        ..idle(&["OCF_CHECK_LEVEL", "depth"], "there is only one monitor depth")
     },
     IgnoredAttributes {
         matching_values: &["0", "0s"],
-        ..idle(&["start-delay", "interval-origin"], "a monitor's intervals count from the start")
+        ..idle(&["start-delay", "interval-origin"], "monitor intervals always count from the resource's start")
     },
     IgnoredAttributes {
         matching_values: ON,
-        ..idle(&["record-pending"], "what is under way is always shown")
+        ..idle(&["record-pending"], "pending operations are always shown")
     },
 ];
 
 pub(super) const LOCATION: &[IgnoredAttributes] = &[IgnoredAttributes {
     matching_values: &["always"],
-    ..idle(&["resource-discovery"], "resources are looked for on all nodes")
+    ..idle(&["resource-discovery"], "resources are always probed on all nodes")
 }];
 
 pub(super) fn names(table: &[IgnoredAttributes]) -> impl Iterator<Item = &'static str> {
@@ -110,7 +110,7 @@ pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: 
     for idle in tables.iter().flat_map(|table| table.iter()) {
         for name in idle.names {
             let value = node.attribute(*name).unwrap_or_default().trim();
-            if !idle.matching_values.iter().any(|anyway| anyway.eq_ignore_ascii_case(value)) {
+            if !idle.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
                 reader.unused(node, name, idle.why);
             }
         }

@@ -132,7 +132,7 @@ fn section(reader: &mut RmReader, rm: Xml) {
             "node" => host(reader, node),
             "op-defaults" => ops::defaults(reader, node),
             name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
-                reader.found.warn(start(node), format!("{name} has no effect: nothing in it is read"));
+                reader.found.warn(start(node), format!("{name} has no effect: its content is ignored"));
             }
             _ => {}
         }
@@ -165,10 +165,10 @@ fn policy(reader: &mut RmReader, rm: Xml) {
         &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, own],
         &[ignored::PROPERTIES, ignored::META],
     );
-    LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has one log for everything"));
-    TUNING.iter().for_each(|name| reader.unused(rm, name, "it was about a process that is not here"));
+    LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has a single log"));
+    TUNING.iter().for_each(|name| reader.unused(rm, name, "it configures a daemon that Plinth does not have"));
     reader.unused(rm, "central_processing", "event scripts are not run");
-    let answers = [
+    let policies = [
         ("stop", NoQuorum::Stop),
         ("freeze", NoQuorum::Freeze),
         ("ignore", NoQuorum::Ignore),
@@ -184,7 +184,7 @@ fn policy(reader: &mut RmReader, rm: Xml) {
         // `disabled` stops rgmanager from running, which means that something else manages the services.
         maintenance: maintenance == Some(true) || disabled == Some(true),
         retries_failed_starts: fatal == Some(false),
-        no_quorum: reader.choice(rm, "no-quorum-policy", answers).unwrap_or_default(),
+        no_quorum: reader.choice(rm, "no-quorum-policy", policies).unwrap_or_default(),
     };
 }
 

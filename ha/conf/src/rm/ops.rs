@@ -42,12 +42,12 @@ pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
         reader.wrong(
             node,
             "on-fail",
-            "that does not fit all operations: restart, block, stop, standby or fence",
+            "restart, block, stop, standby or fence, because the default must suit all operations",
         );
     }
     let new = OpDefaults { timeout_ms: reader.duration(node, "timeout"), on_fail };
     if reader.op_defaults.replace(new).is_some() {
-        reader.found.problem(start(node), "a second op-defaults: everything belongs into the first");
+        reader.found.problem(start(node), "duplicate op-defaults element; merge it into the first one");
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn complete(reader: &RmReader, ops: &mut Vec<Op>) {
     }
     for op in ops {
         // A resource that failed to stop may still be running.
-        let fits = |answer: &OnFail| op.operation != Stop || matches!(answer, OnFail::Fence | OnFail::Block);
+        let fits = |policy: &OnFail| op.operation != Stop || matches!(policy, OnFail::Fence | OnFail::Block);
         op.on_fail = op.on_fail.or(defaults.on_fail.filter(fits));
         op.timeout_ms = op.timeout_ms.or(defaults.timeout_ms);
     }
@@ -82,7 +82,7 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     );
     let name = reader.found.required(node, "name")?;
     if UNUSED_ACTIONS.contains(&name) {
-        reader.found.note(place(node, "name"), format!("op {name} has no effect: no agent is asked for it"));
+        reader.found.note(place(node, "name"), format!("op {name} has no effect: agents are never called with this action"));
         return None;
     }
     let operation =
@@ -99,14 +99,14 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     match (operation, role, on_fail) {
         (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
-        (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),
+        (Stop, ..) => reader.wrong(node, "on-fail", "fence or block, because a resource that failed to stop may still be running"),
         (Demote, _, Some(OnFail::Ignore)) => {
-            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart");
+            reader.wrong(node, "on-fail", "restart, because a resource that failed to demote may still be promoted");
         }
         (Promote, ..) | (Monitor, Role::Promoted, _) => {}
         (.., Some(OnFail::Demote)) => {
             let message = format!(
-                "on-fail is {}, which is for promote, and for monitor with role=\"Promoted\"",
+                "on-fail is {}, which applies only to promote, and to monitor with role=\"Promoted\"",
                 shown("demote")
             );
             reader.found.problem(place(node, "on-fail"), message);

@@ -36,7 +36,7 @@ pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stic
     {
         reader.found.problem(
             start(node),
-            "target-role Unpromoted is for a clone with promotable=\"1\"; Started or Stopped is right",
+            "target-role Unpromoted requires a clone with promotable=\"1\"; expected Started or Stopped",
         );
     }
     let branch = |resource| Branch { resource, sequence: Sequence::One(resource) };
@@ -53,7 +53,7 @@ pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stic
 }
 
 /// Adds the resources in `node` to the service whose first resource is `first`.
-fn element(reader: &mut RmReader, node: Xml, around: Meta, first: usize) {
+fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
     let (own, inner): (&[&[&str]], &[&str]) = match tag(node) {
         "primitive" => (&[&["agent"]], &["params", "op"]),
         "group" => (&[], &["primitive"]),
@@ -62,17 +62,17 @@ fn element(reader: &mut RmReader, node: Xml, around: Meta, first: usize) {
     let of_clones = if matches!(tag(node), "primitive" | "group") { ignored::OUTSIDE_CLONES } else { &[] };
     ignored::only(reader, node, &[own, &[META, DEFAULTS]].concat(), &[ignored::META, of_clones]);
     if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
-        reader.unused(node, "priority", "that of the outermost element counts");
+        reader.unused(node, "priority", "only the priority of the outermost element is used");
     }
-    let (id, meta, children) = (id(reader, node), meta(reader, node, around), reader.children(node, inner));
+    let (id, meta, children) = (id(reader, node), meta(reader, node, inherited), reader.children(node, inner));
     let begin = reader.rm.resources.len();
     match (tag(node), children.as_slice()) {
         ("primitive", _) => primitive(reader, node, &children, meta, first),
         ("group", [_, ..]) | (_, [_]) => {
             children.iter().for_each(|child| element(reader, *child, meta, first));
         }
-        ("group", []) => reader.found.problem(start(node), "group needs a primitive"),
-        (clone, _) => reader.found.problem(start(node), format!("{clone} needs one primitive or one group")),
+        ("group", []) => reader.found.problem(start(node), "group requires a primitive"),
+        (clone, _) => reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group")),
     }
     if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {
         reader.declare(place(node, "id"), id, begin..reader.rm.resources.len());
@@ -82,14 +82,14 @@ fn element(reader: &mut RmReader, node: Xml, around: Meta, first: usize) {
 fn id<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     let id = reader.name(node, "id")?;
     if !crate::xml::is_name(id) {
-        reader.wrong(node, "id", "a letter or _, then letters, digits, _, - and dots,");
+        reader.wrong(node, "id", "a letter or _, followed by letters, digits, _, - and dots");
     }
     Some(id)
 }
 
-/// Parses the meta attributes of `node`, inheriting omitted ones from `around`. If an enclosing element is stopped or unmanaged,
+/// Parses the meta attributes of `node`, taking omitted ones from `inherited`. If an enclosing element is stopped or unmanaged,
 /// so are all its children.
-pub(super) fn meta(reader: &mut RmReader, node: Xml, around: Meta) -> Meta {
+pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
     let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
     let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
     let threshold = node.attribute("migration-threshold").map(|value| {
@@ -99,12 +99,12 @@ pub(super) fn meta(reader: &mut RmReader, node: Xml, around: Meta) -> Meta {
             Some(Score::ALWAYS | Score::ZERO) => {}
             // Published guides use 5000 to mean "never".
             Some(score) if score > Score::ZERO => {
-                let said = format!(
-                    "migration-threshold counts as INFINITY: at most {FAIL_COUNT_MAX} failures are counted"
+                let message = format!(
+                    "migration-threshold is treated as INFINITY: at most {FAIL_COUNT_MAX} failures are counted"
                 );
-                reader.found.note(place(node, "migration-threshold"), said);
+                reader.found.note(place(node, "migration-threshold"), message);
             }
-            _ => reader.wrong(node, "migration-threshold", "a number from 0 on, or INFINITY"),
+            _ => reader.wrong(node, "migration-threshold", "a number of 0 or more, or INFINITY"),
         }
         count
     });
@@ -116,12 +116,12 @@ pub(super) fn meta(reader: &mut RmReader, node: Xml, around: Meta) -> Meta {
         (reader.found.flag(node, "is-managed"), reader.found.flag(node, "maintenance"));
     let timeout = reader.duration(node, "failure-timeout");
     Meta {
-        stickiness: stickiness.unwrap_or(around.stickiness),
-        threshold: threshold.unwrap_or(around.threshold),
-        failure_timeout_ms: timeout.or(around.failure_timeout_ms).filter(|ms| *ms > 0),
-        stopped: around.stopped || role == Some("Stopped"),
-        unpromoted: around.unpromoted || matches!(role, Some("Unpromoted" | "Slave")),
-        unmanaged: around.unmanaged || managed == Some(false) || maintenance == Some(true),
+        stickiness: stickiness.unwrap_or(inherited.stickiness),
+        threshold: threshold.unwrap_or(inherited.threshold),
+        failure_timeout_ms: timeout.or(inherited.failure_timeout_ms).filter(|ms| *ms > 0),
+        stopped: inherited.stopped || role == Some("Stopped"),
+        unpromoted: inherited.unpromoted || matches!(role, Some("Unpromoted" | "Slave")),
+        unmanaged: inherited.unmanaged || managed == Some(false) || maintenance == Some(true),
     }
 }
 
@@ -131,9 +131,9 @@ fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, fir
         reader.children(child, &[]);
         if tag(child) == "params" {
             if parameters.replace(reader.parameters(child)).is_some() {
-                reader.found.problem(start(child), "a second params: everything belongs into the first");
+                reader.found.problem(start(child), "duplicate params element; merge it into the first one");
             }
-        } else if reader.has_room(child, ops.len(), OPS_MAX, "ops of one resource") {
+        } else if reader.has_room(child, ops.len(), OPS_MAX, "ops for one resource") {
             ops.extend(ops::op(reader, child));
         }
     }
@@ -173,7 +173,7 @@ fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
 
 fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
     let mut number =
-        |name, least, most: usize| reader.found.number(node, name, least..=most as u32).map(|n| n as usize);
+        |name, min, limit: usize| reader.found.number(node, name, min..=limit as u32).map(|n| n as usize);
     let (max, node_max) = (number("clone-max", 0, INSTANCES_MAX), number("clone-node-max", 1, INSTANCES_MAX));
     let promoted_max =
         number("promoted-max", 0, base::NODES_MAX).or(number("master-max", 0, base::NODES_MAX));
@@ -188,14 +188,14 @@ fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
         reader.wrong(
             node,
             "clone-node-max",
-            "instances that are not globally-unique cannot be told apart on a node: 1",
+            "1, because instances on one node cannot be told apart unless they are globally-unique",
         );
     }
     if notify == Some(true) {
-        reader.unused(node, "notify", "instances are not told of each other");
+        reader.unused(node, "notify", "instances are not notified about each other");
     }
     if !promotable {
-        PROMOTABLE.iter().for_each(|name| reader.unused(node, name, "the clone lacks promotable=\"1\""));
+        PROMOTABLE.iter().for_each(|name| reader.unused(node, name, "the clone does not have promotable=\"1\""));
     }
     CloneSettings {
         max: max.unwrap_or(reader.rm.hosts.len()),

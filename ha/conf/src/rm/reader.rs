@@ -38,19 +38,19 @@ impl RmReader {
         self.lines[line as usize - 1]
     }
 
-    /// Checks that a list of `have` items can take `node` without exceeding `most`.
-    pub fn has_room(&mut self, node: Xml, have: usize, most: usize, what: &str) -> bool {
-        if have >= most {
-            self.found.problem(start(node), format!("more than {most} {what}"));
+    /// Checks that a list of `count` items can take `node` without exceeding `max`.
+    pub fn has_room(&mut self, node: Xml, count: usize, max: usize, what: &str) -> bool {
+        if count >= max {
+            self.found.problem(start(node), format!("more than {max} {what}"));
         }
-        have < most
+        count < max
     }
 
     /// Checks the limits for adding a resource to the service whose first resource is `first`.
     pub fn check_resource_limits(&mut self, node: Xml, first: usize) -> bool {
-        let have = self.rm.resources.len();
-        self.has_room(node, have, RESOURCES_MAX, "resources")
-            && self.has_room(node, have - first, SERVICE_RESOURCES_MAX, "resources in one service")
+        let count = self.rm.resources.len();
+        self.has_room(node, count, RESOURCES_MAX, "resources")
+            && self.has_room(node, count - first, SERVICE_RESOURCES_MAX, "resources in one service")
     }
 
     /// Reports attributes that are not in `known` as errors.
@@ -65,7 +65,7 @@ impl RmReader {
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
             let hint = self.found.hint(a.name(), accepted());
             let hint = if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { hint };
-            self.found.problem(a.range().start, format!("{} has no {}{hint}", tag(node), shown(a.name())));
+            self.found.problem(a.range().start, format!("{} has no attribute {}{hint}", tag(node), shown(a.name())));
         }
     }
 
@@ -84,9 +84,9 @@ impl RmReader {
         let all = elements(node).filter(|child| !skip(*child));
         let (good, bad): (Vec<_>, Vec<_>) = all.partition(|child| known.contains(&tag(*child)));
         for child in bad {
-            let right = if known.is_empty() { "nothing".into() } else { list(known.iter().copied(), "or") };
+            let expected = if known.is_empty() { "no child elements".into() } else { list(known.iter().copied(), "or") };
             let message =
-                format!("there is no {} in {}; {right} belongs there", shown(tag(child)), tag(node));
+                format!("unexpected element {} in {}; expected {expected}", shown(tag(child)), tag(node));
             self.found.problem(start(child), message);
         }
         good
@@ -96,7 +96,7 @@ impl RmReader {
     pub fn name<'a>(&mut self, node: Xml<'a, '_>, attribute: &str) -> Option<&'a str> {
         let name = self.found.required(node, attribute)?;
         if name.len() > NAME_BYTES_MAX {
-            let message = format!("{attribute} has {} bytes; {NAME_BYTES_MAX} is the most", name.len());
+            let message = format!("{attribute} is {} bytes long; the maximum is {NAME_BYTES_MAX}", name.len());
             self.found.problem(place(node, attribute), message);
             return None;
         }
@@ -106,7 +106,7 @@ impl RmReader {
     /// Registers `name` for `resources`.
     pub fn declare(&mut self, at: usize, name: &str, resources: Range<usize>) {
         if self.rm.names.insert(name.to_owned(), resources).is_some() {
-            self.found.problem(at, format!("a second {}: each name is used once", shown(name)));
+            self.found.problem(at, format!("duplicate name {}: names must be unique", shown(name)));
         }
     }
 
@@ -114,12 +114,12 @@ impl RmReader {
     pub fn parameters(&mut self, node: Xml) -> Vec<(String, String)> {
         let bytes: usize = node.attributes().map(|a| a.name().len() + a.value().len()).sum();
         if bytes > PARAMETERS_BYTES_MAX {
-            let message = format!("attributes of {bytes} bytes; {PARAMETERS_BYTES_MAX} is the most");
+            let message = format!("the attributes total {bytes} bytes; the maximum is {PARAMETERS_BYTES_MAX}");
             self.found.problem(start(node), message);
             return Vec::new();
         }
         for a in node.attributes().filter(|a| a.value().chars().any(char::is_control)) {
-            let message = format!("{} has line ends or control characters in it", shown(a.name()));
+            let message = format!("{} contains line breaks or control characters", shown(a.name()));
             self.found.problem(a.range().start, message);
         }
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
@@ -130,14 +130,14 @@ impl RmReader {
         if self.found.is_below_warning_limit() { self.found.hint(name, known) } else { String::new() }
     }
 
-    /// Reads an optional attribute, and returns the index of its value in `words`.
-    pub fn word(&mut self, node: Xml, name: &str, words: &[&str]) -> Option<usize> {
+    /// Reads an optional attribute, and returns the index of its value in `choices`.
+    pub fn word(&mut self, node: Xml, name: &str, choices: &[&str]) -> Option<usize> {
         let value = node.attribute(name)?;
-        let which = words.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
-        if which.is_none() {
-            self.wrong(node, name, &list(words.iter().copied(), "or"));
+        let index = choices.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
+        if index.is_none() {
+            self.wrong(node, name, &list(choices.iter().copied(), "or"));
         }
-        which
+        index
     }
 
     /// Reads an optional attribute, and maps its value through `table`.
@@ -147,13 +147,13 @@ impl RmReader {
         name: &str,
         table: [(&str, T); N],
     ) -> Option<T> {
-        self.word(node, name, &table.map(|(word, _)| word)).map(|which| table[which].1)
+        self.word(node, name, &table.map(|(word, _)| word)).map(|index| table[index].1)
     }
 
     pub fn score(&mut self, node: Xml, name: &str) -> Option<Score> {
         let score = Score::parse(node.attribute(name)?);
         if score.is_none() {
-            self.wrong(node, name, "a whole number, INFINITY or -INFINITY");
+            self.wrong(node, name, "an integer, INFINITY or -INFINITY");
         }
         score
     }
@@ -165,7 +165,7 @@ impl RmReader {
             self.wrong(
                 node,
                 name,
-                "a time such as \"30\" (seconds), \"500ms\", \"10s\", \"5min\" or \"1h30m\"",
+                "a duration such as \"30\" (seconds), \"500ms\", \"10s\", \"5min\" or \"1h30m\"",
             );
         }
         ms
@@ -178,20 +178,20 @@ impl RmReader {
         if host.is_none() {
             let hint = self.found.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
             self.found
-                .problem(place(node, attribute), format!("there is no clusternode {}{hint}", shown(name)));
+                .problem(place(node, attribute), format!("unknown clusternode {}{hint}", shown(name)));
         }
         host
     }
 
-    pub fn wrong(&mut self, node: Xml, name: &str, right: &str) {
+    pub fn wrong(&mut self, node: Xml, name: &str, expected: &str) {
         let value = shown(node.attribute(name).unwrap_or_default());
-        self.found.problem(place(node, name), format!("{name} is {value}; {right} is right"));
+        self.found.problem(place(node, name), format!("{name} is {value}; expected {expected}"));
     }
 
     /// Notes that an attribute has no effect, if it is present.
-    pub fn unused(&mut self, node: Xml, name: &str, why: &str) {
+    pub fn unused(&mut self, node: Xml, name: &str, reason: &str) {
         if node.has_attribute(name) {
-            self.found.note(place(node, name), format!("{name} has no effect: {why}"));
+            self.found.note(place(node, name), format!("{name} has no effect: {reason}"));
         }
     }
 }
@@ -201,11 +201,11 @@ pub(super) fn tag<'a>(node: Xml<'a, '_>) -> &'a str {
 }
 
 /// Formats a list such as `a, b or c`.
-fn list<'a>(words: impl Iterator<Item = &'a str>, joint: &str) -> String {
-    match words.collect::<Vec<_>>().as_slice() {
+fn list<'a>(choices: impl Iterator<Item = &'a str>, conjunction: &str) -> String {
+    match choices.collect::<Vec<_>>().as_slice() {
         [] => "none".to_owned(),
         [only] => (*only).to_owned(),
-        [others @ .., last] => format!("{} {joint} {last}", others.join(", ")),
+        [others @ .., last] => format!("{} {conjunction} {last}", others.join(", ")),
     }
 }
 

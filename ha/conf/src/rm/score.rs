@@ -31,8 +31,8 @@ impl Score {
     }
 
     /// Parses an integer, `INFINITY` or `inf`, with an optional sign.
-    pub fn parse(word: &str) -> Option<Score> {
-        match word.trim().to_ascii_lowercase().as_str() {
+    pub fn parse(text: &str) -> Option<Score> {
+        match text.trim().to_ascii_lowercase().as_str() {
             "infinity" | "+infinity" | "inf" | "+inf" => Some(Score::ALWAYS),
             "-infinity" | "-inf" => Some(Score::NEVER),
             number => number.parse().ok().map(Score::new),

@@ -57,7 +57,7 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
         if domain.is_none() {
             let hint = reader.near(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
             let message = format!(
-                "there is no failoverdomain {}, so the service may run on any node{hint}",
+                "failoverdomain {} does not exist, so the service may run on any node{hint}",
                 shown(name)
             );
             reader.found.warn(place(node, "domain"), message);
@@ -73,11 +73,11 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
     let recovery = reader.choice(node, "recovery", recoveries).unwrap_or(Recovery::Restart);
     let restarts = restarts(reader, node, "max_restarts", "restart_expire_time");
     if restarts.max.is_some() && matches!(recovery, Recovery::Relocate | Recovery::Disable) {
-        reader.unused(node, "max_restarts", "this recovery restarts nothing");
+        reader.unused(node, "max_restarts", "this recovery policy never restarts the service on the same node");
     }
     reader.unused(node, "hardrecovery", "a node on which a stop fails is always fenced");
-    reader.unused(node, "priority", "it was for event scripts, which are not run");
-    reader.unused(node, "migrate", "what moves is stopped, and then started");
+    reader.unused(node, "priority", "it is only for event scripts, which are not run");
+    reader.unused(node, "migrate", "a service is always moved by stopping and starting it");
     TreeSettings {
         domain,
         autostart: reader.found.flag(node, "autostart").unwrap_or(true),
@@ -94,34 +94,34 @@ fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> Restar
     }
 }
 
-/// Adds `node` below the ancestors in `above`, the first of which is the service.
+/// Adds `node` below `ancestors`, the first of which is the service.
 fn grow<'a, 'i>(
     reader: &mut RmReader,
     catalog: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
-    above: &mut Vec<usize>,
+    ancestors: &mut Vec<usize>,
 ) -> Option<ParsedSubtree> {
     let resource = reader.rm.resources.len();
-    if !reader.has_room(node, above.len(), DEPTH_MAX, "resources in each other")
-        || !reader.check_resource_limits(node, above.first().copied().unwrap_or(resource))
+    if !reader.has_room(node, ancestors.len(), DEPTH_MAX, "levels of nested resources")
+        || !reader.check_resource_limits(node, ancestors.first().copied().unwrap_or(resource))
     {
         return None;
     }
     let definition = resolve(reader, catalog, node)?;
-    add(reader, node, definition, above)?;
+    add(reader, node, definition, ancestors)?;
     let kind = reader.rm.definitions[definition].kind;
     let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
     children.sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
-    above.push(resource);
-    let grown: Vec<ParsedSubtree> =
-        children.into_iter().filter_map(|child| grow(reader, catalog, child, above)).collect();
-    above.pop();
+    ancestors.push(resource);
+    let subtrees: Vec<ParsedSubtree> =
+        children.into_iter().filter_map(|child| grow(reader, catalog, child, ancestors)).collect();
+    ancestors.pop();
     let own = Sequence::One(resource);
-    if grown.is_empty() {
+    if subtrees.is_empty() {
         return Some(ParsedSubtree { resource, start: own.clone(), stop: own });
     }
     let resources = &reader.rm.resources;
-    let (up, mut down): (Vec<Branch>, Vec<Branch>) = grown
+    let (up, mut down): (Vec<Branch>, Vec<Branch>) = subtrees
         .into_iter()
         .map(|ParsedSubtree { resource, start, stop }| {
             (Branch { resource, sequence: start }, Branch { resource, sequence: stop })
@@ -146,37 +146,37 @@ fn resolve<'a, 'i>(
     let element = tag(node);
     for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
         let message =
-            format!("{} has no effect beside ref: it belongs to the {element} in resources", shown(a.name()));
+            format!("{} has no effect together with ref; set it on the {element} in resources", shown(a.name()));
         reader.found.warn(a.range().start, message);
     }
     let definitions = &reader.rm.definitions;
     let Some(&index) = catalog.index.get(&(element, name)).filter(|&&index| !definitions[index].inline)
     else {
-        let alike = definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
-        let hint = reader.found.hint(name, alike);
+        let same_type = definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
+        let hint = reader.found.hint(name, same_type);
         reader
             .found
-            .problem(place(node, "ref"), format!("there is no {element} {} in resources{hint}", shown(name)));
+            .problem(place(node, "ref"), format!("{element} {} is not defined in resources{hint}", shown(name)));
         return None;
     };
     if definitions[index].kind.once && definitions[index].uses > 0 {
-        let message = format!("the {element} {} is used already, and must not run twice", shown(name));
+        let message = format!("{element} {} is already in use, and must not run twice", shown(name));
         reader.found.problem(place(node, "ref"), message);
         return None;
     }
     Some(index)
 }
 
-fn add(reader: &mut RmReader, node: Xml, definition: usize, above: &[usize]) -> Option<()> {
+fn add(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize]) -> Option<()> {
     reader.rm.definitions[definition].uses += 1;
     let mut ops = if node.has_attribute("ref") { actions(reader, node) } else { Vec::new() };
-    let subtree = subtree(reader, node, above.is_empty());
-    let (rm, needs) = (&reader.rm, above.last().copied());
+    let subtree = subtree(reader, node, ancestors.is_empty());
+    let (rm, needs) = (&reader.rm, ancestors.last().copied());
     let written = &rm.definitions[definition];
     let own = format!("{}:{}", written.element, written.name);
     let name = needs.map_or_else(|| own.clone(), |parent| format!("{}/{own}", rm.resources[parent].name));
     if rm.resources[needs.unwrap_or(rm.resources.len())..].iter().any(|other| other.name == name) {
-        reader.found.problem(start(node), format!("{} is in this place already", shown(&own)));
+        reader.found.problem(start(node), format!("{} already appears under this parent", shown(&own)));
         return None;
     }
     let replaced: Vec<_> = ops.iter().map(|op| op.operation).collect();
@@ -185,7 +185,7 @@ fn add(reader: &mut RmReader, node: Xml, definition: usize, above: &[usize]) -> 
         name,
         service: rm.services.len(),
         agent: written.element.clone(),
-        parameters: parameters(written, &rm.resources, above),
+        parameters: parameters(written, &rm.resources, ancestors),
         needs,
         ops,
         meta: Meta::default(),
@@ -196,15 +196,15 @@ fn add(reader: &mut RmReader, node: Xml, definition: usize, above: &[usize]) -> 
     Some(())
 }
 
-/// Returns the configured parameters and those inherited from the ancestors in `above`.
+/// Returns the configured parameters and those inherited from `ancestors`.
 fn parameters(
     written: &ResourceDefinition,
     resources: &[Resource],
-    above: &[usize],
+    ancestors: &[usize],
 ) -> Vec<(String, String)> {
     let mut all = written.attributes.clone();
     for (name, source) in written.kind.inherited {
-        let mut nearest = above.iter().rev().map(|&index| &resources[index]);
+        let mut nearest = ancestors.iter().rev().map(|&index| &resources[index]);
         let (ancestor, attribute) = match source.split_once('%') {
             Some((element, attribute)) => (nearest.find(|other| other.agent == element), attribute),
             None => (nearest.next(), *source),
@@ -228,14 +228,14 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
         let hint = reader.near(a.name(), POSITION_ATTRIBUTES.iter().copied());
         reader.found.warn(
             a.range().start,
-            format!("{} has no effect: there is no such attribute{hint}", shown(a.name())),
+            format!("{} has no effect: unknown attribute{hint}", shown(a.name())),
         );
     }
-    reader.unused(node, "__enforce_timeouts", "what is late has always failed");
+    reader.unused(node, "__enforce_timeouts", "an operation that times out always counts as failed");
     for name in ["__max_failures", "__failure_expire_time"] {
-        reader.unused(node, name, "each failed check counts");
+        reader.unused(node, name, "every failed check counts as a failure");
     }
-    let sorts = [
+    let modes = [
         ("0", None),
         ("1", Some(true)),
         ("2", Some(false)),
@@ -243,15 +243,15 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
         ("yes", Some(true)),
         ("non-critical", Some(false)),
     ];
-    let critical = reader.choice(node, "__independent_subtree", sorts).flatten();
+    let critical = reader.choice(node, "__independent_subtree", modes).flatten();
     let restarts = restarts(reader, node, "__max_restarts", "__restart_expire_time");
     if is_root {
-        reader.unused(node, "__independent_subtree", "it is for resources in a service");
+        reader.unused(node, "__independent_subtree", "it applies only to resources inside a service");
     }
     let subtree = critical.filter(|_| !is_root).map(|critical| Subtree { critical, restarts });
     if subtree.is_none() {
         for name in ["__max_restarts", "__restart_expire_time"] {
-            reader.unused(node, name, "it is for a resource with __independent_subtree");
+            reader.unused(node, name, "it applies only to a resource with __independent_subtree");
         }
     }
     subtree

@@ -23,14 +23,14 @@ pub enum WitnessClientError {
     Name(String, String),
     /// The connection could not be established.
     #[error(
-        "{0} does not answer: {1}; plinthd has to run there, with this cluster's key, and TCP port {2} has to be open"
+        "cannot connect to {0}: {1}; check that plinthd is running there with this cluster's key, and that TCP port {2} is open"
     )]
     Unreachable(String, #[source] io::Error, u16),
     /// The server has no key for the cluster, or a different one.
     #[error("{0}")]
     Key(String),
     /// An established connection failed.
-    #[error("{0}: the connection broke: {1}")]
+    #[error("connection to {0} failed: {1}")]
     Broken(String, String),
     /// The operation timed out.
     #[error("{0} did not answer in time")]
@@ -52,13 +52,13 @@ fn left(until: Instant, name: &str) -> Result<Duration, WitnessClientError> {
 }
 
 fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError> {
-    let wrong =
-        || WitnessClientError::Name(server.to_owned(), "HOST, HOST:PORT or [IPV6]:PORT is right".into());
-    let (host, port) = ha_conf::server(server).ok_or_else(wrong)?;
+    let invalid_address =
+        || WitnessClientError::Name(server.to_owned(), "expected HOST, HOST:PORT or [IPV6]:PORT".into());
+    let (host, port) = ha_conf::server(server).ok_or_else(invalid_address)?;
     let port = port.unwrap_or(PORT);
     // Leave half of the time for connecting to the name's cached address.
     let all = resolver::find(host, port, left(until, server)? / 2);
-    let all = all.map_err(|why| WitnessClientError::Name(server.to_owned(), why.to_string()))?;
+    let all = all.map_err(|error| WitnessClientError::Name(server.to_owned(), error.to_string()))?;
     let mut last = io::Error::other("the name has no address");
     for (n, address) in all.iter().enumerate() {
         // Divide the remaining time among the addresses.
@@ -77,19 +77,19 @@ impl WitnessClient {
         server: &str,
         cluster: &str,
         key: &ClusterKey,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<WitnessClient, WitnessClientError> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         let mut socket = connect(server, until)?;
         let broken = |e: io::Error| broken(server, &e);
         socket.set_nodelay(true).map_err(broken)?;
         let explain = |fault: ChannelError| explain(server, cluster, &fault);
-        let (greeting, first) = ClientHandshake::begin(cluster, key, &mut SystemEntropy).map_err(explain)?;
+        let (handshake, first) = ClientHandshake::begin(cluster, key, &mut SystemEntropy).map_err(explain)?;
         socket.set_write_timeout(Some(left(until, server)?)).map_err(broken)?;
         socket.write_all(&first).map_err(broken)?;
         let mut frames = FrameBuffer::default();
-        let answer = receive(&mut socket, &mut frames, until, server, |f| f.next(MESSAGE_BYTES_MAX))?;
-        let sealed = greeting.finish(&answer).map_err(explain)?;
+        let reply = receive(&mut socket, &mut frames, until, server, |f| f.next(MESSAGE_BYTES_MAX))?;
+        let sealed = handshake.finish(&reply).map_err(explain)?;
         Ok(WitnessClient { socket, frames, sealed, name: server.to_owned() })
     }
 
@@ -97,17 +97,17 @@ impl WitnessClient {
     pub fn ask(
         &mut self,
         request: &WitnessRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<WitnessReply, WitnessClientError> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + timeout;
         let name = self.name.clone();
         let fault = |fault: ChannelError| WitnessClientError::Broken(name.clone(), fault.to_string());
         let frame = self.sealed.seal(&request.encode()).map_err(fault)?;
         self.socket.set_write_timeout(Some(left(until, &name)?)).map_err(|e| broken(&name, &e))?;
         self.socket.write_all(&frame).map_err(|e| broken(&name, &e))?;
         let sealed = &mut self.sealed;
-        let answer = receive(&mut self.socket, &mut self.frames, until, &name, |f| sealed.open(f))?;
-        WitnessReply::decode(&answer).ok_or_else(|| fault(ChannelError::Malformed))
+        let reply = receive(&mut self.socket, &mut self.frames, until, &name, |f| sealed.open(f))?;
+        WitnessReply::decode(&reply).ok_or_else(|| fault(ChannelError::Malformed))
     }
 }
 
@@ -131,19 +131,19 @@ fn receive(
     name: &str,
     mut next: impl FnMut(&mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError>,
 ) -> Result<Vec<u8>, WitnessClientError> {
-    let mut piece = [0; READ_BUFFER_BYTES];
+    let mut buffer = [0; READ_BUFFER_BYTES];
     loop {
-        if let Some(whole) =
+        if let Some(message) =
             next(frames).map_err(|f| WitnessClientError::Broken(name.to_owned(), f.to_string()))?
         {
-            return Ok(whole);
+            return Ok(message);
         }
         socket.set_read_timeout(Some(left(until, name)?)).map_err(|e| broken(name, &e))?;
-        match socket.read(&mut piece) {
+        match socket.read(&mut buffer) {
             Ok(0) => {
-                return Err(WitnessClientError::Broken(name.to_owned(), "the other end closed it".into()));
+                return Err(WitnessClientError::Broken(name.to_owned(), "closed by the server".into()));
             }
-            Ok(n) => frames.put(&piece[..n]),
+            Ok(n) => frames.put(&buffer[..n]),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(broken(name, &e)),
         }
@@ -152,16 +152,16 @@ fn receive(
 
 /// Converts a handshake fault to a message that states the problem and the remedy.
 fn explain(server: &str, cluster: &str, fault: &ChannelError) -> WitnessClientError {
-    let copy = format!(
-        "copy /etc/cluster/key of this node to /etc/cluster/keys/{cluster} there, and send its plinthd SIGHUP"
+    let remedy = format!(
+        "copy /etc/cluster/key from this node to /etc/cluster/keys/{cluster} on that host, and send SIGHUP to its plinthd"
     );
     WitnessClientError::Key(match fault {
-        ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {copy}"),
-        ChannelError::WrongKey(_) => format!("{server} has another key for cluster {cluster}: {copy}"),
+        ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {remedy}"),
+        ChannelError::WrongKey(_) => format!("{server} has a different key for cluster {cluster}: {remedy}"),
         ChannelError::Foreign => {
-            format!("{server} is another version of plinthd, and does not understand this one")
+            format!("{server} runs an incompatible version of plinthd")
         }
-        ChannelError::Unsealed => format!("{server} does not prove that it has the key of cluster {cluster}"),
+        ChannelError::Unsealed => format!("{server} did not prove that it has the key of cluster {cluster}"),
         other => format!("{server}: {other}"),
     })
 }

@@ -66,10 +66,10 @@ impl ClientConnection {
         if !self.wants_to_read() {
             return PollOutcome::Waits;
         }
-        let mut piece = [0; READ_BYTES_MAX];
-        match self.socket.read(&mut piece) {
+        let mut buffer = [0; READ_BYTES_MAX];
+        match self.socket.read(&mut buffer) {
             Ok(0) => return PollOutcome::Over(None),
-            Ok(n) => self.frames.put(&piece[..n]),
+            Ok(n) => self.frames.put(&buffer[..n]),
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(_) => return PollOutcome::Over(None),
         }
@@ -91,9 +91,9 @@ impl ClientConnection {
     fn hear(&mut self, keys: &ClusterKeys) -> Result<Option<(String, WitnessRequest)>, ChannelError> {
         if self.sealed.is_none() {
             let Some(first) = first(&mut self.frames)? else { return Ok(None) };
-            let (cluster, sealed, answer) = accept(&first, keys, &mut SystemEntropy)?;
+            let (cluster, sealed, reply) = accept(&first, keys, &mut SystemEntropy)?;
             self.sealed = Some((cluster, sealed));
-            self.output.extend(answer);
+            self.output.extend(reply);
             self.flush();
         }
         let Some((cluster, sealed)) = &mut self.sealed else { return Ok(None) };
@@ -106,9 +106,9 @@ impl ClientConnection {
     }
 
     /// Sends the reply to the current request.
-    pub fn answer(&mut self, now: Mono, answer: &WitnessReply) -> PollOutcome {
+    pub fn answer(&mut self, now: Mono, reply: &WitnessReply) -> PollOutcome {
         let Some((_, sealed)) = &mut self.sealed else { return PollOutcome::Over(None) };
-        match sealed.seal(&answer.encode()) {
+        match sealed.seal(&reply.encode()) {
             Ok(frame) => self.output.extend(frame),
             Err(fault) => return PollOutcome::Over(Some(fault)),
         }

@@ -19,11 +19,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a device's parameters are invalid.
 #[derive(Debug, thiserror::Error)]
 enum ParameterError {
-    #[error("{name} names {count} of {most} that are possible at most")]
+    #[error("{name} has {count} entries; the maximum is {most}")]
     TooMany { name: &'static str, count: usize, most: usize },
-    #[error("fence_plinth needs ipaddr=\"HOST\": the storage server, or several with commas between them")]
+    #[error("fence_plinth requires ipaddr=\"HOST\": the storage server, or a comma-separated list of servers")]
     NoServer,
-    #[error("initiator {0:?} is longer than an iSCSI name may be")]
+    #[error("initiator {0:?} exceeds the maximum length of an iSCSI name")]
     InitiatorTooLong(String),
 }
 
@@ -90,14 +90,14 @@ fn ask(
     };
     match channel.ask(&request, limit).map_err(failed)? {
         WitnessReply::Done => Ok(()),
-        WitnessReply::Refused(why) if run.verb != DeviceAction::Status => {
-            Err(FenceAgentError::Refused(format!("{server}: {why}")))
+        WitnessReply::Refused(reason) if run.verb != DeviceAction::Status => {
+            Err(FenceAgentError::Refused(format!("{server}: {reason}")))
         }
-        WitnessReply::Refused(why) | WitnessReply::Failed(why) => {
-            Err(FenceAgentError::Failed(format!("{server}: {why}")))
+        WitnessReply::Refused(reason) | WitnessReply::Failed(reason) => {
+            Err(FenceAgentError::Failed(format!("{server}: {reason}")))
         }
         WitnessReply::Yours { .. } | WitnessReply::Taken { .. } => {
-            Err(FenceAgentError::Failed(format!("{server} gave an answer to another question")))
+            Err(FenceAgentError::Failed(format!("{server} sent a reply that does not match the request")))
         }
     }
 }

@@ -34,7 +34,7 @@ pub trait Admission: Send + Sync {
     /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `back`.
     fn open(&self, back: &NodeIncarnation) -> Result<(), AdmissionError>;
     /// Returns the reason if this incarnation is refused.
-    fn is_closed(&self, life: &NodeIncarnation) -> Option<String>;
+    fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String>;
     /// Checks that there is storage on which a node could be fenced.
     fn check(&self) -> Result<(), AdmissionError>;
 }
@@ -81,7 +81,7 @@ impl RequestHandler {
                 }))
             }
             WitnessRequest::Vote(claim) => match lock(&self.fenced).refusal(&claim.by.life(cluster)) {
-                Some(why) => HandlerResult::Now(WitnessReply::Refused(why)),
+                Some(reason) => HandlerResult::Now(WitnessReply::Refused(reason)),
                 None => self.votes.claim(now, cluster, &claim),
             },
             WitnessRequest::LetGo { by, number } => HandlerResult::Now(self.votes.with(cluster, |lease| {
@@ -105,15 +105,15 @@ fn fence(
     limit: Duration,
 ) -> WitnessReply {
     let off = matches!(verb, DeviceAction::Off | DeviceAction::Reboot);
-    let refused = |why: String| WitnessReply::Refused(format!("the storage refuses {by}: {why}"));
-    if let Some(why) = admission.is_closed(by) {
-        return refused(why);
+    let refused = |reason: String| WitnessReply::Refused(format!("the storage refuses {by}: {reason}"));
+    if let Some(reason) = admission.is_closed(by) {
+        return refused(reason);
     }
     {
         // Do not block while holding this lock, because vote requests take it too.
         let mut fenced = lock(fenced);
-        if let Some(why) = fenced.refusal(by) {
-            return refused(why);
+        if let Some(reason) = fenced.refusal(by) {
+            return refused(reason);
         }
         if off {
             fenced.closes(last);
@@ -130,8 +130,8 @@ fn fence(
     match (&result, verb) {
         // Nodes check their devices periodically, and report a failure themselves.
         (_, DeviceAction::Status) => {}
-        (Ok(()), _) => tracing::info!("{verb:?} of {last} for {by}: done"),
-        (Err(why), _) => tracing::error!("{verb:?} of {last} for {by}: {why}"),
+        (Ok(()), _) => tracing::info!(action = ?verb, node = %last, requested_by = %by, "fence request completed"),
+        (Err(reason), _) => tracing::error!(action = ?verb, node = %last, requested_by = %by, error = %reason, "fence request failed"),
     }
     result.map_or_else(|error| WitnessReply::Failed(error.to_string()), |()| WitnessReply::Done)
 }
@@ -139,9 +139,9 @@ fn fence(
 /// Why a vote cannot be granted.
 #[derive(Debug, thiserror::Error)]
 enum VoteError {
-    #[error("cluster {0} is not served here any more")]
+    #[error("cluster {0} is no longer served by this host")]
     NotServed(String),
-    #[error("{0}: the witness gives no vote before it can write that")]
+    #[error("{0}; the witness cannot grant its vote until it can write this file")]
     Write(state::StateError),
 }
 
@@ -161,9 +161,9 @@ impl VoteTable {
             if matches!(lock(&self.leases).get(name), Some(Ok(_))) {
                 continue;
             }
-            let lease = vote_files::read(&self.dir, name).map(|kept| VoteLease::new(now, kept));
-            if let Err(why) = &lease {
-                tracing::error!("{why}");
+            let lease = vote_files::read(&self.dir, name).map(|persisted| VoteLease::new(now, persisted));
+            if let Err(reason) = &lease {
+                tracing::error!(cluster = %name, error = %reason, "witness: cannot load the vote state");
             }
             lock(&self.leases).insert(name.clone(), lease);
         }
@@ -172,14 +172,14 @@ impl VoteTable {
     fn with(&self, cluster: &str, f: impl FnOnce(&mut VoteLease) -> WitnessReply) -> WitnessReply {
         match lock(&self.leases).get_mut(cluster) {
             Some(Ok(lease)) => f(lease),
-            Some(Err(why)) => WitnessReply::Failed(why.to_string()),
+            Some(Err(reason)) => WitnessReply::Failed(reason.to_string()),
             None => WitnessReply::Failed(VoteError::NotServed(cluster.into()).to_string()),
         }
     }
 
     fn claim(self: &Arc<Self>, now: Mono, cluster: &str, claim: &VoteRequest) -> HandlerResult {
         let mut writes = false;
-        let answer = self.with(cluster, |lease| match lease.claim(now, claim) {
+        let reply = self.with(cluster, |lease| match lease.claim(now, claim) {
             Ok(first) => {
                 writes = first;
                 // The current holder already has the record.
@@ -191,7 +191,7 @@ impl VoteTable {
                 WitnessReply::Taken { by: busy.by, left_ms }
             }
         });
-        if writes { self.written(cluster, answer) } else { HandlerResult::Now(answer) }
+        if writes { self.written(cluster, reply) } else { HandlerResult::Now(reply) }
     }
 
     fn remember(
@@ -200,40 +200,40 @@ impl VoteTable {
         cluster: &str,
         is_taken: impl FnOnce(&mut VoteLease) -> bool,
     ) -> HandlerResult {
-        let answer = self.with(cluster, |lease| {
+        let reply = self.with(cluster, |lease| {
             if is_taken(lease) {
                 WitnessReply::Done
             } else {
                 WitnessReply::Taken { by: lease.holder(now), left_ms: 0 }
             }
         });
-        if answer == WitnessReply::Done { self.written(cluster, answer) } else { HandlerResult::Now(answer) }
+        if reply == WitnessReply::Done { self.written(cluster, reply) } else { HandlerResult::Now(reply) }
     }
 
-    /// Returns work that persists the current state and then replies with `answer`.
-    fn written(self: &Arc<Self>, cluster: &str, answer: WitnessReply) -> HandlerResult {
+    /// Returns work that persists the current state and then sends `reply`.
+    fn written(self: &Arc<Self>, cluster: &str, reply: WitnessReply) -> HandlerResult {
         let (votes, cluster) = (Arc::clone(self), cluster.to_owned());
         HandlerResult::Later(Box::new(move || {
             hurry();
             match votes.write(&cluster) {
-                Ok(()) => answer,
-                Err(why) => {
-                    tracing::error!("{why}");
-                    WitnessReply::Failed(why.to_string())
+                Ok(()) => reply,
+                Err(reason) => {
+                    tracing::error!(%cluster, error = %reason, "witness: cannot persist the vote state");
+                    WitnessReply::Failed(reason.to_string())
                 }
             }
         }))
     }
 
     fn write(&self, cluster: &str) -> Result<(), VoteError> {
-        let _alone = lock(&self.writing);
-        let kept = match lock(&self.leases).get(cluster) {
+        let _guard = lock(&self.writing);
+        let persisted = match lock(&self.leases).get(cluster) {
             Some(Ok(lease)) => lease.kept().clone(),
             _ => return Err(VoteError::NotServed(cluster.into())),
         };
-        vote_files::write(&self.dir, cluster, &kept).map_err(VoteError::Write)?;
+        vote_files::write(&self.dir, cluster, &persisted).map_err(VoteError::Write)?;
         if let Some(Ok(lease)) = lock(&self.leases).get_mut(cluster) {
-            lease.stored(&kept);
+            lease.stored(&persisted);
         }
         Ok(())
     }

@@ -17,11 +17,11 @@ const CLUSTERS_MAX: usize = 256;
 /// Why the key of a cluster was not loaded.
 #[derive(Debug, thiserror::Error)]
 enum KeyError {
-    #[error("{}: {error}", path.display())]
+    #[error("cannot read {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },
-    #[error("{}: {length} bytes; it has to be a copy of the cluster's {KEY_PATH}, 32 bytes", path.display())]
+    #[error("{} has {length} bytes; it must be a copy of the cluster's {KEY_PATH}, which has 32 bytes", path.display())]
     Length { path: PathBuf, length: usize },
-    #[error("{}: {}", path.display(), problem.as_ref().map_or_else(|| "not in order".into(), ToString::to_string))]
+    #[error("{}: {}", path.display(), problem.as_ref().map_or_else(|| "invalid configuration".into(), ToString::to_string))]
     Conf { path: PathBuf, problem: Option<ha_conf::Diagnostic> },
     #[error(transparent)]
     Own(#[from] SetupError),
@@ -73,24 +73,24 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.len() > NAME_BYTES_MAX {
             let path = entry.path();
-            problems.push(format!("{}: the file's name has to be that of the cluster", path.display()));
+            problems.push(format!("{}: the file name must be the name of the cluster", path.display()));
             continue;
         }
         match key(&entry.path()) {
             Ok(key) => drop(keys.insert(name, key)),
-            Err(why) => problems.push(why.to_string()),
+            Err(error) => problems.push(error.to_string()),
         }
     }
     match own(root) {
         Ok(Some((name, key))) => {
             if keys.get(&name).is_some_and(|other| other.0 != key.0) {
                 let other = dir.join(&name);
-                problems.push(format!("{} is not {KEY_PATH}, which counts: delete it", other.display()));
+                problems.push(format!("{} differs from {KEY_PATH}, which takes precedence; delete the former", other.display()));
             }
             keys.insert(name, key);
         }
         Ok(None) => {}
-        Err(why) => problems.push(why.to_string()),
+        Err(error) => problems.push(error.to_string()),
     }
     (keys, problems)
 }
@@ -101,10 +101,10 @@ mod tests {
 
     #[test]
     fn keys_load_per_cluster_and_own_key_takes_precedence() {
-        let folder = world::TestDir::new();
-        let root = folder.root().clone();
+        let dir = world::TestDir::new();
+        let root = dir.root().clone();
         assert!(!is_configured(&root) && read(&root).0.is_empty());
-        let write = |path: &str, bytes: &[u8]| drop(folder.put(path, bytes));
+        let write = |path: &str, bytes: &[u8]| drop(dir.put(path, bytes));
         write("/etc/cluster/keys/storage", &[1; 32]);
         write("/etc/cluster/keys/short", &[1; 31]);
         write("/etc/cluster/keys/sixteen_letters_", &[1; 32]);

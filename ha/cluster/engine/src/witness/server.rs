@@ -80,7 +80,7 @@ impl ServerShared {
         let mut served = lock(&self.keys);
         for (name, key) in current {
             if served.get(&name).is_some_and(|old| old.0 != key.0) {
-                tracing::info!("witness: the key of cluster {name} has changed; using the new one");
+                tracing::info!(cluster = %name, "witness: the cluster's key has changed; using the new one");
                 Arc::make_mut(&mut served).insert(name, key);
             }
         }
@@ -198,7 +198,7 @@ impl ServerLoop {
             let ready = match self.sleep() {
                 Ok(ready) => ready,
                 Err(e) => {
-                    tracing::error!("the witness ends: poll: {e}");
+                    tracing::error!(error = %e, "the witness service is exiting because poll failed");
                     return;
                 }
             };
@@ -206,14 +206,14 @@ impl ServerLoop {
             let keys = Arc::clone(&lock(&self.shared.keys));
             let now = clock::now();
             self.tell(now);
-            for (number, gone) in ready {
-                let Some(caller) = self.callers.get_mut(&number) else { continue };
+            for (number, hung_up) in ready {
+                let Some(connection) = self.callers.get_mut(&number) else { continue };
                 // The client has hung up and no longer waits for its reply.
-                let gone = gone && !caller.wants_to_read();
-                let turn = if gone { PollOutcome::Over(None) } else { caller.turn(&keys) };
-                self.follow(now, number, turn);
+                let hung_up = hung_up && !connection.wants_to_read();
+                let outcome = if hung_up { PollOutcome::Over(None) } else { connection.turn(&keys) };
+                self.follow(now, number, outcome);
             }
-            self.callers.retain(|_, caller| caller.deadline > now);
+            self.callers.retain(|_, connection| connection.deadline > now);
             self.accept(now);
         }
     }
@@ -228,11 +228,11 @@ impl ServerLoop {
                 if self.accept_retry_at.is_some() { PollFlags::empty() } else { PollFlags::IN },
             ),
         ];
-        for (&number, caller) in &self.callers {
+        for (&number, connection) in &self.callers {
             let mut wanted = PollFlags::empty();
-            wanted.set(PollFlags::IN, caller.wants_to_read());
-            wanted.set(PollFlags::OUT, caller.wants_to_write());
-            all.push(PollFd::from_borrowed_fd(caller.socket.as_fd(), wanted));
+            wanted.set(PollFlags::IN, connection.wants_to_read());
+            wanted.set(PollFlags::OUT, connection.wants_to_write());
+            all.push(PollFd::from_borrowed_fd(connection.socket.as_fd(), wanted));
             numbers.push(number);
         }
         let due = self
@@ -251,9 +251,9 @@ impl ServerLoop {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
-        let gone = PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL;
+        let hung_up = PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL;
         let ready = all.iter().skip(2).zip(numbers).filter(|(fd, _)| !fd.revents().is_empty());
-        Ok(ready.map(|(fd, number)| (number, fd.revents().intersects(gone))).collect())
+        Ok(ready.map(|(fd, number)| (number, fd.revents().intersects(hung_up))).collect())
     }
 
     /// Sends the replies that worker threads have produced.
@@ -261,28 +261,28 @@ impl ServerLoop {
         // An empty counter is not an error.
         let _ = rustix::io::read(&self.shared.wake, &mut [0; 8]);
         let done = std::mem::take(&mut *lock(&self.shared.done));
-        for (number, answer) in done {
+        for (number, reply) in done {
             self.working -= 1;
-            self.answer(now, number, &answer);
+            self.answer(now, number, &reply);
         }
     }
 
-    fn answer(&mut self, now: Mono, number: u64, answer: &WitnessReply) {
+    fn answer(&mut self, now: Mono, number: u64, reply: &WitnessReply) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
-        if let Some(caller) = self.callers.get_mut(&number) {
-            let turn = caller.answer(now, answer);
-            self.follow(now, number, turn);
+        if let Some(connection) = self.callers.get_mut(&number) {
+            let outcome = connection.answer(now, reply);
+            self.follow(now, number, outcome);
         }
     }
 
-    fn follow(&mut self, now: Mono, number: u64, turn: PollOutcome) {
-        match turn {
+    fn follow(&mut self, now: Mono, number: u64, outcome: PollOutcome) {
+        match outcome {
             PollOutcome::Waits => {}
             PollOutcome::Asks(cluster, request) => self.serve(now, number, &cluster, request),
             PollOutcome::Over(fault) => {
-                let caller = self.callers.remove(&number);
-                if let (Some(caller), Some(fault)) = (caller, fault) {
-                    self.complain(now, caller.from, &fault);
+                let connection = self.callers.remove(&number);
+                if let (Some(connection), Some(fault)) = (connection, fault) {
+                    self.complain(now, connection.from, &fault);
                     self.reload_keys(now);
                 }
             }
@@ -291,28 +291,28 @@ impl ServerLoop {
 
     fn serve(&mut self, now: Mono, number: u64, cluster: &str, request: WitnessRequest) {
         if !lock(&self.shared.keys).contains_key(cluster) {
-            let answer = WitnessReply::Failed(format!(
-                "cluster {cluster} is not served here any more: its key is gone"
+            let reply = WitnessReply::Failed(format!(
+                "cluster {cluster} is no longer served by this host: its key was removed"
             ));
-            return self.answer(now, number, &answer);
+            return self.answer(now, number, &reply);
         }
         match self.shared.service.handle(now, cluster, request) {
-            HandlerResult::Now(answer) => self.answer(now, number, &answer),
+            HandlerResult::Now(reply) => self.answer(now, number, &reply),
             HandlerResult::Later(_) if self.working >= JOBS_MAX => {
-                let answer = WitnessReply::Failed(format!("{JOBS_MAX} requests are being worked on already"));
-                self.answer(now, number, &answer);
+                let reply = WitnessReply::Failed(format!("the server is busy: {JOBS_MAX} requests are already in progress"));
+                self.answer(now, number, &reply);
             }
             HandlerResult::Later(work) => {
                 let shared = Arc::clone(&self.shared);
                 let body = move || {
-                    let answer = work();
-                    lock(&shared.done).push((number, answer));
+                    let reply = work();
+                    lock(&shared.done).push((number, reply));
                     shared.wake();
                 };
                 match task::detach("witness-job", body) {
                     Ok(()) => self.working += 1,
                     Err(e) => {
-                        self.answer(now, number, &WitnessReply::Failed(format!("no thread for it: {e}")));
+                        self.answer(now, number, &WitnessReply::Failed(format!("cannot start a thread for the request: {e}")));
                     }
                 }
             }
@@ -328,7 +328,7 @@ impl ServerLoop {
         let shared = Arc::clone(&self.shared);
         match task::spawn("witness-keys", move || shared.replace_keys(source())) {
             Ok(thread) => self.key_reload = Some((thread, now)),
-            Err(e) => tracing::debug!("witness: cannot read the keys again: no thread: {e}"),
+            Err(e) => tracing::debug!(error = %e, "witness: cannot start a thread to reload the keys"),
         }
     }
 
@@ -336,7 +336,7 @@ impl ServerLoop {
         let refused = self.shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if self.last_warning_at.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
             self.last_warning_at = Some(now);
-            tracing::warn!("witness: {from} is refused: {fault} ({refused} refused so far)");
+            tracing::warn!(client = %from, error = %fault, refused_total = refused, "witness: refused a client");
         }
     }
 
@@ -352,32 +352,32 @@ impl ServerLoop {
                 // The client has already disconnected.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(e) => {
-                    tracing::error!("witness: no connection is accepted for a while: {e}");
+                    tracing::error!(error = %e, retry_in = ?ACCEPT_BACKOFF, "witness: cannot accept connections");
                     self.accept_retry_at = Some(now + ACCEPT_BACKOFF);
                     return;
                 }
             };
             self.make_room();
-            if let Ok(caller) = ClientConnection::new(socket, from.ip(), now) {
+            if let Ok(connection) = ClientConnection::new(socket, from.ip(), now) {
                 self.last += 1;
-                self.callers.insert(self.last, caller);
+                self.callers.insert(self.last, connection);
             }
         }
     }
 
     /// Closes connections as needed to stay within the limits after one more is accepted.
     fn make_room(&mut self) {
-        let mut strangers: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
-        for (&number, caller) in self.callers.iter().filter(|(_, c)| !c.proven) {
-            strangers.entry(caller.from).or_default().push(number);
+        let mut unauthenticated: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
+        for (&number, connection) in self.callers.iter().filter(|(_, c)| !c.proven) {
+            unauthenticated.entry(connection.from).or_default().push(number);
         }
-        if strangers.values().map(Vec::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
-            let oldest = strangers.values().max_by_key(|all| all.len()).and_then(|all| all.first());
+        if unauthenticated.values().map(Vec::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
+            let oldest = unauthenticated.values().max_by_key(|all| all.len()).and_then(|all| all.first());
             oldest.map(|number| self.callers.remove(number));
         }
-        let known = || self.callers.iter().filter(|(_, c)| c.proven);
-        if known().count() >= AUTHENTICATED_MAX {
-            let idle = known().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
+        let authenticated = || self.callers.iter().filter(|(_, c)| c.proven);
+        if authenticated().count() >= AUTHENTICATED_MAX {
+            let idle = authenticated().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
             idle.map(|number| self.callers.remove(&number));
         }
     }

@@ -11,7 +11,7 @@ use super::{Admission, KEYS_DIR, PORT, STATE_DIR, Server, read_keys};
 /// The server could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{}: {error}; `plinthd --witness ADDRESS:PORT` takes another one",
+    "cannot listen on {}: {error}; use `plinthd --witness ADDRESS:PORT` to choose another address",
     address.map_or_else(|| format!("TCP port {PORT}"), |address| format!("TCP {address}"))
 )]
 pub struct ListenError {
@@ -46,7 +46,7 @@ impl WitnessService {
         let root = root.clone();
         server.set_key_source(move || read_keys(&root).0);
         let names = keys.keys().cloned().collect::<Vec<_>>().join(", ");
-        tracing::info!("witness and fence service at {} for {names}", server.address());
+        tracing::info!(address = %server.address(), clusters = %names, "witness and fence service listening");
         self.server = Some(server);
         Ok(())
     }
@@ -71,7 +71,7 @@ impl WitnessService {
         if let Some(server) = &self.server {
             let before: Vec<String> = server.status().clusters.into_keys().collect();
             if let Some(changes) = describe_changes(&before, &keys.keys().cloned().collect::<Vec<_>>()) {
-                tracing::info!("witness: {changes}");
+                tracing::info!(%changes, "witness: the served clusters have changed");
             }
             server.set_keys(keys);
         }
@@ -85,7 +85,7 @@ impl WitnessService {
     /// Replaces the problems, and logs each new one once.
     fn set_problems(&mut self, problems: Vec<String>) {
         for problem in problems.iter().filter(|p| !self.problems.contains(p)) {
-            tracing::error!("witness: {problem}");
+            tracing::error!(error = %problem, "witness: cannot use a cluster key");
         }
         self.problems = problems;
     }
@@ -105,9 +105,9 @@ fn describe_changes(before: &[String], now: &[String]) -> Option<String> {
         let names: Vec<&str> = all.iter().filter(|name| !other.contains(name)).map(String::as_str).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let added = not_in(now, before).map(|names| format!("{names} served from now on"));
+    let added = not_in(now, before).map(|names| format!("now serving {names}"));
     let removed = not_in(before, now).map(|names| {
-        format!("{names} not served any more, for lack of a key in {KEYS_DIR}: its nodes cannot fence by this machine, nor get its vote")
+        format!("no longer serving {names}: without a key in {KEYS_DIR}, a cluster's nodes cannot fence through this host or get its vote")
     });
     let changes: Vec<String> = added.into_iter().chain(removed).collect();
     (!changes.is_empty()).then(|| changes.join("; "))

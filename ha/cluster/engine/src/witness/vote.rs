@@ -59,30 +59,30 @@ pub(crate) struct WitnessThread {
 }
 
 impl WitnessThread {
-    pub fn start(server: &str, node: &Node, around: &QuorumDeviceContext) -> WitnessThread {
+    pub fn start(server: &str, node: &Node, context: &QuorumDeviceContext) -> WitnessThread {
         let nodes: Vec<NodeId> = node.conf().nodes.iter().map(|n| n.id).collect();
         let deadtime = node.timing().timers.deadtime;
-        let state = "it was not asked yet".to_owned();
-        let post =
+        let state = "not contacted yet".to_owned();
+        let vote =
             VoteState { side: None, life: node.life(), remember: None, stops: false, online: false, state };
-        let shared = Arc::new(VoteShared { post: Mutex::new(post), changed: Condvar::new() });
+        let shared = Arc::new(VoteShared { post: Mutex::new(vote), changed: Condvar::new() });
         let (end, ended) = sync_channel(1);
-        let asker = VoteWorker {
+        let worker = VoteWorker {
             server: server.to_owned(),
             cluster: node.conf().name.clone(),
-            key: around.key.clone(),
+            key: context.key.clone(),
             holder: VoteHolder::new(node.me(), &nodes, deadtime),
             channel: None,
             shared: Arc::clone(&shared),
-            inbox: Arc::clone(&around.inbox),
-            liveness: Arc::clone(&around.liveness),
+            inbox: Arc::clone(&context.inbox),
+            liveness: Arc::clone(&context.liveness),
             is_withheld: false,
             trouble: None,
         };
-        if let Err(e) = task::detach("cluster-witness", move || asker.run(&end)) {
-            let why = format!("no thread asks it: {e}");
-            tracing::error!("witness {server}: {why}");
-            shared.post().state = why;
+        if let Err(e) = task::detach("cluster-witness", move || worker.run(&end)) {
+            let reason = format!("cannot start the thread that requests the vote: {e}");
+            tracing::error!(witness = %server, error = %e, "cannot start the thread that requests the witness's vote");
+            shared.post().state = reason;
         }
         WitnessThread { server: server.to_owned(), shared, ended }
     }
@@ -94,29 +94,29 @@ impl WitnessThread {
 }
 
 impl QuorumDevice for WitnessThread {
-    fn side(&self, side: LocalPartition, life: NodeIncarnation) {
-        self.tell(|post| (post.side, post.life) = (Some(side), life));
+    fn side(&self, partition: LocalPartition, incarnation: NodeIncarnation) {
+        self.tell(|vote| (vote.side, vote.life) = (Some(partition), incarnation));
     }
 
     fn remember(&self, number: u64, memory: Vec<u8>) {
-        self.tell(|post| post.remember = Some((number, memory)));
+        self.tell(|vote| vote.remember = Some((number, memory)));
     }
 
     /// Does nothing, because the fenced node's lease expires soon enough.
     fn fenced(&self, _: NodeId, _: Option<Incarnation>) {}
 
     fn status(&self) -> QuorumDeviceStatus {
-        let post = self.shared.post();
+        let vote = self.shared.post();
         QuorumDeviceStatus {
             device: format!("witness {}", self.server),
-            online: post.online,
-            state: post.state.clone(),
+            online: vote.online,
+            state: vote.state.clone(),
             ..QuorumDeviceStatus::default()
         }
     }
 
     fn stop(self: Box<Self>) {
-        self.tell(|post| post.stops = true);
+        self.tell(|vote| vote.stops = true);
         // The thread may still be in a request. It then finishes shortly, or the lease expires.
         let _ = self.ended.recv_timeout(STOP_TIMEOUT);
     }
@@ -152,7 +152,7 @@ impl VoteWorker {
             match self.holder.next(clock::now()) {
                 HolderAction::Wait(_) => {}
                 HolderAction::Ask => self.ask(),
-                HolderAction::LetGo => self.let_go("the cluster has no use for it"),
+                HolderAction::LetGo => self.let_go("the cluster cannot use it"),
             }
             self.remember();
         }
@@ -166,23 +166,23 @@ impl VoteWorker {
     /// Waits until there is work. Returns false when the thread should exit.
     fn listen(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
-        let mut post = shared.post();
+        let mut vote = shared.post();
         loop {
-            if post.stops {
+            if vote.stops {
                 return false;
             }
-            if let Some(side) = post.side.take() {
-                self.holder.side(clock::now(), side);
+            if let Some(partition) = vote.side.take() {
+                self.holder.side(clock::now(), partition);
             }
             let now = clock::now();
             let HolderAction::Wait(until) = self.holder.next(now) else { return true };
-            if post.remember.is_some() && self.holder.holds(now) {
+            if vote.remember.is_some() && self.holder.holds(now) {
                 return true;
             }
-            post = if until == Mono::NEVER {
-                shared.changed.wait(post).unwrap_or_else(PoisonError::into_inner)
+            vote = if until == Mono::NEVER {
+                shared.changed.wait(vote).unwrap_or_else(PoisonError::into_inner)
             } else {
-                let waited = shared.changed.wait_timeout(post, until.since(now));
+                let waited = shared.changed.wait_timeout(vote, until.since(now));
                 waited.unwrap_or_else(PoisonError::into_inner).0
             };
         }
@@ -206,13 +206,13 @@ impl VoteWorker {
     /// Runs `work` on the cluster thread and waits for it. If the node has stopped, it is inactive anyway, which serves the same
     /// purpose.
     fn run_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
-        let (tell, told) = sync_channel(1);
+        let (done_tx, done_rx) = sync_channel(1);
         self.put(move |node, cx| {
             work(node, cx);
             // The receiver waits below.
-            let _ = tell.send(());
+            let _ = done_tx.send(());
         });
-        let _ = told.recv();
+        let _ = done_rx.recv();
     }
 
     /// Returns the open channel, connecting if necessary.
@@ -234,19 +234,19 @@ impl VoteWorker {
         // running.
         let by = self.life();
         let claim = self.holder.claim(clock::now(), by);
-        let patience = self.holder.patience();
-        Ok((claim.holds, self.channel()?.ask(&WitnessRequest::Vote(claim), patience)?))
+        let timeout = self.holder.patience();
+        Ok((claim.holds, self.channel()?.ask(&WitnessRequest::Vote(claim), timeout)?))
     }
 
     /// Lets the vote expire, so that a healthy node can take it.
     fn let_vote_expire(&mut self, problem: &str) {
-        let state = format!("this node does not ask for its vote: {problem}");
+        let state = format!("this node is not requesting the vote: {problem}");
         if !std::mem::replace(&mut self.is_withheld, true) {
-            tracing::error!("witness {}: {state}", self.server);
+            tracing::error!(witness = %self.server, reason = %problem, "this node has stopped requesting the witness's vote");
         }
         self.holder.failed(clock::now());
-        let mut post = self.shared.post();
-        (post.online, post.state) = (false, state);
+        let mut vote = self.shared.post();
+        (vote.online, vote.state) = (false, state);
     }
 
     fn ask(&mut self) {
@@ -254,20 +254,20 @@ impl VoteWorker {
             return self.let_vote_expire(&problem);
         }
         self.is_withheld = false;
-        let kept = self.channel.is_some();
+        let was_connected = self.channel.is_some();
         let mut result = self.question();
-        if kept && matches!(result, Err(WitnessClientError::Broken(..))) {
+        if was_connected && matches!(result, Err(WitnessClientError::Broken(..))) {
             // The witness has closed the idle connection, or has restarted.
             self.channel = None;
             result = self.question();
         }
-        let (held, answer) = match result {
-            Ok(answered) => answered,
+        let (held, reply) = match result {
+            Ok(response) => response,
             Err(e) => return self.failed(&e.to_string()),
         };
-        match self.holder.answered(clock::now(), answer) {
+        match self.holder.answered(clock::now(), reply) {
             VoteOutcome::Held(until, memory) => {
-                self.works("this node has its vote".into());
+                self.works("this node holds the vote".into());
                 self.put(move |node, cx| {
                     if let Some(memory) = memory {
                         node.recall(cx, &memory);
@@ -277,21 +277,21 @@ impl VoteWorker {
             }
             VoteOutcome::Taken(by) => {
                 self.works(match by {
-                    Some(by) => format!("node {by} has its vote"),
-                    None => "it just started, and waits until nobody can have its vote any more".into(),
+                    Some(by) => format!("node {by} holds the vote"),
+                    None => "the witness has just started, and is waiting for any earlier lease on its vote to expire".into(),
                 });
                 if held {
                     self.put(|node, cx| node.set_device(cx, None));
                 }
             }
-            VoteOutcome::Refused(why) => {
-                self.works(format!("it refuses this node: {why}"));
+            VoteOutcome::Refused(reason) => {
+                self.works(format!("the witness refuses this node: {reason}"));
                 self.put(|node, cx| {
                     node.set_device(cx, None);
                     node.refused(cx);
                 });
             }
-            VoteOutcome::Failed(why) => self.failed(&why),
+            VoteOutcome::Failed(reason) => self.failed(&reason),
         }
     }
 
@@ -306,42 +306,42 @@ impl VoteWorker {
             Ok(WitnessReply::Done) => self.put(move |node, cx| node.remembered(cx, number)),
             // The node repeats the request in the next view that needs it.
             Ok(WitnessReply::Taken { .. }) => {}
-            Ok(WitnessReply::Failed(why)) => self.failed(&why),
-            Ok(_) => self.failed("an answer to another question"),
+            Ok(WitnessReply::Failed(reason)) => self.failed(&reason),
+            Ok(_) => self.failed("the witness sent a reply that does not match the request"),
             Err(e) => self.failed(&e.to_string()),
         }
     }
 
     fn works(&mut self, state: String) {
         if self.trouble.take().is_some() {
-            tracing::info!("witness {}: it answers again", self.server);
+            tracing::info!(witness = %self.server, "the witness is responding again");
         }
-        let mut post = self.shared.post();
-        if post.state != state {
-            tracing::info!("witness {}: {state}", self.server);
+        let mut vote = self.shared.post();
+        if vote.state != state {
+            tracing::info!(witness = %self.server, %state, "the witness's vote has changed state");
         }
-        (post.online, post.state) = (true, state);
+        (vote.online, vote.state) = (true, state);
     }
 
-    fn failed(&mut self, why: &str) {
+    fn failed(&mut self, reason: &str) {
         self.channel = None;
         self.holder.failed(clock::now());
-        if self.trouble.as_deref() != Some(why) {
-            tracing::error!("witness: {why}");
-            self.trouble = Some(why.to_owned());
+        if self.trouble.as_deref() != Some(reason) {
+            tracing::error!(witness = %self.server, error = %reason, "witness request failed");
+            self.trouble = Some(reason.to_owned());
         }
-        let mut post = self.shared.post();
-        (post.online, post.state) = (false, why.to_owned());
+        let mut vote = self.shared.post();
+        (vote.online, vote.state) = (false, reason.to_owned());
     }
 
     /// Releases the vote. The node stops using it before the witness is told.
-    fn let_go(&mut self, why: &str) {
+    fn let_go(&mut self, reason: &str) {
         self.run_on_cluster_thread(|node, cx| node.set_device(cx, None));
-        tracing::info!("witness {}: its vote is given back: {why}", self.server);
+        tracing::info!(witness = %self.server, %reason, "releasing the witness's vote");
         self.give_back();
         self.holder.let_go();
         self.shared.post().state =
-            "this node gave its vote back, because it would not be enough for quorum".into();
+            "this node released the vote because it would not be enough for quorum".into();
     }
 
     fn give_back(&mut self) {

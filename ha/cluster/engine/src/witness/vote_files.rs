@@ -18,7 +18,7 @@ const _: () = assert!(DOTTED_NAMES.len() > NAME_BYTES_MAX);
 /// A cluster's state file cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{0}: the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted"
+    "{0}; the witness cannot grant its vote without this file, which you can delete if all nodes of the cluster are off"
 )]
 pub(super) struct UnreadableVote(state::StateError);
 
@@ -35,34 +35,34 @@ fn is_companion(dir: &Path, cluster: &str) -> bool {
 
 /// Reads the stored state of `cluster`, or returns the default if there is none.
 pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, UnreadableVote> {
-    let read = |path: &Path| state::read(path).map(|file| file.map(|VersionedFile(kept)| kept));
+    let read = |path: &Path| state::read(path).map(|file| file.map(|VersionedFile(persisted)| persisted));
     let current = read(&path(dir, cluster)).map_err(UnreadableVote)?;
     if current.is_some() || !cluster.contains('.') {
         return Ok(current.unwrap_or_default());
     }
     match read(&dir.join(cluster)) {
-        Ok(Some(kept)) => {
+        Ok(Some(persisted)) => {
             // Copy it now, before another cluster overwrites it. If that fails, the vote still works until its next write.
-            if let Err(e) = write(dir, cluster, &kept) {
-                tracing::error!("witness: cannot move the state of cluster {cluster}: {e}");
+            if let Err(e) = write(dir, cluster, &persisted) {
+                tracing::error!(%cluster, error = %e, "witness: cannot migrate the cluster's vote state");
             }
-            Ok(kept)
+            Ok(persisted)
         }
         Err(e) if !is_companion(dir, cluster) => Err(UnreadableVote(e)),
         Ok(None) | Err(_) => Ok(PersistedLease::default()),
     }
 }
 
-/// Stores `kept` durably.
-pub(super) fn write(dir: &Path, cluster: &str, kept: &PersistedLease) -> Result<(), state::StateError> {
-    state::write_reserved(&path(dir, cluster), &VersionedFile(kept.clone()), 0o600)
+/// Stores `persisted` durably.
+pub(super) fn write(dir: &Path, cluster: &str, persisted: &PersistedLease) -> Result<(), state::StateError> {
+    state::write_reserved(&path(dir, cluster), &VersionedFile(persisted.clone()), 0o600)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kept(number: u8) -> PersistedLease {
+    fn lease(number: u8) -> PersistedLease {
         PersistedLease { longest_ms: 1000, memory: vec![number] }
     }
 
@@ -72,21 +72,21 @@ mod tests {
         let names = ["web", "web.spare", "web.spare2", "web.new", "web.spare.spare"];
         for (number, name) in (0..).zip(names) {
             assert_eq!(read(dir.path(), name).unwrap(), PersistedLease::default(), "{name}");
-            write(dir.path(), name, &kept(number)).unwrap();
+            write(dir.path(), name, &lease(number)).unwrap();
         }
-        write(dir.path(), "web", &kept(0)).unwrap();
+        write(dir.path(), "web", &lease(0)).unwrap();
         for (number, name) in (0..).zip(names) {
-            assert_eq!(read(dir.path(), name).unwrap(), kept(number), "{name}");
+            assert_eq!(read(dir.path(), name).unwrap(), lease(number), "{name}");
         }
     }
 
     #[test]
     fn state_of_an_earlier_release_is_read_and_damage_is_not_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        state::write_reserved(&dir.path().join("web.spare"), &VersionedFile(kept(7)), 0o600).unwrap();
-        assert_eq!(read(dir.path(), "web.spare").unwrap(), kept(7));
-        write(dir.path(), "web", &kept(1)).unwrap();
-        assert_eq!(read(dir.path(), "web.spare").unwrap(), kept(7));
+        state::write_reserved(&dir.path().join("web.spare"), &VersionedFile(lease(7)), 0o600).unwrap();
+        assert_eq!(read(dir.path(), "web.spare").unwrap(), lease(7));
+        write(dir.path(), "web", &lease(1)).unwrap();
+        assert_eq!(read(dir.path(), "web.spare").unwrap(), lease(7));
         std::fs::write(dir.path().join("web.lab"), "{").unwrap();
         assert!(read(dir.path(), "web.lab").is_err());
     }

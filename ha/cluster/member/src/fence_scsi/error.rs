@@ -14,15 +14,15 @@ pub(super) enum ScsiFenceError {
     Key(#[from] ScsiKeyError),
     #[error(transparent)]
     Initiator(#[from] InitiatorError),
-    #[error("only the node itself can register with its disks: its <unfence> is to name the device")]
+    #[error("a node can only register itself with its disks; list the device in that node's <unfence> section")]
     UnfenceOtherNode,
-    #[error("a node does not fence itself")]
+    #[error("a node cannot fence itself")]
     FenceSelf,
-    #[error("fence_scsi knows on, off and status")]
+    #[error("fence_scsi supports only the actions on, off and status")]
     UnsupportedAction,
-    #[error("this node has logged in to no disk")]
+    #[error("this node is not logged in to any disk")]
     NoDisks,
-    #[error("{}: this node has no such disk", .0.join(", "))]
+    #[error("{}: no such disk on this node", .0.join(", "))]
     MissingDisks(Vec<String>),
     /// A node without `devices` must not register before startup fencing has finished if it may lack a disk.
     #[error(
@@ -31,9 +31,9 @@ pub(super) enum ScsiFenceError {
          `devices`, or turn the missing nodes off and run `fence_ack_manual`"
     )]
     Incomplete,
-    #[error("no disk of this node knows persistent reservations")]
+    #[error("none of this node's disks supports persistent reservations")]
     NoReservationSupport,
-    #[error("a member has not registered with its disks yet; `plinth status` on that node says why")]
+    #[error("a member has not registered with its disks yet; run `plinth status` on that node for the reason")]
     AwaitsMember,
     #[error(
         "node {0} has a disk that this node lacks, or that has no persistent reservations; compare `plinth devices` on both \
@@ -57,31 +57,31 @@ pub(super) enum LunFault {
     /// Another path may work.
     #[error(transparent)]
     Path(PathFault),
-    #[error("it knows no persistent reservations")]
+    #[error("persistent reservations are not supported")]
     Unsupported,
     /// This node has been fenced from the LUN.
-    #[error("this node's key {0:#x} was taken away")]
+    #[error("this node's key {0:#x} was removed")]
     Fenced(u64),
     /// Like `Fenced`, but found by a status request, which must not evict this node.
-    #[error("this node's key {0:#x} was taken away; restart plinthd on this node to register again")]
+    #[error("this node's key {0:#x} was removed; restart plinthd on this node to register again")]
     KeyLost(u64),
     #[error("{0}")]
     CheckCondition(Sense),
     #[error("{0:?}")]
     Status(Status),
-    #[error("an answer without content")]
+    #[error("the response is too short")]
     ShortResponse,
-    #[error("it has more registrations than can be read")]
+    #[error("too many registrations to read")]
     TooManyKeys,
-    #[error("key {key:#x} holds a reservation of type {kind}, where 5 is right")]
+    #[error("key {key:#x} holds a reservation of type {kind}; expected type 5")]
     ReservationType { key: u64, kind: u8 },
-    #[error("this node is not registered with it; its <unfence> is to name the device")]
+    #[error("this node is not registered with the disk; list the fence device in this node's <unfence> section")]
     NotRegistered,
     #[error(
         "only {registered} of {paths} paths are registered; restart plinthd on this node to register the others"
     )]
     UnregisteredPaths { registered: usize, paths: usize },
-    #[error("nobody has reserved it, so that everybody can write")]
+    #[error("the disk is not reserved, so any node can write to it")]
     NotReserved,
     #[error(transparent)]
     Key(ScsiKeyError),
@@ -94,13 +94,13 @@ pub(super) enum LunFault {
 /// Why a path to a LUN cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PathFault {
-    #[error("no path works")]
+    #[error("no working path")]
     NoPath,
     #[error(transparent)]
     Transport(InitiatorError),
     #[error("reservation conflict")]
     ReservationConflict,
-    #[error("{status:?}, {sense}, {attempts} times")]
+    #[error("{status:?}, {sense}, after {attempts} attempts")]
     Retries { status: Status, sense: Sense, attempts: u32 },
 }
 

@@ -153,10 +153,7 @@ impl LunPath<'_> {
         // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
         // registrations.
         if self.was_registered && self.keys()?.is_empty() {
-            tracing::warn!(
-                "fence_scsi: {}: all registrations are lost; this node registers again",
-                self.name
-            );
+            tracing::warn!(lun = %self.name, "fence_scsi: all registrations were lost; registering this node again");
             self.reserve(ReserveAction::RegisterAndIgnore, 0, own, false)?;
         }
         self.check_registered(own)?;
@@ -172,7 +169,7 @@ impl LunPath<'_> {
             if Instant::now() >= deadline {
                 return Err(self.error(LunFault::TimedOut));
             }
-            tracing::info!("fence_scsi: {}: removing key {key:#x}", self.name);
+            tracing::info!(lun = %self.name, key = %format_args!("{key:#x}"), "fence_scsi: removing key");
             self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
         }
         if let Some(key) = to_remove()?.first() {

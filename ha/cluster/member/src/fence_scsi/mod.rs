@@ -113,23 +113,23 @@ impl ScsiFenceAgent<'_> {
         let end = Instant::now() + run.limit / 2;
         let named = !run.devices().is_empty();
         let disks = loop {
-            let late = Instant::now() >= end;
+            let is_overdue = Instant::now() >= end;
             // Query the sessions before the disks, so that the disks of a login that ends in between are not missed.
             let needs_all = !named && run.registrations.is_starting && !run.has_seen_all;
             let (is_logging_in, is_incomplete) =
                 ((self.is_logging_in)(), needs_all && (self.is_incomplete)());
             match self.find(run) {
-                Ok((disks, missing)) if missing.is_empty() && (late || !is_logging_in) => {
+                Ok((disks, missing)) if missing.is_empty() && (is_overdue || !is_logging_in) => {
                     // A startup fence relies on this node having claimed its key on every disk.
                     if is_incomplete {
                         return Err(ScsiFenceError::Incomplete);
                     }
                     break disks;
                 }
-                Ok((_, missing)) if late => {
+                Ok((_, missing)) if is_overdue => {
                     return Err(ScsiFenceError::MissingDisks(missing));
                 }
-                Err(error) if late => return Err(error),
+                Err(error) if is_overdue => return Err(error),
                 _ => std::thread::sleep(RETRY_DELAY),
             }
         };
@@ -144,7 +144,7 @@ impl ScsiFenceAgent<'_> {
             match earlier.and_then(|keys| Ok((keys, self.register(&disk, key, aptpl)?))) {
                 Ok((keys, paths)) => registered.push((disk, own.claimed(&keys), paths)),
                 Err(error @ LunError { fault: LunFault::Unsupported, .. }) if !named => {
-                    tracing::info!("fence_scsi: {error}");
+                    tracing::info!(%error, "fence_scsi: skipping a disk");
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -170,9 +170,7 @@ impl ScsiFenceAgent<'_> {
             match lun.register(key, aptpl) {
                 Ok(()) => registered.push(lun),
                 Err(error) if error.is_path_failure() => {
-                    tracing::warn!(
-                        "fence_scsi: {error}: this path cannot write when it is back, until the node is unfenced again"
-                    );
+                    tracing::warn!(%error, "fence_scsi: cannot register a path; after it recovers, it cannot write until this node is unfenced again");
                     last = error;
                 }
                 Err(error) => return Err(error),
@@ -224,7 +222,7 @@ impl ScsiFenceAgent<'_> {
 
     fn lun_path<'b>(&'b self, disk: &DiskView, path: &PathView) -> LunPath<'b> {
         let was_registered = self.registered.lock().claimed_disks.contains(&disk.device);
-        let name = format!("{} by {}", disk.device, path.portal);
+        let name = format!("{} via {}", disk.device, path.portal);
         let paths = disk.paths.iter().filter(|path| path.is_usable()).count();
         LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered, paths }
     }
@@ -253,7 +251,7 @@ fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> 
     paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, primary, temporary, aptpl))?;
     let registered = first.keys()?;
     for &key in keys.iter().filter(|key| registered.contains(key)) {
-        tracing::info!("fence_scsi: {}: removing the earlier registrations of key {key:#x}", first.name);
+        tracing::info!(lun = %first.name, key = %format_args!("{key:#x}"), "fence_scsi: removing earlier registrations of the key");
         first.reserve(ReserveAction::PreemptAndAbort, temporary, key, false)?;
     }
     paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, temporary, primary, aptpl))
