@@ -56,11 +56,11 @@ pub trait AttachedDevice: fmt::Debug + Send {
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError>;
     /// Whether another program has removed the kernel's block device.
     fn is_gone(&self) -> bool;
-    /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `limit` is the timeout for the final
+    /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `timeout` applies to the final
     /// flush.
-    fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError>;
-    /// Completes the requests in flight, waiting no later than `until`, and leaves the rest to the next daemon.
-    fn leave(&mut self, until: Instant);
+    fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError>;
+    /// Completes the requests in flight, waiting no later than `deadline`, and leaves the rest to the next daemon.
+    fn leave(&mut self, deadline: Instant);
 }
 
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl AttacherShared {
         // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
         let flusher = home.ask(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {
-            tracing::info!("attached devices may stall when memory is short: {e}");
+            tracing::info!(error = %e, "cannot mark the reactor thread as an I/O flusher; attached devices may stall under memory pressure");
         }
         let tools = BackendResources {
             keeper: HolderClient::new(&dir),
@@ -132,8 +132,8 @@ impl AttacherShared {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn claim<'a>(&'a self, name: &'a str, limit: Duration) -> Result<AttachmentClaim<'a>, AttachError> {
-        let until = Instant::now() + limit;
+    fn claim<'a>(&'a self, name: &'a str, timeout: Duration) -> Result<AttachmentClaim<'a>, AttachError> {
+        let deadline = Instant::now() + timeout;
         let mut table = self.lock();
         loop {
             if table.stopping {
@@ -142,7 +142,7 @@ impl AttacherShared {
             let full = table.entries.len() >= ATTACHMENTS_MAX;
             match table.entries.get_mut(name) {
                 None if full => {
-                    let text = format!("there are {ATTACHMENTS_MAX} attached devices, which is the limit");
+                    let text = format!("cannot attach more than {ATTACHMENTS_MAX} devices");
                     return Err(AttachError::Unsupported(text));
                 }
                 None => {
@@ -154,12 +154,12 @@ impl AttacherShared {
                 }
                 Some(_) => {}
             }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                let what = format!("wait for another command that works on {name}");
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                let what = format!("lock {name}, which another command is using");
                 return Err(AttachError::system(&what, io::ErrorKind::TimedOut.into()));
             }
-            table = self.changed.wait_timeout(table, left).unwrap_or_else(PoisonError::into_inner).0;
+            table = self.changed.wait_timeout(table, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
@@ -171,21 +171,21 @@ impl AttacherShared {
     ) -> Result<Attachment, AttachError> {
         debug_assert!(
             !self.home.is_here(),
-            "the kernel's questions about the device are answered on this thread"
+            "attach called on the reactor thread, which must serve the kernel's requests to the device"
         );
         let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
         let block = device.geometry().logical_block_bytes;
         if let Some(live) = claim.live.as_mut().filter(|live| live.is_gone()) {
-            tracing::warn!("{name}: somebody has taken its block device down; it gets another one");
+            tracing::warn!(device = %name, "the block device was removed by another program; creating a new one");
             live.detach(true, FINAL_FLUSH_TIMEOUT)?;
             claim.live = None;
         }
         if let Some(live) = &mut claim.live {
             if live.is_waiting() {
-                let before = live.record().block;
-                if before != block {
+                let old_block = live.record().block;
+                if old_block != block {
                     let text = format!(
-                        "{name} had blocks of {before} bytes and has {block} now: it is another device"
+                        "cannot resume {name}: its block size changed from {old_block} to {block} bytes, so it is a different device"
                     );
                     return Err(AttachError::Unsupported(text));
                 }
@@ -229,18 +229,18 @@ impl AttacherShared {
         let (mut from, mut to) = (self.claim(old, CLAIM_TIMEOUT)?, self.claim(new, CLAIM_TIMEOUT)?);
         let Some(live) = &mut from.live else { return Err(AttachError::NotAttached(old.to_owned())) };
         if to.live.is_some() {
-            return Err(AttachError::Unsupported(format!("another device is attached as {new}")));
+            return Err(AttachError::Unsupported(format!("another device is already attached as {new}")));
         }
         let saved = live.rename(new);
         to.live = from.live.take();
-        saved.map_err(|e| AttachError::system("write the attachment's record", e))
+        saved.map_err(|e| AttachError::system("write the attachment record", e))
     }
 
-    pub fn suspend(&self, name: &str, limit: Duration) -> Result<(), AttachError> {
-        let until = Instant::now() + limit;
-        let mut claim = self.claim(name, limit)?;
+    pub fn suspend(&self, name: &str, timeout: Duration) -> Result<(), AttachError> {
+        let deadline = Instant::now() + timeout;
+        let mut claim = self.claim(name, timeout)?;
         let Some(live) = &mut claim.live else { return Err(AttachError::NotAttached(name.to_owned())) };
-        live.leave(until);
+        live.leave(deadline);
         Ok(())
     }
 
@@ -248,20 +248,20 @@ impl AttacherShared {
         self.lock().entries.values().filter_map(|e| e.view.clone()).collect()
     }
 
-    pub fn stop(&self, limit: Duration) {
-        let until = Instant::now() + limit;
+    pub fn stop(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let names: Vec<String> = self.lock().entries.keys().cloned().collect();
         for name in names {
-            let left = until.saturating_duration_since(Instant::now());
-            let Ok(mut claim) = self.claim(&name, left) else { continue };
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let Ok(mut claim) = self.claim(&name, remaining) else { continue };
             let Some(live) = &mut claim.live else { continue };
-            let left = until.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             let idle = !live.is_waiting() && unused(&**live, Duration::ZERO).is_ok();
-            let detached = idle && live.detach(false, left).is_ok();
+            let detached = idle && live.detach(false, remaining).is_ok();
             if detached {
                 claim.live = None;
             } else {
-                live.leave(until);
+                live.leave(deadline);
             }
         }
         self.lock().stopping = true;
@@ -303,12 +303,12 @@ fn best() -> Backend {
     if version >= (Some(6), Some(9)) || !nbd::is_there() { Backend::Fuse } else { Backend::Nbd }
 }
 
-/// Fails if the device is in use. If the device is merely open, waits up to `patience` for it to be closed.
-fn unused(live: &dyn AttachedDevice, patience: Duration) -> Result<(), AttachError> {
-    let until = Instant::now() + patience;
+/// Fails if the device is in use. If the device is merely open, waits up to `grace` for it to be closed.
+fn unused(live: &dyn AttachedDevice, grace: Duration) -> Result<(), AttachError> {
+    let deadline = Instant::now() + grace;
     let Some(path) = live.record().path.as_deref() else { return Ok(()) };
     while let Some(by) = usage::of(path) {
-        if Instant::now() >= until || !matches!(by, DeviceUsage::Open { .. }) {
+        if Instant::now() >= deadline || !matches!(by, DeviceUsage::Open { .. }) {
             let (name, by) = (live.record().name.clone(), by.to_string());
             return Err(AttachError::Busy { name, path: path.to_owned(), by });
         }
@@ -319,6 +319,6 @@ fn unused(live: &dyn AttachedDevice, patience: Duration) -> Result<(), AttachErr
 
 fn new_id() -> Result<String, AttachError> {
     let random =
-        getrandom::u64().map_err(|e| AttachError::system("get a random number", io::Error::other(e)))?;
+        getrandom::u64().map_err(|e| AttachError::system("generate a random attachment ID", io::Error::other(e)))?;
     Ok(format!("{random:016x}"))
 }

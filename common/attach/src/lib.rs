@@ -74,11 +74,11 @@ pub struct Attachment {
 /// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
 pub fn left(root: &Root) -> Vec<Attachment> {
     let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
-    let one = |record: record::AttachmentRecord| {
+    let to_attachment = |record: record::AttachmentRecord| {
         let (name, backend, read_only) = (record.name, record.backend, record.read_only);
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
     };
-    records.into_iter().filter_map(one).collect()
+    records.into_iter().filter_map(to_attachment).collect()
 }
 
 /// Removes the loop devices that a daemon left behind. Use this only if the daemon and its helpers are dead, and no daemon will
@@ -87,7 +87,7 @@ pub fn abandon(root: &Root) -> Result<(), AttachError> {
     let records = match record::AttachmentRecord::load_all(&root.join(attacher::DIR)) {
         // No daemon has run.
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-        records => records.map_err(|e| AttachError::system("read the records of attachments", e))?,
+        records => records.map_err(|e| AttachError::system("read the attachment records", e))?,
     };
     let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
     loops.map(fuse::abandon).fold(Ok(()), Result::and)
@@ -107,7 +107,7 @@ pub enum AttachError {
     #[error("{0} is not attached")]
     NotAttached(String),
     /// The device is mounted or open.
-    #[error("{name} is in use: {path} {by}; --force detaches it all the same", path = path.display())]
+    #[error("{name} is in use: {path} {by}; use --force to detach it anyway", path = path.display())]
     Busy {
         /// The attachment's name.
         name: String,
@@ -120,7 +120,7 @@ pub enum AttachError {
     #[error("{0}")]
     Unsupported(String),
     /// A system call failed.
-    #[error("{what}: {source}")]
+    #[error("cannot {what}: {source}")]
     System {
         /// The operation that failed.
         what: String,
@@ -163,7 +163,7 @@ impl Attacher {
     /// flight to the disk. (Reinstating an iSCSI session ends the old session's tasks.)
     #[allow(
         clippy::needless_pass_by_value,
-        reason = "the device is kept; that it is shared is nobody's business"
+        reason = "the attachment retains the device; cloning it is an implementation detail"
     )]
     pub fn attach(
         &self,
@@ -174,9 +174,9 @@ impl Attacher {
         self.0.attach(name, &device, options)
     }
 
-    /// Disconnects `name` from its device and makes it wait for another device. Waits up to `limit` for requests in flight.
-    pub fn suspend(&self, name: &str, limit: Duration) -> Result<(), AttachError> {
-        self.0.suspend(name, limit)
+    /// Disconnects `name` from its device and makes it wait for another device. Waits up to `timeout` for requests in flight.
+    pub fn suspend(&self, name: &str, timeout: Duration) -> Result<(), AttachError> {
+        self.0.suspend(name, timeout)
     }
 
     /// Renames the attachment `old` to `new`, without affecting its users.
@@ -198,9 +198,9 @@ impl Attacher {
     }
 
     /// Flushes the kernel's caches of the block device at `path` and of its file systems, which remain in use.
-    pub fn sync(path: &std::path::Path, limit: Duration) -> Result<(), AttachError> {
-        let done = helper::job_runner::run(&["sync", &path.to_string_lossy()], None, limit);
-        done.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
+    pub fn sync(path: &std::path::Path, timeout: Duration) -> Result<(), AttachError> {
+        let result = helper::job_runner::run(&["sync", &path.to_string_lossy()], None, timeout);
+        result.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
     }
 
     /// All attachments.
@@ -208,8 +208,8 @@ impl Attacher {
         self.0.list()
     }
 
-    /// Detaches unused devices and leaves the rest to the next daemon. Takes at most `limit`.
-    pub fn stop(&self, limit: Duration) {
-        self.0.stop(limit);
+    /// Detaches unused devices and leaves the rest to the next daemon. Takes at most `timeout`.
+    pub fn stop(&self, timeout: Duration) {
+        self.0.stop(timeout);
     }
 }

@@ -77,7 +77,7 @@ impl DiskLinks {
                     Ok((n, _)) => follower.heard(&event[..n]),
                     // Events were lost, so check all devices.
                     Err(rustix::io::Errno::NOBUFS) => follower.refresh(),
-                    Err(e) => return tracing::error!("names of new partitions are not made any more: {e}"),
+                    Err(e) => return tracing::error!(error = %e, "cannot receive uevents; links to new partitions will no longer be created"),
                 }
             }
         };
@@ -86,11 +86,11 @@ impl DiskLinks {
     }
 
     fn at(file: &Path, disk: &Path, sys: &Path) -> DiskLinks {
-        let left = state::read(file).unwrap_or_else(|e| {
-            tracing::error!("what an earlier daemon left below {} is not known: {e}", disk.display());
+        let saved = state::read(file).unwrap_or_else(|e| {
+            tracing::error!(directory = %disk.display(), error = %e, "cannot read the list of links that an earlier daemon created");
             None
         });
-        let table = Mutex::new(left.unwrap_or_default());
+        let table = Mutex::new(saved.unwrap_or_default());
         DiskLinks(Arc::new(DiskLinksShared {
             file: file.to_owned(),
             disk: disk.to_owned(),
@@ -126,11 +126,11 @@ impl DiskLinks {
 
     /// Returns the existing links that point to `device`.
     pub fn of(&self, device: &Path) -> Vec<PathBuf> {
-        let there = |(link, to): (&PathBuf, &PathBuf)| {
+        let existing = |(link, to): (&PathBuf, &PathBuf)| {
             (to.file_name() == device.file_name() && fs::read_link(link).is_ok_and(|now| now == *to))
                 .then(|| link.clone())
         };
-        self.table().made.iter().filter_map(there).collect()
+        self.table().made.iter().filter_map(existing).collect()
     }
 
     fn refresh(&self) {
@@ -139,8 +139,8 @@ impl DiskLinks {
 
     /// Handles a uevent, which starts with a header such as `add@/devices/virtual/block/loop3/loop3p1`.
     fn heard(&self, event: &[u8]) {
-        let about = event.split(|b| *b == 0).next().and_then(|text| std::str::from_utf8(text).ok());
-        let whole = about.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
+        let header = event.split(|b| *b == 0).next().and_then(|text| std::str::from_utf8(text).ok());
+        let whole = header.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
         let mut table = self.table();
         if whole.is_some_and(|device| table.names.contains_key(&device)) {
             self.reconcile_links(&mut table);
@@ -174,7 +174,7 @@ impl DiskLinks {
             .map(|(link, _)| link.clone())
             .collect();
         for link in &stale {
-            if made.get(link).is_some_and(|to| fs::read_link(link).is_ok_and(|there| there == *to)) {
+            if made.get(link).is_some_and(|to| fs::read_link(link).is_ok_and(|current| current == *to)) {
                 remove(link);
             }
             made.remove(link);
@@ -182,7 +182,7 @@ impl DiskLinks {
         for link in
             wanted.keys().filter(|link| !made.contains_key(*link) && self.is_stale_link(link, &table.names))
         {
-            tracing::info!("{} was left by an earlier daemon", link.display());
+            tracing::info!(link = %link.display(), "removing a stale link left by an earlier daemon");
             remove(link);
         }
         wanted.retain(|link, _| !made.contains_key(link) && fs::symlink_metadata(link).is_err());
@@ -191,12 +191,12 @@ impl DiskLinks {
         }
         made.extend(wanted.clone());
         if let Err(e) = state::write(&self.0.file, table, 0o600) {
-            tracing::error!("{e}; a dead daemon's names below {} would stay", self.0.disk.display());
+            tracing::error!(directory = %self.0.disk.display(), error = %e, "cannot save the list of links; they would not be cleaned up after a daemon crash");
         }
         for (link, to) in wanted {
             let made = link.parent().map_or(Ok(()), state::make_dir);
             if let Err(e) = made.and_then(|()| std::os::unix::fs::symlink(&to, &link)) {
-                tracing::warn!("{} is no name of {}: {e}", link.display(), to.display());
+                tracing::warn!(link = %link.display(), device = %to.display(), error = %e, "cannot create the link");
                 table.made.remove(&link);
             }
         }
@@ -204,7 +204,7 @@ impl DiskLinks {
 
     /// Whether `link` is stale: it points to a loop or NBD device that is not an attachment, or to one of our attachments, whose
     /// valid names would be in the table.
-    fn is_stale_link(&self, link: &Path, ours: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
+    fn is_stale_link(&self, link: &Path, attached: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let Some(name) =
             to.strip_prefix("../..").or_else(|_| to.strip_prefix("..")).ok().and_then(Path::to_str)
@@ -217,7 +217,7 @@ impl DiskLinks {
         };
         let device = whole("loop").or_else(|| whole("nbd"));
         let device = device.as_deref().and_then(Path::file_name).map(|name| Path::new("/dev").join(name));
-        if device.is_some_and(|device| ours.contains_key(&device)) {
+        if device.is_some_and(|device| attached.contains_key(&device)) {
             return true;
         }
         match (whole("loop"), whole("nbd")) {
@@ -243,7 +243,7 @@ impl DiskLinks {
 
 fn remove(link: &Path) {
     if let Err(e) = fs::remove_file(link) {
-        tracing::warn!("{} stays: {e}", link.display());
+        tracing::warn!(link = %link.display(), error = %e, "cannot remove the link");
     }
     // Remove empty directories, as udev does.
     link.ancestors().skip(1).take(2).all(|dir| fs::remove_dir(dir).is_ok());
@@ -252,19 +252,19 @@ fn remove(link: &Path) {
 /// Returns the links for the device name `name`, relative to /dev/disk. Other kinds of names have no links. The name can contain
 /// text that a target supplied.
 fn links_for(name: &str) -> Vec<PathBuf> {
-    let Some((kind, own)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/')) else {
+    let Some((kind, link_name)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/')) else {
         return links_of_volume(name);
     };
-    if !matches!(kind, "by-id" | "by-path") || matches!(own, "" | "." | "..") {
+    if !matches!(kind, "by-id" | "by-path") || matches!(link_name, "" | "." | "..") {
         return Vec::new();
     }
-    let kept = |c: char| c.is_alphanumeric() || "#+-.:=@_".contains(c);
-    let own: String = own.chars().map(|c| if kept(c) { c } else { '_' }).collect();
+    let is_allowed = |c: char| c.is_alphanumeric() || "#+-.:=@_".contains(c);
+    let link_name: String = link_name.chars().map(|c| if is_allowed(c) { c } else { '_' }).collect();
     // An NAA designator (type 3) is a world wide name.
-    let naa = own.strip_prefix("scsi-3").filter(|id| matches!(id.len(), 16 | 32));
+    let naa = link_name.strip_prefix("scsi-3").filter(|id| matches!(id.len(), 16 | 32));
     let wwn = naa.filter(|id| id.bytes().all(|b| b.is_ascii_hexdigit())).map(|id| format!("wwn-0x{id}"));
     let wwn = wwn.filter(|_| kind == "by-id");
-    std::iter::once(own).chain(wwn).map(|own| Path::new(kind).join(own)).collect()
+    std::iter::once(link_name).chain(wwn).map(|link_name| Path::new(kind).join(link_name)).collect()
 }
 
 /// Returns the links for `/dev/VG/LV`, relative to /dev/disk.
@@ -340,7 +340,7 @@ mod tests {
         // The next daemon finds the disk detached.
         drop(links);
         let links = rig.start();
-        assert_eq!(rig.there().len(), 4, "it may be attached still");
+        assert_eq!(rig.there().len(), 4, "links must stay while the disk may still be attached");
         links.remove_links_except(&[]);
         assert!(!rig.0.path().join("dev/disk").exists());
         assert!(links.of(device).is_empty());
@@ -390,13 +390,13 @@ mod tests {
         let rig = Rig(tempfile::tempdir().unwrap());
         let by_id = rig.0.path().join("dev/disk/by-id");
         fs::create_dir_all(&by_id).unwrap();
-        let theirs = by_id.join(&ID[16..]);
-        std::os::unix::fs::symlink("../../sdb", &theirs).unwrap();
+        let foreign_link = by_id.join(&ID[16..]);
+        std::os::unix::fs::symlink("../../sdb", &foreign_link).unwrap();
         let links = rig.start();
         let device = Path::new("/dev/loop3");
         links.set(device, [ID]);
-        assert_eq!(fs::read_link(&theirs).unwrap(), Path::new("../../sdb"));
-        assert_eq!(links.of(device).len(), 1, "the world wide name is free");
+        assert_eq!(fs::read_link(&foreign_link).unwrap(), Path::new("../../sdb"));
+        assert_eq!(links.of(device).len(), 1, "the WWN link is not taken, so it must be created");
         links.remove_links_except(&[]);
         assert_eq!(rig.there(), [format!("{} ../../sdb", &ID[16..])]);
         assert_eq!(links_for("/dev/disk/by-path/../../../etc/x"), [Path::new("by-path/.._.._.._etc_x")]);

@@ -26,11 +26,11 @@ pub fn pin() -> io::Result<()> {
 
 /// Returns one process from every other mount namespace, or `None` if another process shares this namespace.
 fn other_namespaces() -> Option<Vec<PathBuf>> {
-    let (own, me) = (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
+    let (own, own_pid) = (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
     let (mut seen, mut processes) = (BTreeSet::new(), Vec::new());
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let name = entry.file_name();
-        let is_other = name.as_encoded_bytes().iter().all(u8::is_ascii_digit) && name != me.as_os_str();
+        let is_other = name.as_encoded_bytes().iter().all(u8::is_ascii_digit) && name != own_pid.as_os_str();
         // A process that has exited has no namespace.
         let Some(namespace) = is_other.then(|| fs::read_link(entry.path().join("ns/mnt")).ok()).flatten()
         else {
@@ -51,12 +51,12 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
     let is_orphaned = |device: &Path| {
         let points = usage::places(device);
         let numbers: Vec<_> =
-            own.iter().filter(|place| points.contains(&place.at)).map(|place| place.number).collect();
-        let has_it = |process: &PathBuf| {
+            own.iter().filter(|mount| points.contains(&mount.at)).map(|mount| mount.number).collect();
+        let has_mount = |process: &PathBuf| {
             service::mounts::of_process(process)
-                .is_ok_and(|all| all.iter().any(|place| numbers.contains(&place.number)))
+                .is_ok_and(|all| all.iter().any(|mount| numbers.contains(&mount.number)))
         };
-        !numbers.is_empty() && !others.iter().any(has_it)
+        !numbers.is_empty() && !others.iter().any(has_mount)
     };
     let records = AttachmentRecord::load_all(dir).unwrap_or_default().into_iter();
     records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()

@@ -69,16 +69,16 @@ impl BlockDevice for ProbedDevice {
             scope: FailureScope::Device(self.name.clone()),
             stall_timeout: STALL_TIMEOUT,
             remedy: format!(
-                "repair the storage below it, or fail its users' requests with `plinth detach --force {}`",
+                "repair the underlying storage, or fail its users' requests with `plinth detach --force {}`",
                 shell_word(&name)
             ),
         };
-        let word = shell_word(&name);
+        let quoted = shell_word(&name);
         let report = FenceReport {
             probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() }),
             failure: format!(
-                "it is fenced and refuses writes; once its storage works, unmount it and run `plinth detach --force {word}` and \
-                 `plinth attach {word}`"
+                "it is fenced and rejects writes; once its storage works again, unmount it and run `plinth detach --force {quoted}` and \
+                 `plinth attach {quoted}`"
             ),
             is_fenced: Cell::new(false),
         };

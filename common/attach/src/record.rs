@@ -51,7 +51,7 @@ impl AttachmentRecord {
     pub fn remove(&self, dir: &Path) {
         match std::fs::remove_file(self.file(dir)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!("{} stays behind: {e}", self.file(dir).display());
+                tracing::warn!(path = %self.file(dir).display(), error = %e, "cannot remove the attachment record");
             }
             _ => {}
         }
@@ -67,7 +67,7 @@ impl AttachmentRecord {
             }
             match Self::load(&path) {
                 Ok(record) => records.push(record),
-                Err(e) => tracing::error!("{}: not a record of an attachment: {e}", path.display()),
+                Err(e) => tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record"),
             }
         }
         records.sort_by(|a, b| a.name.cmp(&b.name));
@@ -77,7 +77,7 @@ impl AttachmentRecord {
     fn load(path: &Path) -> io::Result<AttachmentRecord> {
         let record: AttachmentRecord = state::read(path)?.ok_or(io::ErrorKind::NotFound)?;
         if path.file_stem().is_none_or(|stem| stem != record.id.as_str()) {
-            return Err(io::Error::other("its id is not its name"));
+            return Err(io::Error::other("the record's ID does not match its file name"));
         }
         Ok(record)
     }

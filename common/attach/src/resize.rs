@@ -25,7 +25,7 @@ pub struct SizeWatcher {
 
 impl fmt::Debug for SizeWatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Watcher")
+        f.write_str("SizeWatcher")
     }
 }
 

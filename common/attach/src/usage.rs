@@ -29,9 +29,9 @@ impl fmt::Display for DeviceUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DeviceUsage::Mounted(at) => write!(f, "is mounted at {at}"),
-            DeviceUsage::Held(by) => write!(f, "is part of {}", by.display()),
-            DeviceUsage::Swap => f.write_str("is swap space"),
-            DeviceUsage::Open { pid, name } => write!(f, "is open by process {pid} ({name})"),
+            DeviceUsage::Held(by) => write!(f, "is held by {}", by.display()),
+            DeviceUsage::Swap => f.write_str("is in use as swap space"),
+            DeviceUsage::Open { pid, name } => write!(f, "is held open by process {pid} ({name})"),
         }
     }
 }
@@ -82,7 +82,7 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
 /// This process's mounts, or none if the mount table cannot be read.
 pub(crate) fn own_mounts() -> Vec<service::mounts::MountEntry> {
     service::mounts::all()
-        .inspect_err(|e| tracing::warn!("cannot read the mount table: {e}"))
+        .inspect_err(|e| tracing::warn!(error = %e, "cannot read the mount table"))
         .unwrap_or_default()
 }
 
@@ -112,11 +112,11 @@ impl PartitionPaths {
 }
 
 fn mounts(parts: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
-    own_mounts().into_iter().filter_map(|place| {
-        let (major, minor) = place.number;
-        let ours = parts.0.contains_key(&format!("{major}:{minor}"))
-            || parts.0.values().any(|part| *part == place.source);
-        ours.then_some(place.at)
+    own_mounts().into_iter().filter_map(|mount| {
+        let (major, minor) = mount.number;
+        let is_match = parts.0.contains_key(&format!("{major}:{minor}"))
+            || parts.0.values().any(|part| *part == mount.source);
+        is_match.then_some(mount.at)
     })
 }
 
@@ -134,8 +134,8 @@ fn held(parts: &PartitionPaths) -> Option<DeviceUsage> {
 
 fn swapped(parts: &PartitionPaths) -> Option<DeviceUsage> {
     let table = fs::read_to_string("/proc/swaps").ok()?;
-    let ours = table.lines().filter_map(|l| l.split_whitespace().next()).any(|path| parts.has(path));
-    ours.then_some(DeviceUsage::Swap)
+    let is_match = table.lines().filter_map(|l| l.split_whitespace().next()).any(|path| parts.has(path));
+    is_match.then_some(DeviceUsage::Swap)
 }
 
 fn open(parts: &PartitionPaths) -> Option<DeviceUsage> {

@@ -27,7 +27,7 @@ struct InFlightRequests {
 
 impl fmt::Debug for AbortableChannel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tether({} requests)", self.out.requests.borrow().len())
+        write!(f, "AbortableChannel({} requests)", self.out.requests.borrow().len())
     }
 }
 
@@ -50,8 +50,8 @@ impl AbortableChannel {
         if !requests.is_empty() {
             *self.out.stays.borrow_mut() = Some(Rc::clone(&self.channel));
         }
-        for (_, waits) in &mut *requests {
-            let Some(mut request) = waits.take() else { continue };
+        for (_, original) in &mut *requests {
+            let Some(mut request) = original.take() else { continue };
             if request.op == Op::Read {
                 request.bufs = Bufs::from_iter([Buf::zeroed(request.len as usize)]);
             }
@@ -65,26 +65,26 @@ impl Channel for AbortableChannel {
         if self.is_cut.get() {
             return self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
-        let mut theirs = Request::new(request.op, request.offset, request.len);
-        theirs.bufs = std::mem::take(&mut request.bufs);
+        let mut forwarded = Request::new(request.op, request.offset, request.len);
+        forwarded.bufs = std::mem::take(&mut request.bufs);
         let key = self.out.requests.borrow_mut().insert(Some(request));
-        theirs.push_frame(Rc::<InFlightRequests>::clone(&self.out), key as u64);
-        self.channel.submit(theirs);
+        forwarded.push_frame(Rc::<InFlightRequests>::clone(&self.out), key as u64);
+        self.channel.submit(forwarded);
     }
 }
 
 impl CompletionHandler for InFlightRequests {
-    fn complete(&self, token: u64, theirs: Request) {
-        let (waits, is_last) = {
+    fn complete(&self, token: u64, forwarded: Request) {
+        let (original, is_last) = {
             let mut requests = self.requests.borrow_mut();
             (requests.try_remove(token as usize).flatten(), requests.is_empty())
         };
         if is_last {
             drop(self.stays.take());
         }
-        if let Some(mut request) = waits {
-            (request.bufs, request.extents) = (theirs.bufs, theirs.extents);
-            self.completions.push(request, theirs.result);
+        if let Some(mut request) = original {
+            (request.bufs, request.extents) = (forwarded.bufs, forwarded.extents);
+            self.completions.push(request, forwarded.result);
         }
     }
 }
@@ -135,42 +135,42 @@ mod tests {
 
     #[test]
     fn abort_completes_requests_without_waiting_for_device() {
-        let (queue, stuck, told) =
+        let (queue, stuck, completed) =
             (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(Told::default()));
-        let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
+        let channel = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
         let data = || Bufs::from_iter([Buf::copy_of(&[1; 512])]);
         let submit = |token, mut request: Request| {
-            request.push_frame(Rc::<Told>::clone(&told), token);
-            tether.submit(request);
+            request.push_frame(Rc::<Told>::clone(&completed), token);
+            channel.submit(request);
         };
         submit(0, Request::write(0, data(), false));
         submit(1, Request::write(512, data(), false));
         submit(2, Request::read(0, data()));
         stuck.0.borrow_mut().remove(0).complete(Ok(()));
         queue.run();
-        assert_eq!(told.0.take(), [(0, 512, Ok(()))]);
-        tether.cut();
+        assert_eq!(completed.0.take(), [(0, 512, Ok(()))]);
+        channel.cut();
         submit(3, Request::flush());
         queue.run();
         let gone = || Err(IoErrorKind::Gone.into());
-        assert_eq!(told.0.take(), [(1, 0, gone()), (2, 512, gone()), (3, 0, gone())]);
+        assert_eq!(completed.0.take(), [(1, 0, gone()), (2, 512, gone()), (3, 0, gone())]);
         // The device finally completes the requests.
         let late = stuck.0.take();
         assert_eq!(late.len(), 2);
-        drop(tether);
-        assert_eq!(Rc::strong_count(&stuck), 2, "the device is open until then");
+        drop(channel);
+        assert_eq!(Rc::strong_count(&stuck), 2, "the device must stay open until its requests complete");
         late.into_iter().for_each(|request| request.complete(Ok(())));
         queue.run();
-        assert!(told.0.take().is_empty() && Rc::strong_count(&stuck) == 1);
+        assert!(completed.0.take().is_empty() && Rc::strong_count(&stuck) == 1);
     }
 
     #[test]
     fn pending_request_does_not_leak_device() {
         let (queue, stuck) = (CompletionQueue::default(), Rc::new(Stuck::default()));
-        let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue);
-        tether.submit(Request::flush());
+        let channel = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue);
+        channel.submit(Request::flush());
         let device = Rc::downgrade(&stuck);
-        drop((tether, stuck));
+        drop((channel, stuck));
         assert!(device.upgrade().is_none());
     }
 }

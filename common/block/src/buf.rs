@@ -122,7 +122,7 @@ impl DerefMut for DetachedBuf {
 
 impl fmt::Debug for DetachedBuf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LooseBuf({} bytes)", self.len)
+        write!(f, "DetachedBuf({} bytes)", self.len)
     }
 }
 
@@ -176,11 +176,11 @@ impl FreePages {
         if !n.is_power_of_two() {
             return;
         }
-        let shelf = n.trailing_zeros() as usize;
-        if shelf >= SIZE_CLASSES {
+        let size_class = n.trailing_zeros() as usize;
+        if size_class >= SIZE_CLASSES {
             return;
         }
-        let free = &mut self.free.borrow_mut()[shelf];
+        let free = &mut self.free.borrow_mut()[size_class];
         if (free.len() + 1) * n * PAGE_BYTES <= SIZE_CLASS_BYTES_MAX {
             free.push(pages);
         }
@@ -196,9 +196,9 @@ impl Pool {
     #[inline]
     pub fn get(&self, len: usize) -> Buf {
         let pages = len.div_ceil(PAGE_BYTES).max(1).next_power_of_two();
-        let shelf = pages.trailing_zeros() as usize;
+        let size_class = pages.trailing_zeros() as usize;
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
-        let memory = if shelf < SIZE_CLASSES { self.0.free.borrow_mut()[shelf].pop() } else { None };
+        let memory = if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
         let pages = memory.unwrap_or_else(|| self.more(pages));
         Buf { pages, start: 0, len, home: Some(Rc::clone(&self.0)) }
     }
@@ -226,8 +226,8 @@ impl Pool {
 
     /// Returns all free memory to the allocator.
     pub fn trim(&self) {
-        for shelf in self.0.free.borrow_mut().iter_mut() {
-            *shelf = Vec::new();
+        for size_class in self.0.free.borrow_mut().iter_mut() {
+            *size_class = Vec::new();
         }
     }
 
@@ -294,10 +294,10 @@ mod tests {
         let mut b = pool.get(5000);
         b.fill(7);
         b.narrow(100..300);
-        let loose = b.loosen();
+        let detached = b.loosen();
         assert_eq!(pool.used_bytes(), 0);
-        let loose = std::thread::scope(|s| s.spawn(move || loose).join()).unwrap();
-        let b = loose.settle(&pool);
+        let detached = std::thread::scope(|s| s.spawn(move || detached).join()).unwrap();
+        let b = detached.settle(&pool);
         assert_eq!((b.len(), b[0], pool.used_bytes()), (200, 7, 8192));
     }
 

@@ -178,7 +178,7 @@ impl ResizeWatchers {
 
 impl fmt::Debug for ResizeWatchers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Watchers({})", self.lock().len())
+        write!(f, "ResizeWatchers({})", self.lock().len())
     }
 }
 

@@ -34,6 +34,6 @@ impl PageLoan {
 
 impl fmt::Debug for PageLoan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Loan")
+        f.write_str("PageLoan")
     }
 }

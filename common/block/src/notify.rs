@@ -35,7 +35,7 @@ impl ChannelNotifier {
 
 impl fmt::Debug for ChannelNotifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Caller")
+        f.write_str("ChannelNotifier")
     }
 }
 
@@ -56,8 +56,8 @@ impl Default for NotifyReceiver {
 impl NotifyReceiver {
     /// Creates the receiving side. `wake` must make the thread call [`NotifyReceiver::answer`] soon.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
-        let line = NotifyState { pending: AtomicBool::new(false), wake: Box::new(wake) };
-        NotifyReceiver { caller: ChannelNotifier(Arc::new(line)), channels: Rc::default() }
+        let state = NotifyState { pending: AtomicBool::new(false), wake: Box::new(wake) };
+        NotifyReceiver { caller: ChannelNotifier(Arc::new(state)), channels: Rc::default() }
     }
 
     /// Returns the handle with which other threads notify this one.

@@ -75,14 +75,14 @@ impl PageReserve {
         PageReserve { grow, free: Mutex::new([const { Vec::new() }; SIZE_CLASSES]) }
     }
 
-    /// Takes memory of the size class `shelf`.
-    pub(crate) fn take(&'static self, shelf: usize) -> Option<Pages> {
-        let free = self.lock().get_mut(shelf)?.pop();
+    /// Takes memory of the given size class.
+    pub(crate) fn take(&'static self, size_class: usize) -> Option<Pages> {
+        let free = self.lock().get_mut(size_class)?.pop();
         let pages = free.or_else(|| {
             let more = <[Page]>::mut_from_bytes((self.grow)()?).ok()?;
-            let mut pieces = more.chunks_exact_mut(1 << shelf);
+            let mut pieces = more.chunks_exact_mut(1 << size_class);
             let first = pieces.next();
-            self.lock()[shelf].extend(pieces);
+            self.lock()[size_class].extend(pieces);
             first
         })?;
         Some(Pages::Reserved(ReservedPages { pages, home: self }))
@@ -125,12 +125,12 @@ mod tests {
         let pool = Pool::default();
         drop(pool.get(256 << 10));
         pool.use_reserve(&RESERVE);
-        assert_eq!(pool.get(4096)[0], 0, "a small one");
+        assert_eq!(pool.get(4096)[0], 0, "a small buffer must not come from the reserve");
         let of_reserve = |bufs: &[Buf]| bufs.iter().filter(|buf| buf.iter().all(|&byte| byte == 7)).count();
         let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
         assert_eq!((of_reserve(&bufs), pool.used_bytes()), (4, 6 << 18));
-        let loose: Vec<_> = bufs.into_iter().map(Buf::loosen).collect();
-        std::thread::scope(|scope| scope.spawn(move || drop(loose)).join()).unwrap();
+        let detached: Vec<_> = bufs.into_iter().map(Buf::loosen).collect();
+        std::thread::scope(|scope| scope.spawn(move || drop(detached)).join()).unwrap();
         let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
         assert_eq!(of_reserve(&bufs), 4);
     }

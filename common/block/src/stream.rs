@@ -130,7 +130,7 @@ impl TxBatch {
     pub fn cut(&mut self, n: usize) {
         let n = n.min(self.total);
         let mut left = n;
-        let mut gone = 0;
+        let mut sent_segments = 0;
         for s in &mut self.segments {
             let (start, len) = match s {
                 Segment::Header { start, len } | Segment::Buf { start, len, .. } => (Some(start), len),
@@ -142,9 +142,9 @@ impl TxBatch {
                 break;
             }
             left -= *len as usize;
-            gone += 1;
+            sent_segments += 1;
         }
-        self.segments.drain(..gone);
+        self.segments.drain(..sent_segments);
         self.total -= n;
     }
 
@@ -180,7 +180,7 @@ mod tests {
             assert_eq!(bytes.len(), batch.total);
             bytes
         };
-        assert_eq!(make().segments.len(), 4, "neighbours are one");
+        assert_eq!(make().segments.len(), 4, "adjacent header segments must be merged");
         for cut in 0..=15 {
             let mut batch = make();
             batch.cut(cut);

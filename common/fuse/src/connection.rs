@@ -75,7 +75,7 @@ impl Connection {
         match rustix::io::writev(shared.fuse.as_fd(), parts) {
             // These errors mean that the caller abandoned the request, or that the connection has ended.
             Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::PERM) => {}
-            Err(e) => tracing::error!("the kernel does not take an answer: {e}"),
+            Err(e) => tracing::error!(error = %e, "cannot send a FUSE reply to the kernel"),
         }
     }
 }
@@ -169,8 +169,8 @@ impl Reply {
     }
 
     /// Replies with directory entries.
-    pub fn folder(self, folder: &DirentBuffer) {
-        self.bytes(folder.bytes());
+    pub fn folder(self, entries: &DirentBuffer) {
+        self.bytes(entries.bytes());
     }
 
     /// Replies with the conflicting lock. A lock of type F_UNLCK means that there is none.

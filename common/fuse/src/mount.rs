@@ -23,7 +23,7 @@ pub struct DetachedMount {
 
 /// An error while mounting.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}: {source}")]
+#[error("cannot {what}: {source}")]
 pub struct MountError {
     /// The step that failed.
     pub what: &'static str,
@@ -50,7 +50,7 @@ pub fn mount_as(
     attributes: MountAttrFlags,
 ) -> Result<DetachedMount, MountError> {
     let failed = |what| move |source| MountError { what, source };
-    let fuse = open().map_err(failed("open /dev/fuse (is the fuse module there?)"))?;
+    let fuse = open().map_err(failed("open /dev/fuse (is the fuse module loaded?)"))?;
     let mounted = || -> io::Result<OwnedFd> {
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", source)?;
@@ -66,7 +66,7 @@ pub fn mount_as(
         fsconfig_create(&context)?;
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };
-    let root = mounted().map_err(failed("mount a FUSE file system (this takes root)"))?;
+    let root = mounted().map_err(failed("mount a FUSE file system (requires root)"))?;
     Ok(DetachedMount { fuse: Arc::new(fuse), root: Arc::new(root) })
 }
 
@@ -88,7 +88,7 @@ impl DetachedMount {
         if self.has_ended()? {
             Ok(())
         } else {
-            Err(io::Error::other(format!("FUSE connection {device:?} goes on")))
+            Err(io::Error::other(format!("FUSE connection {device:?} is still active after the abort")))
         }
     }
 
@@ -114,7 +114,7 @@ pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     let abort = format!("{}/abort", connection(major, minor));
     let file = rustix::fs::openat(control.as_fd(), &abort, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
-    let file = file.map_err(|e| io::Error::other(format!("FUSE connection {abort}: {e}")))?;
+    let file = file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {abort}: {e}")))?;
     rustix::io::write(file, b"1")?;
     Ok(())
 }

@@ -10,12 +10,12 @@ use zerocopy::IntoBytes;
 use crate::wire::OutHeader;
 
 fn forget(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
-    let what = [node as i64, offset, len];
-    tell(fuse, OutHeader::forget(what.as_bytes().len()), what.as_bytes())
+    let payload = [node as i64, offset, len];
+    tell(fuse, OutHeader::forget(payload.as_bytes().len()), payload.as_bytes())
 }
 
-fn tell(fuse: impl AsFd, header: OutHeader, what: &[u8]) -> Result<bool, Errno> {
-    match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(what)]) {
+fn tell(fuse: impl AsFd, header: OutHeader, payload: &[u8]) -> Result<bool, Errno> {
+    match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(payload)]) {
         Ok(_) => Ok(true),
         Err(Errno::NOENT) => Ok(false),
         Err(e) => Err(e),
@@ -52,7 +52,7 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
 
 /// Invalidates a directory entry and all unused entries below it. This waits for the directory's lock, and therefore for
 /// requests, as [`forget_pages`] does.
-pub fn inval_entry(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
-    let what = [folder.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
-    tell(fuse, OutHeader::inval_entry(what.len()), &what)
+pub fn inval_entry(fuse: impl AsFd, parent: u64, name: &[u8]) -> Result<bool, Errno> {
+    let payload = [parent.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
+    tell(fuse, OutHeader::inval_entry(payload.len()), &payload)
 }

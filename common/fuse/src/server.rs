@@ -135,9 +135,9 @@ impl FuseServer {
         self.count = self.count.wrapping_add(1) & CONNECTION_NUMBER_MAX;
         if resend {
             // This fails if the kernel has nothing to resend or cannot resend. Other requests still arrive.
-            let asked = rustix::io::write(&*fuse, OutHeader::resend().as_bytes());
-            if let Err(e) = asked {
-                tracing::warn!("the kernel does not send requests again: {e}");
+            let result = rustix::io::write(&*fuse, OutHeader::resend().as_bytes());
+            if let Err(e) = result {
+                tracing::warn!(error = %e, "cannot make the kernel resend unanswered FUSE requests");
             }
         }
         let handle = Handle::new(ring, fuse);
@@ -165,7 +165,7 @@ impl FuseServer {
                 Err(Errno::INTR | Errno::NOENT) => continue,
                 Err(Errno::NODEV) => return ReadOutcome::Ended,
                 Err(e) => {
-                    tracing::error!("/dev/fuse cannot be read: {e}");
+                    tracing::error!(error = %e, "cannot read /dev/fuse");
                     return ReadOutcome::Ended;
                 }
             };
@@ -200,12 +200,12 @@ fn call(served: &ServedFileSystem, request: &Request<'_>) {
         Operation::Init(offer) => {
             let reply = served.connection.begin(request.unique);
             match offer.answer(IN_FLIGHT_MAX as u16, file_system.features()) {
-                Some(answer) => {
-                    reply.bytes(answer.as_bytes());
+                Some(init_out) => {
+                    reply.bytes(init_out.as_bytes());
                     file_system.begun(&offer);
                 }
                 None => {
-                    tracing::error!("this kernel's FUSE is too old: {offer:?}");
+                    tracing::error!(?offer, "this kernel's FUSE is too old");
                     reply.error(libc::EPROTO);
                 }
             }

@@ -85,15 +85,15 @@ impl RtnetlinkSocket {
     pub fn route(&self, ip: IpAddr) -> io::Result<Route> {
         let mut header = [0; HEADER_BYTES];
         header[1] = bits(ip);
-        let answers = self.0.ask(libc::RTM_GETROUTE, 0, &question(header, RTA_DST, ip))?;
+        let replies = self.0.ask(libc::RTM_GETROUTE, 0, &question(header, RTA_DST, ip))?;
         let none = || io::Error::from_raw_os_error(libc::ENETUNREACH);
-        let answer = answers.first().ok_or_else(none)?;
-        let is_local = match answer.body.get(7) {
+        let reply = replies.first().ok_or_else(none)?;
+        let is_local = match reply.body.get(7) {
             Some(&libc::RTN_LOCAL) => true,
             Some(&libc::RTN_UNICAST) => false,
             _ => return Err(none()),
         };
-        let fields = answer.attributes(HEADER_BYTES);
+        let fields = reply.attributes(HEADER_BYTES);
         let link = self.link(fields.u32(RTA_OIF).ok_or_else(none)?)?;
         let mtu = fields.nested(RTA_METRICS).and_then(|metrics| metrics.u32(RTAX_MTU));
         Ok(Route {
@@ -114,7 +114,7 @@ impl RtnetlinkSocket {
     pub fn neighbour(&self, link: u32, ip: IpAddr) -> io::Result<Option<Neighbour>> {
         match self.0.ask(libc::RTM_GETNEIGH, 0, &neighbour_request(link, ip, 0)) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-            answers => Ok(answers?.iter().find_map(Neighbour::of)),
+            replies => Ok(replies?.iter().find_map(Neighbour::of)),
         }
     }
 

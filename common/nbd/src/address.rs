@@ -10,7 +10,7 @@ const PORT: u16 = 10809;
 const EXPORT_BYTES_MAX: usize = 4096;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
-const SYNTAX_HINT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
+const SYNTAX_HINT: &str = "expected nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
 /// Why a URI is not the address of an export.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,31 +19,31 @@ pub enum AddressError {
     #[error("{SYNTAX_HINT}")]
     Syntax,
     /// This `x-timeout` parameter is out of range.
-    #[error("{0}: 1 to {TIMEOUT_S_MAX} seconds are right")]
+    #[error("invalid timeout `{0}`: expected 1 to {TIMEOUT_S_MAX} seconds")]
     Timeout(String),
     /// This parameter is unknown.
-    #[error("{0}: the parameters are socket=PATH and x-timeout=SECONDS")]
+    #[error("unknown parameter `{0}`: expected socket=PATH or x-timeout=SECONDS")]
     UnknownParameter(String),
     /// An `nbd+unix` URI has a host, or lacks an absolute socket path.
-    #[error("nbd+unix:///EXPORT?socket=PATH with a whole path is right")]
+    #[error("expected nbd+unix:///EXPORT?socket=PATH with an absolute path")]
     SocketPath,
     /// TLS is not supported.
-    #[error("NBD over TLS does not exist here; {SYNTAX_HINT}")]
+    #[error("NBD over TLS is not supported; {SYNTAX_HINT}")]
     Tls,
     /// The export's name is too long.
-    #[error("an export's name has {EXPORT_BYTES_MAX} bytes at most")]
+    #[error("the export name is longer than {EXPORT_BYTES_MAX} bytes")]
     ExportTooLong,
     /// An IPv6 address lacks its closing bracket.
-    #[error("an IPv6 address stands between [ and ]")]
+    #[error("an IPv6 address must be enclosed in [ and ]")]
     UnclosedBracket,
     /// This host name is invalid.
-    #[error("`{0}` is no host; {SYNTAX_HINT}")]
+    #[error("invalid host `{0}`; {SYNTAX_HINT}")]
     Host(String),
     /// This port is invalid.
-    #[error("`{0}` is no port; :1 to :65535 is right")]
+    #[error("invalid port `{0}`: expected :1 to :65535")]
     Port(String),
     /// The percent-encoding of this text is invalid.
-    #[error("{0}: two hexadecimal digits follow each %, and make UTF-8 without a zero")]
+    #[error("invalid percent-encoding in `{0}`: each % needs two hexadecimal digits, and the result must be UTF-8 without NUL")]
     Encoding(String),
 }
 
@@ -85,15 +85,15 @@ impl FromStr for ExportAddress {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
         let (mut socket, mut timeout) = (None, DEFAULT_TIMEOUT);
-        for word in query.split('&').filter(|word| !word.is_empty()) {
-            match word.split_once('=') {
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            match parameter.split_once('=') {
                 Some(("socket", path)) => socket = Some(decoded(path)?),
                 Some(("x-timeout", seconds)) => {
                     let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
-                    let wrong = || AddressError::Timeout(word.into());
-                    timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
+                    let invalid = || AddressError::Timeout(parameter.into());
+                    timeout = Duration::from_secs(seconds.ok_or_else(invalid)?);
                 }
-                _ => return Err(AddressError::UnknownParameter(word.into())),
+                _ => return Err(AddressError::UnknownParameter(parameter.into())),
             }
         }
         let server = match (scheme, socket) {
@@ -131,14 +131,14 @@ fn tcp(authority: &str) -> Result<ServerAddress, AddressError> {
 
 /// Decodes percent-encoding (RFC 3986 2.1).
 fn decoded(text: &str) -> Result<String, AddressError> {
-    let wrong = || AddressError::Encoding(text.into());
+    let invalid = || AddressError::Encoding(text.into());
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());
     while let Some(byte) = rest.next() {
         let mut digit = || char::from(rest.next()?).to_digit(16);
         bytes.push(match byte {
-            b'%' => digit().zip(digit()).map(|(high, low)| (high * 16 + low) as u8).ok_or_else(wrong)?,
+            b'%' => digit().zip(digit()).map(|(high, low)| (high * 16 + low) as u8).ok_or_else(invalid)?,
             plain => plain,
         });
     }
-    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(wrong)
+    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(invalid)
 }

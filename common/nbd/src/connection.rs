@@ -32,7 +32,7 @@ enum ConnectionError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("the server ended the connection")]
+    #[error("the server closed the connection")]
     Closed,
 }
 
@@ -89,11 +89,11 @@ impl ConnectionDriver {
         (context, lane): (&ReactorContext, u8),
         (shared, served): (Arc<ConnectionShared>, &ServedDevice),
         (socket, export): (OwnedFd, Export),
-        life: Box<dyn Send>,
+        lifetime_guard: Box<dyn Send>,
     ) -> ConnectionDriver {
         let (ring, inbox) = (Rc::clone(context.ring()), Rc::<DeviceInbox>::default());
         ring.set_busy_polling(false);
-        let mut link = ConnectionDriver {
+        let mut driver = ConnectionDriver {
             me: context.handler_ref(lane),
             lane,
             port: LocalChannel::open(served, 0, &inbox, &ring),
@@ -110,10 +110,10 @@ impl ConnectionDriver {
             has_sent_disconnect: false,
             overtaken: None,
             is_slow: false,
-            _lifetime_guard: life,
+            _lifetime_guard: lifetime_guard,
         };
-        link.take(socket);
-        link
+        driver.take(socket);
+        driver
     }
 
     fn token(&self) -> u64 {
@@ -147,12 +147,12 @@ impl ConnectionDriver {
     }
 
     fn schedule_reconnect(&mut self, now: Mono, error: &ConnectionError) {
-        let why = error.to_string();
+        let reason = error.to_string();
         self.next_connect_at = now + RECONNECT_DELAY;
-        if self.shared.condition().trouble.as_ref() != Some(&why) {
-            tracing::warn!("{}: {why}; connecting again", self.shared.name);
+        if self.shared.condition().trouble.as_ref() != Some(&reason) {
+            tracing::warn!(device = %self.shared.name, error = %reason, "no connection to the NBD server; reconnecting");
         }
-        self.shared.condition().trouble = Some(why);
+        self.shared.condition().trouble = Some(reason);
     }
 
     fn call(&mut self, now: Mono) {
@@ -161,7 +161,7 @@ impl ConnectionDriver {
         let body = move || {
             let called = handshake::connect(&shared.address);
             // The message is not delivered if the device has been closed in the meantime.
-            let _ = me.tell(|link| link.called(called));
+            let _ = me.tell(|driver| driver.called(called));
         };
         if let Err(e) = task::detach("nbd-call", body) {
             self.schedule_reconnect(now, &e.into());
@@ -179,7 +179,7 @@ impl ConnectionDriver {
                 self.take(socket);
                 let mut condition = self.shared.condition();
                 (condition.trouble, condition.has_given_up) = (None, false);
-                tracing::info!("{}: connected again", self.shared.name);
+                tracing::info!(device = %self.shared.name, "reconnected to the NBD server");
             }
             Err(error) => self.schedule_reconnect(now, &error),
         }
@@ -189,20 +189,16 @@ impl ConnectionDriver {
     /// Publishes any data loss. This must happen before requests complete.
     fn publish(&mut self) {
         let name = &self.shared.name;
-        if let Some(why) = self.client.take_write_loss() {
-            tracing::error!(
-                "{name}: the server has not flushed what it took: {why}. What was written since the last flush may be lost; \
-                 flushes fail until it is written again, or the loss is accepted"
-            );
+        if let Some(reason) = self.client.take_write_loss() {
+            tracing::error!(device = %name, error = %reason, "the NBD server has not flushed acknowledged writes; writes since the last flush may be lost, and flushes fail until \
+                 the data is rewritten or the loss is accepted");
             // `WriteLossTracker` learns of a loss through a failed flush.
-            let _ = self.shared.losses.flush(|| Err(why), || Some(why));
+            let _ = self.shared.losses.flush(|| Err(reason), || Some(reason));
         }
         let overtaken = self.client.overtaken();
         if overtaken != self.overtaken {
             if let (None, Some(at)) = (self.overtaken, overtaken) {
-                tracing::error!(
-                    "{name}: the server made a write of a broken connection after a newer one, at byte {at}"
-                );
+                tracing::error!(device = %name, offset = at, "the NBD server applied a stale write from a broken connection over a newer write");
             }
             self.overtaken = overtaken;
             self.shared.condition().overtaken = overtaken;

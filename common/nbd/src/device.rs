@@ -26,28 +26,28 @@ pub struct Device {
 }
 
 impl Device {
-    /// Connects synchronously. `losses` tracks the export's lost writes, including those from earlier opens. `life` is dropped
+    /// Connects synchronously. `losses` tracks the export's lost writes, including those from earlier opens. `lifetime_guard` is dropped
     /// once the export is closed.
     pub fn connect(
         name: &str,
         address: ExportAddress,
         losses: Arc<WriteLossTracker>,
-        life: Box<dyn Send>,
+        lifetime_guard: Box<dyn Send>,
     ) -> io::Result<Device> {
         let (socket, export) = handshake::connect(&address)?;
-        let home = ReactorThread::start("nbd")?;
-        let served = ServedDevice::new(name, &home, export.geometry(), export.features());
+        let reactor = ReactorThread::start("nbd")?;
+        let served = ServedDevice::new(name, &reactor, export.geometry(), export.features());
         let shared = Arc::new(ConnectionShared {
             name: name.to_owned(),
             address,
             losses,
             condition: Mutex::default(),
         });
-        let (its_shared, its_served) = (Arc::clone(&shared), Arc::clone(&served));
-        let link = home.install(REACTOR_START_TIMEOUT, move |context, lane| {
-            Ok(ConnectionDriver::new((context, lane), (its_shared, &its_served), (socket, export), life))
+        let (driver_shared, driver_served) = (Arc::clone(&shared), Arc::clone(&served));
+        let link = reactor.install(REACTOR_START_TIMEOUT, move |context, lane| {
+            Ok(ConnectionDriver::new((context, lane), (driver_shared, &driver_served), (socket, export), lifetime_guard))
         });
-        Ok(Device { served, shared, link: link.inspect_err(|_| home.stop())? })
+        Ok(Device { served, shared, link: link.inspect_err(|_| reactor.stop())? })
     }
 
     /// Explains why requests are waiting or failing, if they are.
@@ -55,22 +55,22 @@ impl Device {
         let seconds = self.shared.address.timeout.as_secs();
         let condition = self.shared.condition();
         match (&condition.trouble, condition.overtaken) {
-            (Some(why), _) if condition.has_given_up => Some(format!("{why}; requests fail until it is back")),
-            (Some(why), _) => Some(format!("{why}; requests wait, for {seconds} s at most")),
-            (None, _) if condition.is_slow => Some(format!("the server does not answer; requests wait, for {seconds} s at most")),
+            (Some(reason), _) if condition.has_given_up => Some(format!("{reason}; requests fail until it is back")),
+            (Some(reason), _) => Some(format!("{reason}; requests wait for up to {seconds} s")),
+            (None, _) if condition.is_slow => Some(format!("the server is not responding; requests wait for up to {seconds} s")),
             (None, Some(at)) => Some(format!(
-                "the server made a write of a broken connection after a newer one, at byte {at}; \
-                 flushes fail until that is written again"
+                "the server applied a stale write from a broken connection over a newer write, at byte {at}; flushes fail until that \
+                 data is rewritten"
             )),
-            (None, None) => self.shared.losses.pending().map(|why| {
-                format!("writes may be lost ({why}); flushes fail until they are made again, or the loss is accepted")
+            (None, None) => self.shared.losses.pending().map(|reason| {
+                format!("writes may have been lost ({reason}); flushes fail until the data is rewritten or the loss is accepted")
             }),
         }
     }
 
     /// Flushes and disconnects asynchronously. Later requests fail.
     pub fn close(&self) {
-        // If the message cannot be delivered, the link has already ended.
+        // If the message cannot be delivered, the driver has already stopped.
         let _ = self.link.tell(ConnectionDriver::close);
     }
 }
@@ -91,12 +91,12 @@ impl BlockDevice for Device {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        // The link reports losses itself. A flush that failed for lack of a server has lost nothing.
-        let no_news = Box::new(|| None);
+        // The driver reports losses itself. A flush that failed for lack of a server has lost nothing.
+        let no_writeback_error = Box::new(|| None);
         Ok(self.shared.losses.guard(
             self.served.open(context)?,
             self.features().volatile_cache,
-            Some(no_news),
+            Some(no_writeback_error),
         ))
     }
 
@@ -107,7 +107,7 @@ impl BlockDevice for Device {
 
     fn accept_loss(&self) {
         self.shared.losses.accept();
-        // If the link has ended, it has no state to clear.
+        // If the driver has stopped, it has no state to clear.
         let _ = self.link.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
     }
 

@@ -11,19 +11,19 @@ pub enum ClientError {
     #[error(transparent)]
     Malformed(#[from] MalformedMessage),
     /// A reply matches no command in flight.
-    #[error("the server answered what was not asked")]
+    #[error("the server sent a reply that matches no request")]
     UnexpectedReply,
     /// Data arrives for a read that is no longer in flight.
-    #[error("the server sent data that nobody waits for")]
+    #[error("the server sent data for a read that is no longer in flight")]
     UnexpectedData,
     /// The server replied with `ESHUTDOWN`.
     #[error("the server is shutting down")]
     ShuttingDown,
     /// A command has had no reply for this long.
-    #[error("the server has not answered for {0:?}")]
+    #[error("the server has not replied for {0:?}")]
     TimedOut(Duration),
     /// The export has a different size than on the previous connection.
-    #[error("the export has {new} bytes now, and had {old}")]
+    #[error("the export's size changed from {old} to {new} bytes")]
     SizeChanged {
         /// The previous size in bytes.
         old: u64,
@@ -31,7 +31,7 @@ pub enum ClientError {
         new: u64,
     },
     /// The export's flags are incompatible with those on the previous connection.
-    #[error("the export has the flags {new:#x} now, and had {old:#x}")]
+    #[error("the export's flags changed from {old:#x} to {new:#x}")]
     FlagsChanged {
         /// The previous transmission flags.
         old: u16,
@@ -39,6 +39,6 @@ pub enum ClientError {
         new: u16,
     },
     /// The export's block sizes are stricter than on the previous connection.
-    #[error("the export has other block sizes now")]
+    #[error("the export's block sizes changed")]
     BlockSizesChanged,
 }

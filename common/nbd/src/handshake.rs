@@ -106,19 +106,20 @@ impl Export {
     }
 
     /// Applies the server's block sizes (proto.md, "Size constraints").
-    fn constrained(self, [least, preferred, most]: [u32; 3]) -> io::Result<Export> {
-        let block = least.max(512);
-        if !least.is_power_of_two() || least > 4096 || !preferred.is_power_of_two() || most < block {
+    fn constrained(self, [minimum, preferred, maximum]: [u32; 3]) -> io::Result<Export> {
+        let block = minimum.max(512);
+        if !minimum.is_power_of_two() || minimum > 4096 || !preferred.is_power_of_two() || maximum < block {
             return Err(wrong(format!(
-                "the server has blocks of {least} to {most} bytes, and prefers {preferred}; the least may be 4096 at most"
+                "unsupported block sizes: the server reports a minimum of {minimum}, a maximum of {maximum} and a preferred size of \
+                 {preferred} bytes; the minimum must not exceed 4096"
             )));
         }
-        Ok(Export { block, preferred, payload: most.min(PAYLOAD_BYTES_MAX) / block * block, ..self })
+        Ok(Export { block, preferred, payload: maximum.min(PAYLOAD_BYTES_MAX) / block * block, ..self })
     }
 }
 
-fn wrong(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+fn wrong(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
 fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
@@ -135,7 +136,7 @@ fn ask(stream: &mut impl Write, option: u32, data: &[u8]) -> io::Result<()> {
 fn size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
     let (bytes, flags) = (u64::from_be_bytes(take(stream)?), u16::from_be_bytes(take(stream)?));
     if i64::try_from(bytes).is_err() {
-        return Err(wrong(format!("the server says that the export has {bytes} bytes")));
+        return Err(wrong(format!("the server reports an invalid export size of {bytes} bytes")));
     }
     Ok(Export::new(bytes, flags))
 }
@@ -143,12 +144,12 @@ fn size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
 /// Negotiates until the transmission phase of the export called `name` begins.
 pub fn handshake(stream: &mut (impl Read + Write), name: &str) -> io::Result<Export> {
     if take(stream)? != *b"NBDMAGIC" {
-        return Err(wrong("what answers there is no NBD server"));
+        return Err(wrong("the peer is not an NBD server"));
     }
     let is_newstyle = take(stream)? == *b"IHAVEOPT";
     let offered = u16::from_be_bytes(take(stream)?);
     if !is_newstyle || offered & FIXED_NEWSTYLE == 0 {
-        return Err(wrong("the server does not speak the fixed newstyle negotiation"));
+        return Err(wrong("the server does not support fixed newstyle negotiation"));
     }
     stream.write_all(&u32::from(offered & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
     if let Some(export) = go(stream, name)? {
@@ -175,14 +176,14 @@ fn go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>
         let magic = u64::from_be_bytes(take(stream)?);
         let [option, kind, len] = numbers(stream)?;
         if magic != REPLY_MAGIC || option != OPT_GO || len > REPLY_BYTES_MAX {
-            return Err(wrong("the server sent what is no reply to NBD_OPT_GO"));
+            return Err(wrong("the server sent an invalid reply to NBD_OPT_GO"));
         }
         let mut data = vec![0; len as usize];
         stream.read_exact(&mut data)?;
         match (kind, data.split_first_chunk().map(|(info, rest)| (u16::from_be_bytes(*info), rest))) {
             (REP_ACK, _) => {
                 let export: Export =
-                    export.ok_or_else(|| wrong("the server did not say the export's size"))?;
+                    export.ok_or_else(|| wrong("the server did not report the export's size"))?;
                 return sizes.map_or(Ok(export), |sizes| export.constrained(sizes)).map(Some);
             }
             (REP_INFO, Some((INFO_EXPORT, mut rest))) => export = Some(size_and_flags(&mut rest)?),
@@ -192,7 +193,7 @@ fn go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>
             (error, _) => return Err(refusal(error, name, &data)),
         }
     }
-    Err(wrong("the server's replies to NBD_OPT_GO have no end"))
+    Err(wrong("the server sent too many replies to NBD_OPT_GO"))
 }
 
 fn numbers(stream: &mut impl Read) -> io::Result<[u32; 3]> {
@@ -200,40 +201,40 @@ fn numbers(stream: &mut impl Read) -> io::Result<[u32; 3]> {
 }
 
 fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
-    let why = match kind ^ REP_ERROR {
-        2 => "the server does not allow this export".to_owned(),
-        5 => "the server wants TLS, which does not exist here".to_owned(),
+    let reason = match kind ^ REP_ERROR {
+        2 => "the server denies access to this export".to_owned(),
+        5 => "the server requires TLS, which is not supported".to_owned(),
         6 => format!("the server has no export `{name}`"),
         7 => "the server is shutting down".to_owned(),
-        _ => format!("the server refuses the export ({kind:#x})"),
+        _ => format!("the server rejected the export (error {kind:#x})"),
     };
-    let said: String =
+    let server_message: String =
         String::from_utf8_lossy(message).chars().filter(|c| !c.is_control()).take(200).collect();
-    wrong(if said.is_empty() { why } else { format!("{why} (it says: {said})") })
+    wrong(if server_message.is_empty() { reason } else { format!("{reason} (server message: {server_message})") })
 }
 
 /// A socket with an absolute deadline, which a slow trickle of bytes does not extend.
 struct DeadlineSocket(OwnedFd, Instant);
 
 impl DeadlineSocket {
-    fn within(&self, way: Timeout, call: impl FnOnce() -> rustix::io::Result<usize>) -> io::Result<usize> {
-        let left = self.1.saturating_duration_since(Instant::now());
-        let silent = || {
-            let why = "the server does not answer; it may take one client at a time, and have one";
-            io::Error::new(io::ErrorKind::TimedOut, why)
+    fn within(&self, direction: Timeout, call: impl FnOnce() -> rustix::io::Result<usize>) -> io::Result<usize> {
+        let remaining = self.1.saturating_duration_since(Instant::now());
+        let timed_out = || {
+            let reason = "the server is not responding; it may accept only one client at a time and already have one";
+            io::Error::new(io::ErrorKind::TimedOut, reason)
         };
-        if left.is_zero() {
-            return Err(silent());
+        if remaining.is_zero() {
+            return Err(timed_out());
         }
-        sockopt::set_socket_timeout(&self.0, way, Some(left))?;
-        call().map_err(|e| if e == rustix::io::Errno::AGAIN { silent() } else { e.into() })
+        sockopt::set_socket_timeout(&self.0, direction, Some(remaining))?;
+        call().map_err(|e| if e == rustix::io::Errno::AGAIN { timed_out() } else { e.into() })
     }
 }
 
 impl Read for DeadlineSocket {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self.within(Timeout::Recv, || rustix::io::read(&self.0, bytes))? {
-            0 => Err(wrong("the server ended the connection during the handshake")),
+            0 => Err(wrong("the server closed the connection during the handshake")),
             n => Ok(n),
         }
     }
@@ -254,7 +255,7 @@ pub(crate) fn connect(address: &ExportAddress) -> io::Result<(OwnedFd, Export)> 
     let socket: OwnedFd = match &address.server {
         ServerAddress::Unix(path) => UnixStream::connect(path)?.into(),
         ServerAddress::Tcp(host, port) => {
-            let none = Err(io::Error::other("the host has no address"));
+            let none = Err(io::Error::other("the host name resolves to no address"));
             let call = |before: io::Result<_>, at| {
                 before.or_else(|_| TcpStream::connect_timeout(&at, HANDSHAKE_TIMEOUT))
             };
@@ -267,8 +268,8 @@ pub(crate) fn connect(address: &ExportAddress) -> io::Result<(OwnedFd, Export)> 
     };
     let mut timed = DeadlineSocket(socket, Instant::now() + HANDSHAKE_TIMEOUT);
     let export = handshake(&mut timed, &address.export)?;
-    for way in [Timeout::Recv, Timeout::Send] {
-        sockopt::set_socket_timeout(&timed.0, way, None)?;
+    for direction in [Timeout::Recv, Timeout::Send] {
+        sockopt::set_socket_timeout(&timed.0, direction, None)?;
     }
     Ok((timed.0, export))
 }

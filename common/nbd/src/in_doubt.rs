@@ -41,9 +41,9 @@ impl InDoubtWrites {
 
     /// Stops monitoring a range, because its content is undefined while a change is in flight.
     pub fn begins(&mut self, start: u64, end: u64) {
-        for doubt in &mut self.all {
-            while let Some((&at, _)) = doubt.newer.range(start..end).next() {
-                doubt.newer.remove(&at);
+        for write in &mut self.all {
+            while let Some((&at, _)) = write.newer.range(start..end).next() {
+                write.newer.remove(&at);
             }
         }
     }
@@ -67,7 +67,7 @@ impl InDoubtWrites {
     /// Whether data read from this range must be checked.
     pub fn watches(&self, start: u64, end: u64) -> bool {
         self.overtaken.range(start..end).next().is_some()
-            || self.all.iter().any(|doubt| doubt.newer.range(start..end).next().is_some())
+            || self.all.iter().any(|write| write.newer.range(start..end).next().is_some())
     }
 
     /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
@@ -83,9 +83,9 @@ impl InDoubtWrites {
 
     /// Returns the first monitored range at or after `from`, at most `bytes` long.
     pub fn next_monitored_range(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
-        let firsts = self.all.iter().filter_map(|doubt| doubt.newer.range(from..).next());
+        let firsts = self.all.iter().filter_map(|write| write.newer.range(from..).next());
         let start = *firsts.min()?.0;
-        let lasts = self.all.iter().filter_map(|doubt| doubt.newer.range(start..start + bytes).next_back());
+        let lasts = self.all.iter().filter_map(|write| write.newer.range(start..start + bytes).next_back());
         Some((start, lasts.max()?.0 + SECTOR))
     }
 
@@ -105,6 +105,6 @@ impl InDoubtWrites {
     /// Accepts the current content of the overtaken sectors.
     pub fn accept(&mut self) {
         let overtaken = std::mem::take(&mut self.overtaken);
-        self.all.iter_mut().for_each(|doubt| doubt.newer.retain(|at, _| !overtaken.contains(at)));
+        self.all.iter_mut().for_each(|write| write.newer.retain(|at, _| !overtaken.contains(at)));
     }
 }

@@ -68,7 +68,7 @@ pub struct RequestHeader {
 
 /// The error for an invalid request or reply, after which the connection is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the other end sent what is not NBD")]
+#[error("the peer sent a malformed NBD message")]
 pub struct MalformedMessage;
 
 /// Parses a request header.
@@ -94,8 +94,8 @@ pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<RequestHeader, MalformedMess
 }
 
 /// Encodes a request header.
-pub fn request(asked: RequestHeader) -> [u8; REQUEST_BYTES] {
-    let (kind, flags) = match asked.kind {
+pub fn request(header: RequestHeader) -> [u8; REQUEST_BYTES] {
+    let (kind, flags) = match header.kind {
         NbdCommand::Read => (0, 0),
         NbdCommand::Write { fua } => (1, if fua { FLAG_FUA } else { 0 }),
         NbdCommand::Disconnect => (2, 0),
@@ -108,9 +108,9 @@ pub fn request(asked: RequestHeader) -> [u8; REQUEST_BYTES] {
         magic: REQUEST_MAGIC.into(),
         flags: flags.into(),
         kind: kind.into(),
-        cookie: asked.cookie.into(),
-        offset: asked.offset.into(),
-        len: asked.len.into(),
+        cookie: header.cookie.into(),
+        offset: header.offset.into(),
+        len: header.len.into(),
     })
 }
 

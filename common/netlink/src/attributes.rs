@@ -21,7 +21,7 @@ impl Attributes {
     #[must_use]
     pub fn bytes(mut self, kind: u16, payload: &[u8]) -> Attributes {
         let len = HEADER_BYTES + payload.len();
-        debug_assert!(len <= usize::from(u16::MAX), "attribute {kind} of {len} bytes");
+        debug_assert!(len <= usize::from(u16::MAX), "attribute {kind} is too long: {len} bytes");
         self.0.extend((len as u16).to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(payload);

@@ -24,10 +24,10 @@ impl Family {
     /// Looks up the family called `name`, to be used with protocol `version`. Fails with `NotFound` if the driver is not loaded.
     pub fn open(name: &str, version: u8) -> io::Result<Family> {
         let controller = Family { socket: Socket::open(Protocol::Generic)?, id: CONTROLLER, version: 1 };
-        let answers = controller.ask(GET_FAMILY, &Attributes::new().text(FAMILY_NAME, name))?;
-        let id = answers.iter().find_map(|answer| Family::fields(answer).u16(FAMILY_ID));
+        let replies = controller.ask(GET_FAMILY, &Attributes::new().text(FAMILY_NAME, name))?;
+        let id = replies.iter().find_map(|reply| Family::fields(reply).u16(FAMILY_ID));
         let id = id.ok_or_else(|| {
-            io::Error::other(format!("the kernel did not say the number of its {name} family"))
+            io::Error::other(format!("the kernel's reply lacks the ID of the generic netlink family {name}"))
         })?;
         Ok(Family { id, version, ..controller })
     }
@@ -47,8 +47,8 @@ impl Family {
     }
 
     /// Returns the attributes of a reply.
-    pub fn fields(answer: &Message) -> ReceivedAttributes<'_> {
-        answer.attributes(HEADER_BYTES)
+    pub fn fields(reply: &Message) -> ReceivedAttributes<'_> {
+        reply.attributes(HEADER_BYTES)
     }
 }
 

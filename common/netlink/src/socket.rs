@@ -81,18 +81,18 @@ impl Socket {
     pub fn ask(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Message>> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         let flags = flags | flag::REQUEST | flag::ACK;
-        let question = Message { kind, flags, sequence, body: body.to_vec() };
-        send(&self.fd, &question.to_bytes(), SendFlags::empty())?;
-        let mut answers = Vec::new();
+        let request = Message { kind, flags, sequence, body: body.to_vec() };
+        send(&self.fd, &request.to_bytes(), SendFlags::empty())?;
+        let mut replies = Vec::new();
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let receive = || recv(&self.fd, &mut buffer[..], RecvFlags::TRUNC);
-            let (n, whole) = retry_on_intr(receive)?;
+            let (n, full_len) = retry_on_intr(receive)?;
             if n == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            if whole > n {
-                return Err(io::Error::other(format!("the kernel answered {whole} bytes at once")));
+            if full_len > n {
+                return Err(io::Error::other(format!("the kernel's netlink reply of {full_len} bytes exceeds the receive buffer")));
             }
             let mut rest = &buffer[..n];
             while let Some(message) = Message::take(&mut rest) {
@@ -104,12 +104,12 @@ impl Socket {
                     (NLMSG_ERROR | NLMSG_DONE, Some(code)) => {
                         return match i32::from_ne_bytes(*code) {
                             // The end of a dump may carry a positive value.
-                            0.. => Ok(answers),
+                            0.. => Ok(replies),
                             code => Err(io::Error::from_raw_os_error(code.wrapping_neg())),
                         };
                     }
-                    (NLMSG_DONE, None) => return Ok(answers),
-                    _ => answers.push(message),
+                    (NLMSG_DONE, None) => return Ok(replies),
+                    _ => replies.push(message),
                 }
             }
         }
@@ -123,7 +123,7 @@ impl Socket {
                 return Ok(all);
             }
         }
-        Err(io::Error::other("what the kernel was to show changed all the time"))
+        Err(io::Error::other("the netlink dump was repeatedly interrupted by concurrent changes"))
     }
 }
 

@@ -10,20 +10,20 @@ const TIMEOUT_S_MAX: u64 = 86_400;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// The part before the options is invalid.
-    #[error("[POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT] is right")]
+    #[error("expected [POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT]")]
     Syntax,
     /// This configuration file's path is not absolute.
-    #[error("conf={0}: a whole path is right")]
+    #[error("invalid option conf={0}: expected an absolute path")]
     RelativeConf(String),
     /// This option has no value.
-    #[error("{0}=NAME is right")]
+    #[error("missing value: expected {0}=NAME")]
     MissingValue(String),
     /// This `timeout` option is out of range.
-    #[error("{0}: 1 to {TIMEOUT_S_MAX} seconds are right")]
+    #[error("invalid option {0}: expected 1 to {TIMEOUT_S_MAX} seconds")]
     Timeout(String),
     /// This option is unknown.
     #[error(
-        "`{0}` is no option; there are conf, id, cluster and timeout, and all else belongs into Ceph's files"
+        "unknown option `{0}`: expected conf, id, cluster or timeout; other settings belong in Ceph's configuration files"
     )]
     UnknownOption(String),
 }
@@ -53,12 +53,12 @@ impl FromStr for ImageAddress {
     type Err = AddressError;
 
     fn from_str(name: &str) -> Result<ImageAddress, AddressError> {
-        let mut words = name
+        let mut fields = name
             .strip_prefix("rbd:")
             .filter(|rest| !rest.contains('\0'))
             .ok_or(AddressError::Syntax)?
             .split(':');
-        let path = words.next().unwrap_or_default();
+        let path = fields.next().unwrap_or_default();
         let (path, snapshot) = path.split_once('@').map_or((path, None), |(path, snap)| (path, Some(snap)));
         let parts: Vec<&str> = path.split('/').collect();
         let (pool, namespace, image) = match parts[..] {
@@ -78,8 +78,8 @@ impl FromStr for ImageAddress {
             cluster: "ceph".into(),
             timeout: DEFAULT_TIMEOUT,
         };
-        for word in words {
-            match word.split_once('=').unwrap_or((word, "")) {
+        for option in fields {
+            match option.split_once('=').unwrap_or((option, "")) {
                 ("conf", path) if path.starts_with('/') => address.conf = Some(path.into()),
                 ("conf", path) => return Err(AddressError::RelativeConf(path.into())),
                 (key @ ("id" | "cluster"), "") => return Err(AddressError::MissingValue(key.into())),
@@ -87,8 +87,8 @@ impl FromStr for ImageAddress {
                 ("cluster", cluster) => address.cluster = cluster.into(),
                 ("timeout", seconds) => {
                     let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
-                    let wrong = || AddressError::Timeout(word.into());
-                    address.timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
+                    let invalid = || AddressError::Timeout(option.into());
+                    address.timeout = Duration::from_secs(seconds.ok_or_else(invalid)?);
                 }
                 // Omit the value from the message, because it may be a secret key.
                 (key, _) => return Err(AddressError::UnknownOption(key.into())),

@@ -41,11 +41,11 @@ fn geometry(bytes: u64) -> Geometry {
 }
 
 impl Device {
-    /// Opens an image synchronously, which blocks forever if no OSDs are up. `life` is dropped once the image is closed.
-    pub fn connect(name: &str, address: &ImageAddress, life: Box<dyn Send>) -> io::Result<Device> {
-        let (keeper, calls) = sync_channel(1);
-        let call = keeper.clone();
-        let image = Arc::new(Image::open(address, Box::new(move || _ = call.try_send(())))?);
+    /// Opens an image synchronously, which blocks forever if no OSDs are up. `lifetime_guard` is dropped once the image is closed.
+    pub fn connect(name: &str, address: &ImageAddress, lifetime_guard: Box<dyn Send>) -> io::Result<Device> {
+        let (keeper, wakeups) = sync_channel(1);
+        let waker = keeper.clone();
+        let image = Arc::new(Image::open(address, Box::new(move || _ = waker.try_send(())))?);
         let read_only = address.snapshot.is_some();
         let features = Features { read_only, discard: !read_only, ..Features::default() };
         let (geometry, home, timeout) =
@@ -53,17 +53,17 @@ impl Device {
         let served = ServedDevice::new(name, &home, geometry, features);
         let device =
             Device { served, home, timeout, condition: Arc::default(), is_closed: Arc::default(), keeper };
-        let (both, told) = ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
+        let (image_and_served, published_health) = ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
         device.home.install(REACTOR_START_TIMEOUT, move |context, _| {
-            Ok(RbdDriver::new(context.ring(), both, timeout, told))
+            Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
         })?;
         let (served, home, is_closed) =
             (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
         task::detach("rbd-keeper", move || {
-            track_image_size(&image, &served, &calls, &is_closed);
+            track_image_size(&image, &served, &wakeups, &is_closed);
             home.join();
             drop(image);
-            drop(life);
+            drop(lifetime_guard);
         })?;
         Ok(device)
     }
@@ -91,11 +91,11 @@ impl Device {
     }
 }
 
-fn track_image_size(image: &Image, served: &ServedDevice, calls: &Receiver<()>, is_closed: &AtomicBool) {
-    while calls.recv().is_ok() && !is_closed.load(Ordering::Acquire) {
+fn track_image_size(image: &Image, served: &ServedDevice, wakeups: &Receiver<()>, is_closed: &AtomicBool) {
+    while wakeups.recv().is_ok() && !is_closed.load(Ordering::Acquire) {
         match image.size() {
             Ok(bytes) => served.update(geometry(bytes), served.features()),
-            Err(e) => tracing::warn!("{}: {e}", served.name()),
+            Err(e) => tracing::warn!(device = %served.name(), error = %e, "cannot refresh the image's size"),
         }
     }
 }

@@ -111,8 +111,8 @@ impl RbdDriver {
         self.condition = condition;
         *self.told.lock().unwrap_or_else(PoisonError::into_inner) = condition;
         match condition.trouble(self.timeout) {
-            Some(trouble) => tracing::warn!("{}: {trouble}", self.served.name()),
-            None => tracing::info!("{}: the cluster answers again", self.served.name()),
+            Some(trouble) => tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy"),
+            None => tracing::info!(device = %self.served.name(), "the Ceph cluster is responding again"),
         }
     }
 
@@ -144,10 +144,10 @@ impl RbdDriver {
             Op::WriteZeroes { unmap } => ImageOp::Zeroes { len, unmap },
             Op::Flush | Op::Map => ImageOp::Flush,
         };
-        let (post, offset) = (self.back.post(), job.request.offset + job.done);
+        let (sender, offset) = (self.back.post(), job.request.offset + job.done);
         self.jobs.insert(number, job);
         // The mailbox has space for all calls. Sending fails only after the device is closed.
-        self.image.start(offset, call, Box::new(move |call, result| drop(post.send((number, call, result)))));
+        self.image.start(offset, call, Box::new(move |call, result| drop(sender.send((number, call, result)))));
     }
 
     fn ended(&mut self, number: u64, call: ImageOp, code: isize) {
@@ -207,12 +207,12 @@ impl ImageHealth {
         Some(match self {
             ImageHealth::Well => return None,
             ImageHealth::Slow => format!(
-                "the cluster does not answer, or another client keeps the image's lock; requests wait, for {} s at most",
+                "the cluster is not responding, or another client holds the image's lock; requests wait for up to {} s",
                 timeout.as_secs()
             ),
-            ImageHealth::Stalled => "the cluster does not answer; requests fail until it does".into(),
+            ImageHealth::Stalled => "the cluster is not responding; requests fail until it recovers".into(),
             ImageHealth::Blocklisted => {
-                "the cluster has put this client on its blocklist; requests fail until the image is opened anew".into()
+                "the cluster has put this client on its blocklist; requests fail until the image is reopened".into()
             }
         })
     }

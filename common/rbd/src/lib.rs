@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   users ══relay══▶ driver (dedicated reactor) ── rbd_aio_* ──▶ librbd's threads ── message ──▶ driver
-//!   keeper (a thread that may block forever): opens the image, queries its size, closes it
+//!   control thread (may block forever): opens the image, queries its size, closes it
 //! ```
 //!
 //! librbd's cache is off, so an acknowledged write is on the OSDs and visible to all nodes. librbd cannot cancel a request. After

@@ -79,10 +79,10 @@ fn functions() -> io::Result<&'static Functions> {
     if let Some(functions) = FUNCTIONS.get() {
         return Ok(functions);
     }
-    let absent = |e| io::Error::other(format!("{e}; the package librbd1 of Ceph 16 or later is needed"));
+    let load_error = |e| io::Error::other(format!("cannot load librbd: {e}; install the librbd1 package from Ceph 16 or later"));
     // SAFETY: loading runs the library's constructors, as in any program that links it.
-    let library = unsafe { Library::new("librbd.so.1") }.map_err(absent)?;
-    let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(absent)?;
+    let library = unsafe { Library::new("librbd.so.1") }.map_err(load_error)?;
+    let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(load_error)?;
     Ok(FUNCTIONS.get_or_init(|| functions))
 }
 
@@ -130,9 +130,9 @@ struct InFlightOp {
     done: CompletionCallback,
 }
 
-extern "C" fn completed(completion: Handle, underway: *mut c_void) {
+extern "C" fn completed(completion: Handle, in_flight: *mut c_void) {
     // SAFETY: this is the box that `start` leaked, and librbd invokes the callback only once.
-    let InFlightOp { f, call, done, .. } = *unsafe { Box::from_raw(underway.cast::<InFlightOp>()) };
+    let InFlightOp { f, call, done, .. } = *unsafe { Box::from_raw(in_flight.cast::<InFlightOp>()) };
     // SAFETY: the completion is valid until it is released, which its callback is allowed to do.
     let result = unsafe {
         let result = (f.rbd_aio_get_return_value)(completion);
@@ -161,18 +161,18 @@ impl Image {
         // SAFETY: each handle comes from the preceding call, the strings outlive the calls, and the watcher outlives the watch.
         unsafe {
             check((f.rados_ioctx_create)(it.cluster, names[0].as_ptr(), &raw mut it.pool), || {
-                format!("pool {pool}")
+                format!("cannot open pool {pool}")
             })?;
             (f.rados_ioctx_set_namespace)(it.pool, names[1].as_ptr());
             let mut opened = null_mut();
             check((f.rbd_open)(it.pool, names[2].as_ptr(), &raw mut opened, snap_name), || match snapshot {
-                Some(snapshot) => format!("snapshot {snapshot} of image {image}"),
-                None => format!("image {image}"),
+                Some(snapshot) => format!("cannot open snapshot {snapshot} of image {image}"),
+                None => format!("cannot open image {image}"),
             })?;
             it.image = opened;
             let code =
                 (f.rbd_update_watch)(it.image, &raw mut watch, on_image_update, (&raw mut *watcher).cast());
-            check(code, || "watching the image".into())?;
+            check(code, || "cannot watch the image".into())?;
         }
         it.watch = Some((watch, watcher));
         it.require_cache_disabled()?;
@@ -200,13 +200,13 @@ impl Image {
             check(code, || conf.clone().unwrap_or_else(|| format!("/etc/ceph/{cluster}.conf")))?;
             for (key, value) in settings {
                 check((f.rados_conf_set)(self.cluster, key.as_ptr(), value.as_ptr()), || {
-                    format!("setting {key:?}")
+                    format!("cannot set {key:?}")
                 })?;
             }
             let code = (f.rados_connect)(self.cluster);
             check(code, || match -code {
-                libc::ETIMEDOUT => "no monitor of the cluster answers".into(),
-                _ => format!("the cluster does not take client.{id} (is its keyring there?)"),
+                libc::ETIMEDOUT => "none of the cluster's monitors responds".into(),
+                _ => format!("the cluster rejected client.{id} (is its keyring installed?)"),
             })
         }
     }
@@ -219,7 +219,7 @@ impl Image {
         // the cleanup.
         let found = unsafe {
             let code = (self.f.rbd_config_image_list)(self.image, options.as_mut_ptr(), &raw mut count);
-            check(code, || "the image's settings".into())?;
+            check(code, || "cannot read the image's settings".into())?;
             let found = options.iter().take(count as usize).find_map(|option| {
                 let (name, value) = (CStr::from_ptr(option.name), CStr::from_ptr(option.value));
                 let caches = (name == c"rbd_cache" && value != c"false" && value != c"0")
@@ -231,8 +231,8 @@ impl Image {
         };
         found.map_or(Ok(()), |name| {
             Err(io::Error::other(format!(
-                "the image or its pool has {name} set, and so answered writes would be in this process alone; \
-                 `rbd config image remove` or `rbd config pool remove` takes it away"
+                "{name} is set on the image or its pool, so acknowledged writes would exist only in this process; unset it with `rbd \
+                 config image remove` or `rbd config pool remove`"
             )))
         })
     }
@@ -240,7 +240,7 @@ impl Image {
     pub fn size(&self) -> io::Result<u64> {
         let mut bytes = 0;
         // SAFETY: the image is open, and `bytes` outlives the call.
-        check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || "the image's size".into())?;
+        check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || "cannot read the image's size".into())?;
         Ok(bytes)
     }
 
@@ -255,15 +255,15 @@ impl Image {
             _ => Vec::new(),
         };
         let (f, image, mut completion) = (self.f, self.image, null_mut());
-        let underway = Box::into_raw(Box::new(InFlightOp { f, call, vectors, done }));
+        let in_flight = Box::into_raw(Box::new(InFlightOp { f, call, vectors, done }));
         // SAFETY: the box owns the iovecs and their buffers until `completed` takes it, and is not accessed here once a call has
         // started. librbd only reads the buffers of a write. A rejected call has no callback, so this function still owns the
         // box.
         unsafe {
-            let mut code = (f.rbd_aio_create_completion)(underway.cast(), completed, &raw mut completion);
+            let mut code = (f.rbd_aio_create_completion)(in_flight.cast(), completed, &raw mut completion);
             if code >= 0 {
-                let (all, count) = ((*underway).vectors.as_ptr(), (*underway).vectors.len() as c_int);
-                code = match (*underway).call {
+                let (all, count) = ((*in_flight).vectors.as_ptr(), (*in_flight).vectors.len() as c_int);
+                code = match (*in_flight).call {
                     ImageOp::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
                     ImageOp::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
                     ImageOp::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
@@ -278,7 +278,7 @@ impl Image {
                 }
             }
             if code < 0 {
-                let InFlightOp { call, done, .. } = *Box::from_raw(underway);
+                let InFlightOp { call, done, .. } = *Box::from_raw(in_flight);
                 done(call, code as isize);
             }
         }

@@ -105,8 +105,8 @@ mod tests {
         used.write(0, &[1; 512], true).unwrap();
         let is_settled = || {
             let settled: Arc<AtomicBool> = Arc::default();
-            let told = Arc::clone(&settled);
-            gate.when_drained(move || told.store(true, Ordering::Relaxed));
+            let flag = Arc::clone(&settled);
+            gate.when_drained(move || flag.store(true, Ordering::Relaxed));
             settled.load(Ordering::Relaxed)
         };
         assert!(gate.set(GateState::Frozen { epoch: 1 }) && is_settled());

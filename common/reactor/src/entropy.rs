@@ -10,7 +10,7 @@ impl Entropy for SystemEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         if let Err(e) = getrandom::fill(out) {
             // Without randomness, challenges would be predictable and every login could be forged.
-            tracing::error!("the system gives no random bytes: {e}");
+            tracing::error!(error = %e, "cannot get random bytes from the operating system; aborting");
             std::process::abort();
         }
     }

@@ -79,7 +79,7 @@ pub struct MailboxFull<T>(pub T);
 
 impl<T> fmt::Debug for MailboxFull<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the mailbox takes nothing")
+        f.write_str("the mailbox is full or closed")
     }
 }
 
@@ -116,12 +116,12 @@ impl<T> MailboxSender<T> {
     }
 
     /// Queues a message and wakes the receiver.
-    pub fn send(&self, mail: T) -> Result<(), MailboxFull<T>> {
+    pub fn send(&self, message: T) -> Result<(), MailboxFull<T>> {
         {
             let mut queue = self.0.lock();
             match queue.as_mut().filter(|q| q.len() < self.0.capacity) {
-                Some(queue) => queue.push_back(mail),
-                None => return Err(MailboxFull(mail)),
+                Some(queue) => queue.push_back(message),
+                None => return Err(MailboxFull(message)),
             }
         }
         self.0.wake.notify();

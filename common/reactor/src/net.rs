@@ -41,13 +41,13 @@ pub fn caller(address: SocketAddr, local: Option<SocketAddr>, device: Option<&st
         };
         if result != 0 {
             let e = io::Error::last_os_error();
-            return Err(io::Error::new(e.kind(), format!("network interface {device}: {e}")));
+            return Err(io::Error::new(e.kind(), format!("cannot bind to network interface {device}: {e}")));
         }
     }
     if let Some(local) = local {
         net::bind(&fd, &local)
             .map_err(io::Error::from)
-            .map_err(|e| io::Error::new(e.kind(), format!("own address {}: {e}", local.ip())))?;
+            .map_err(|e| io::Error::new(e.kind(), format!("cannot bind to local address {}: {e}", local.ip())))?;
     }
     tune(&fd)?;
     // Without this, the kernel would keep sending a dead process's data, which could overwrite later writes by others.

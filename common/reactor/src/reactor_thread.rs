@@ -9,7 +9,7 @@
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Each engine installs a handler (a `Handler`), which tags its ring operations with its own token range (a lane, see
+//! Each engine installs a handler (a `Handler`), which tags its ring operations with its own token range (see
 //! [`ReactorContext::token`]). Its events come back with that tag removed. Handlers communicate only through block channels and
 //! shared inboxes, so no handler is borrowed while another one runs.
 
@@ -65,7 +65,7 @@ type SharedJoinHandle = Arc<Mutex<Option<JoinHandle<()>>>>;
 
 impl fmt::Debug for ReactorThread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Home({})", self.name)
+        write!(f, "ReactorThread({})", self.name)
     }
 }
 
@@ -84,7 +84,7 @@ pub struct ReactorContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReactorCallError {
     /// The thread has exited, or the handler has been removed.
-    #[error("the engine has ended")]
+    #[error("the engine has stopped")]
     Gone,
     /// The thread did not reply in time.
     #[error("the engine did not answer in time")]
@@ -94,20 +94,20 @@ pub enum ReactorCallError {
 impl ReactorThread {
     /// Starts a reactor thread called `name`. Fails if io_uring is unavailable.
     pub fn start(name: &str) -> io::Result<ReactorThread> {
-        let (tell, told) = sync_channel(1);
-        let given: Arc<str> = name.into();
+        let (sender, receiver) = sync_channel(1);
+        let thread_name: Arc<str> = name.into();
         let ends = SharedJoinHandle::default();
-        let theirs = Arc::clone(&ends);
-        let body = move || match make(given, theirs) {
+        let thread_handle = Arc::clone(&ends);
+        let body = move || match make(thread_name, thread_handle) {
             Ok((context, jobs, carried)) => {
-                let _ = tell.send(Ok(context.home.clone()));
+                let _ = sender.send(Ok(context.home.clone()));
                 context.work(&jobs, &carried);
             }
-            Err(e) => drop(tell.send(Err(e))),
+            Err(e) => drop(sender.send(Err(e))),
         };
         let thread = std::thread::Builder::new().name(name.into()).spawn(body)?;
         *ends.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
-        told.recv().map_err(|_| io::Error::other("the thread ended at its start"))?
+        receiver.recv().map_err(|_| io::Error::other("the reactor thread exited during startup"))?
     }
 
     /// Queues `job` to run on the reactor. Returns false if the thread has exited or its mailbox is full.
@@ -116,18 +116,18 @@ impl ReactorThread {
         self.jobs.send(Box::new(job)).is_ok()
     }
 
-    /// Runs `job` on the reactor and waits up to `limit` for its result. The reactor's own thread must not call this.
+    /// Runs `job` on the reactor and waits up to `timeout` for its result. The reactor's own thread must not call this.
     pub fn ask<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         job: impl FnOnce(&Rc<ReactorContext>) -> T + Send + 'static,
     ) -> Result<T, ReactorCallError> {
-        debug_assert!(!self.is_here(), "a thread that asks itself waits for ever");
-        let (answer, answered) = sync_channel(1);
-        if !self.run(move |context| drop(answer.send(job(context)))) {
+        debug_assert!(!self.is_here(), "a reactor thread must not wait for itself");
+        let (reply_sender, reply) = sync_channel(1);
+        if !self.run(move |context| drop(reply_sender.send(job(context)))) {
             return Err(ReactorCallError::Gone);
         }
-        answered.recv_timeout(limit).map_err(|e| match e {
+        reply.recv_timeout(timeout).map_err(|e| match e {
             RecvTimeoutError::Timeout => ReactorCallError::TimedOut,
             RecvTimeoutError::Disconnected => ReactorCallError::Gone,
         })
@@ -136,18 +136,18 @@ impl ReactorThread {
     /// Creates a handler on the reactor. `make` receives the reactor's context and the handler's token range.
     pub fn install<R: Handler>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         make: impl FnOnce(&Rc<ReactorContext>, u8) -> io::Result<R> + Send + 'static,
     ) -> io::Result<HandlerRef<R>> {
-        let home = self.clone();
-        let made = self.ask(limit, move |context| {
-            let lane = context.alloc_token_range()?;
-            let resident = Rc::new(RefCell::new(make(context, lane)?));
-            context.handler_slots.borrow_mut()[usize::from(lane)] = Some(resident);
-            io::Result::Ok(lane)
+        let reactor = self.clone();
+        let installed = self.ask(timeout, move |context| {
+            let token_range = context.alloc_token_range()?;
+            let handler = Rc::new(RefCell::new(make(context, token_range)?));
+            context.handler_slots.borrow_mut()[usize::from(token_range)] = Some(handler);
+            io::Result::Ok(token_range)
         });
-        let lane = made.map_err(io::Error::other)??;
-        Ok(HandlerRef { home, lane, of: PhantomData })
+        let token_range = installed.map_err(io::Error::other)??;
+        Ok(HandlerRef { home: reactor, lane: token_range, of: PhantomData })
     }
 
     /// Whether the caller is running on the reactor's thread.
@@ -166,7 +166,7 @@ impl ReactorThread {
     pub fn join(&self) {
         let thread = self.ends.lock().unwrap_or_else(PoisonError::into_inner).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("{}: the thread panicked", self.name);
+            tracing::error!(thread = %self.name, "the reactor thread panicked");
         }
     }
 
@@ -182,9 +182,9 @@ fn make(name: Arc<str>, ends: SharedJoinHandle) -> io::Result<ReactorParts> {
     let jobs = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
     let carried = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
     let thread = std::thread::current().id();
-    let home = ReactorThread { jobs: jobs.post(), carried: carried.post(), thread, name, ends };
+    let reactor = ReactorThread { jobs: jobs.post(), carried: carried.post(), thread, name, ends };
     let context = ReactorContext {
-        home,
+        home: reactor,
         ring,
         handler_slots: RefCell::default(),
         doors: RelayTable::default(),
@@ -205,15 +205,15 @@ impl ReactorContext {
         &self.home
     }
 
-    /// Tags `token`, which must be below 2^56, with the token range `lane`.
-    pub fn token(lane: u8, token: u64) -> u64 {
-        debug_assert!(token >> TOKEN_RANGE_SHIFT == 0, "the token reaches into the lane");
-        u64::from(lane) << TOKEN_RANGE_SHIFT | token
+    /// Tags `token`, which must be below 2^56, with `token_range`.
+    pub fn token(token_range: u8, token: u64) -> u64 {
+        debug_assert!(token >> TOKEN_RANGE_SHIFT == 0, "the token overlaps the token range bits");
+        u64::from(token_range) << TOKEN_RANGE_SHIFT | token
     }
 
-    /// Returns a reference to the handler of `lane`, which must be an `R`. A handler passes this to the threads that it starts.
-    pub fn handler_ref<R: Handler>(&self, lane: u8) -> HandlerRef<R> {
-        HandlerRef { home: self.home.clone(), lane, of: PhantomData }
+    /// Returns a reference to the handler of `token_range`, which must be an `R`. A handler passes this to the threads that it starts.
+    pub fn handler_ref<R: Handler>(&self, token_range: u8) -> HandlerRef<R> {
+        HandlerRef { home: self.home.clone(), lane: token_range, of: PhantomData }
     }
 
     fn alloc_token_range(&self) -> io::Result<u8> {
@@ -224,19 +224,19 @@ impl ReactorContext {
             return Ok(handler_slots.len() as u8 - 1);
         }
         let free = handler_slots.iter().position(Option::is_none);
-        free.map(|lane| lane as u8)
-            .ok_or_else(|| io::Error::other("the thread has no room for another engine"))
+        free.map(|token_range| token_range as u8)
+            .ok_or_else(|| io::Error::other("the reactor thread has reached its limit of handlers"))
     }
 
-    fn resident(&self, lane: usize) -> Option<Rc<RefCell<dyn Handler>>> {
-        self.handler_slots.borrow().get(lane).cloned().flatten()
+    fn resident(&self, token_range: usize) -> Option<Rc<RefCell<dyn Handler>>> {
+        self.handler_slots.borrow().get(token_range).cloned().flatten()
     }
 
     fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, carried: &Mailbox<RelayMessage>) {
         let mut now = clock::now();
         while !self.stopping.get() {
             if let Err(e) = self.ring.turn(self.deadline(now)) {
-                tracing::error!("{}: the ring failed: {e}", self.home.name);
+                tracing::error!(thread = %self.home.name, error = %e, "io_uring failed");
                 std::thread::sleep(Duration::from_millis(100));
             }
             now = clock::now();
@@ -271,43 +271,43 @@ impl ReactorContext {
                 any = true;
                 job(self);
             }
-            while let Some(mail) = carried.take() {
+            while let Some(message) = carried.take() {
                 any = true;
-                self.doors.carry(self, mail);
+                self.doors.carry(self, message);
             }
         }
         any |= self.ring.complete() > 0;
-        self.for_each_handler(|resident| any |= resident.turn(now));
+        self.for_each_handler(|handler| any |= handler.turn(now));
         any
     }
 
     fn for_each_handler(&self, mut visit: impl FnMut(&mut dyn Handler)) {
         let count = self.handler_slots.borrow().len();
-        for lane in 0..count {
-            if let Some(resident) = self.resident(lane) {
-                visit(&mut *resident.borrow_mut());
+        for token_range in 0..count {
+            if let Some(handler) = self.resident(token_range) {
+                visit(&mut *handler.borrow_mut());
             }
         }
     }
 
     fn event(&self, now: Mono, mut event: Event) {
-        let lane = match &mut event {
+        let token_range = match &mut event {
             Event::Accepted { token, .. }
             | Event::Received { token, .. }
             | Event::Sent { token, .. }
             | Event::Connected { token, .. }
             | Event::Ready { token } => {
-                let lane = *token >> TOKEN_RANGE_SHIFT;
+                let token_range = *token >> TOKEN_RANGE_SHIFT;
                 *token &= (1 << TOKEN_RANGE_SHIFT) - 1;
-                lane as usize
+                token_range as usize
             }
             Event::Woken => {
                 self.mail.set(true);
-                return self.for_each_handler(|resident| resident.event(now, Event::Woken));
+                return self.for_each_handler(|handler| handler.event(now, Event::Woken));
             }
         };
-        if let Some(resident) = self.resident(lane) {
-            resident.borrow_mut().event(now, event);
+        if let Some(handler) = self.resident(token_range) {
+            handler.borrow_mut().event(now, event);
         }
     }
 }
@@ -327,7 +327,7 @@ impl<R> Clone for HandlerRef<R> {
 
 impl<R> fmt::Debug for HandlerRef<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ResidentRef({:?}, lane {})", self.home, self.lane)
+        write!(f, "HandlerRef({:?}, token range {})", self.home, self.lane)
     }
 }
 
@@ -340,35 +340,35 @@ impl<R: Handler> HandlerRef<R> {
     /// Queues `job` to run with the handler. Returns false if the thread has exited or its mailbox is full.
     #[must_use]
     pub fn tell(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
-        let lane = self.lane;
+        let token_range = self.lane;
         self.home.run(move |context| {
-            with(context, lane, job);
+            with(context, token_range, job);
         })
     }
 
-    /// Runs `job` with the handler and waits up to `limit` for its result.
+    /// Runs `job` with the handler and waits up to `timeout` for its result.
     pub fn ask<T: Send + 'static>(
         &self,
-        limit: Duration,
+        timeout: Duration,
         job: impl FnOnce(&mut R) -> T + Send + 'static,
     ) -> Result<T, ReactorCallError> {
-        let lane = self.lane;
-        self.home.ask(limit, move |context| with(context, lane, job))?.ok_or(ReactorCallError::Gone)
+        let token_range = self.lane;
+        self.home.ask(timeout, move |context| with(context, token_range, job))?.ok_or(ReactorCallError::Gone)
     }
 
     /// Removes the handler and drops it on its reactor's thread.
-    pub fn remove(&self, limit: Duration) -> Result<(), ReactorCallError> {
-        let lane = usize::from(self.lane);
-        self.home.ask(limit, move |context| {
-            let gone = context.handler_slots.borrow_mut().get_mut(lane).and_then(Option::take);
-            drop(gone);
+    pub fn remove(&self, timeout: Duration) -> Result<(), ReactorCallError> {
+        let token_range = usize::from(self.lane);
+        self.home.ask(timeout, move |context| {
+            let removed = context.handler_slots.borrow_mut().get_mut(token_range).and_then(Option::take);
+            drop(removed);
         })
     }
 }
 
-fn with<R: Handler, T>(context: &ReactorContext, lane: u8, job: impl FnOnce(&mut R) -> T) -> Option<T> {
-    let resident = context.resident(usize::from(lane))?;
-    let mut resident = resident.borrow_mut();
-    let any: &mut dyn Any = &mut *resident;
+fn with<R: Handler, T>(context: &ReactorContext, token_range: u8, job: impl FnOnce(&mut R) -> T) -> Option<T> {
+    let handler = context.resident(usize::from(token_range))?;
+    let mut handler = handler.borrow_mut();
+    let any: &mut dyn Any = &mut *handler;
     any.downcast_mut::<R>().map(job)
 }

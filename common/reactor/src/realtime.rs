@@ -46,9 +46,9 @@ pub fn lock_memory() -> io::Result<()> {
     let _ = setrlimit(Resource::Memlock, unlimited);
     if let Some(limit) = getrlimit(Resource::Memlock).current {
         // With a limit, later allocations would fail.
-        let why =
-            format!("this process may lock {} KiB at most (LimitMEMLOCK=infinity lifts that)", limit >> 10);
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        let reason =
+            format!("this process may lock at most {} KiB of memory (set LimitMEMLOCK=infinity to lift the limit)", limit >> 10);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
     for (start, bytes) in program(&fs::read_to_string("/proc/self/maps")?) {
@@ -61,8 +61,8 @@ pub fn lock_memory() -> io::Result<()> {
 /// Returns the start and length of each read-only file mapping, which hold the code and constants.
 fn program(maps: &str) -> Vec<(usize, usize)> {
     let range = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        let (range, rights, file) = (words.next()?, words.next()?, words.nth(3)?);
+        let mut fields = line.split_ascii_whitespace();
+        let (range, rights, file) = (fields.next()?, fields.next()?, fields.nth(3)?);
         let (start, end) = range.split_once('-')?;
         let (start, end) = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
         let fixed = rights.starts_with('r') && !rights.contains('w') && file.starts_with('/');

@@ -83,8 +83,8 @@ impl CompletionHandler for RelayedRequests {
 }
 
 impl RelayTable {
-    pub fn carry(&self, context: &Rc<ReactorContext>, mail: RelayMessage) {
-        match mail {
+    pub fn carry(&self, context: &Rc<ReactorContext>, message: RelayMessage) {
+        match message {
             RelayMessage::Open { door, device } => {
                 let channel = device.open(&context.ring().channel_context());
                 self.open.borrow_mut().insert(door, channel);
@@ -123,18 +123,18 @@ struct RelayChannel {
     ring: Weak<Ring>,
 }
 
-/// Opens a channel on the calling thread to `device`, which can itself open channels only on `home`. Such a device's
+/// Opens a channel on the calling thread to `device`, which can itself open channels only on `reactor`. Such a device's
 /// [`BlockDevice::open`] calls this if [`ReactorThread::is_here`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
-    home: &ReactorThread,
+    reactor: &ReactorThread,
     context: &ChannelContext,
 ) -> Result<Rc<dyn Channel>, IoError> {
     static DOORS: AtomicU64 = AtomicU64::new(1);
     let ring = context.host::<Ring>().ok_or(IoErrorKind::Unsupported)?;
     let door = DOORS.fetch_add(1, Ordering::Relaxed);
-    home.carried().send(RelayMessage::Open { door, device }).map_err(|_| IoErrorKind::Gone)?;
-    Ok(Rc::new(RelayChannel { door, home: home.clone(), ring: Rc::downgrade(&ring) }))
+    reactor.carried().send(RelayMessage::Open { door, device }).map_err(|_| IoErrorKind::Gone)?;
+    Ok(Rc::new(RelayChannel { door, home: reactor.clone(), ring: Rc::downgrade(&ring) }))
 }
 
 impl Channel for RelayChannel {
@@ -147,10 +147,10 @@ impl Channel for RelayChannel {
         let (op, offset, len) = (request.op, request.offset, request.len);
         let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
         let (key, post) = (ring.park(request), ring.offloaded());
-        let mail =
+        let message =
             RelayMessage::Request { door: self.door, op, offset, len, bufs, back: ReturnPath { key, post } };
         // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
-        let _ = self.home.carried().send(mail);
+        let _ = self.home.carried().send(message);
     }
 }
 

@@ -93,10 +93,10 @@ impl fmt::Debug for ServedDevice {
 }
 
 impl ServedDevice {
-    /// Creates a device that `home` serves once a [`LocalChannel`] has been opened there.
+    /// Creates a device that `reactor` serves once a [`LocalChannel`] has been opened there.
     pub fn new(
         name: &str,
-        home: &ReactorThread,
+        reactor: &ReactorThread,
         geometry: Geometry,
         features: Features,
     ) -> Arc<ServedDevice> {
@@ -105,7 +105,7 @@ impl ServedDevice {
             me: Weak::clone(me),
             number: NUMBERS.fetch_add(1, Ordering::Relaxed),
             name: name.to_owned(),
-            home: home.clone(),
+            home: reactor.clone(),
             facts: RwLock::new((geometry, features)),
             watchers: ResizeWatchers::default(),
         })
@@ -122,7 +122,7 @@ impl ServedDevice {
         let old = std::mem::replace(&mut *facts, (geometry, features));
         drop(facts);
         if old.0 != geometry {
-            tracing::info!("{}: {} bytes, were {}", self.name, geometry.size_bytes, old.0.size_bytes);
+            tracing::info!(device = %self.name, size_bytes = geometry.size_bytes, old_size_bytes = old.0.size_bytes, "device geometry changed");
             self.watchers.notify(geometry);
         }
     }
@@ -157,12 +157,12 @@ impl BlockDevice for ServedDevice {
     /// Asks the handler to reread the size, and returns the last known geometry. The watchers receive the result.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let number = self.number;
-        let asked = self.home.run(move |_| {
+        let queued = self.home.run(move |_| {
             if let Some(port) = ServedDevice::port(number) {
                 port.inbox.refresh.borrow_mut().push(port.key);
             }
         });
-        if asked { Ok(self.geometry()) } else { Err(IoErrorKind::Gone.into()) }
+        if queued { Ok(self.geometry()) } else { Err(IoErrorKind::Gone.into()) }
     }
 
     fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {

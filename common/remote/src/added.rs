@@ -103,7 +103,7 @@ impl AddedDisks {
         if let Some(other) = known.find(|other| other != name && is_same(other, name)) {
             return Err(Failure::new(
                 Failure::INVALID,
-                format!("{name}: this node has that disk as {other}"),
+                format!("cannot add {name}: this node already knows the disk as {other}"),
             ));
         }
         self.update(host, |added| _ = added.insert(name.to_owned()), || register(host, name, &disk))?;
@@ -116,12 +116,12 @@ impl AddedDisks {
         let name = self.added().into_iter().find(|added| is_same(added, name)).ok_or_else(|| {
             Failure::new(
                 Failure::NO_DEVICE,
-                format!("{name} was not added; `plinth remote list` shows what was"),
+                format!("{name} has not been added; `plinth remote list` shows the added disks"),
             )
         })?;
         let users = host.disk_users(&name);
         if !users.is_empty() {
-            return Err(Failure::new(Failure::BUSY, format!("{name} is used by {}", users.join(", "))));
+            return Err(Failure::new(Failure::BUSY, format!("{name} is in use by {}", users.join(", "))));
         }
         self.update(host, |added| _ = added.remove(&name), || drop(host.registry().remove(&name)))?;
         lock(&self.missing).remove(&name);
@@ -135,7 +135,7 @@ impl AddedDisks {
         let others = open.filter(|name| added.iter().all(|other| !is_same(other, name)));
         let summarize = |name: String| {
             let view = table::find(&name).map(|disk| disk.view());
-            let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "it is being opened".into()));
+            let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "the disk is being opened".into()));
             RemoteSummary {
                 added: added.contains(&name),
                 size_bytes: view.as_ref().map(|view| view.size_bytes),
@@ -160,7 +160,7 @@ impl AddedDisks {
     ) -> Result<(), Failure> {
         let mut persisted = lock(&self.persisted);
         let unread =
-            || Failure::new(LIST_UNREAD, format!("{REMOTES_FILE} was not read; `plinth status` says why"));
+            || Failure::new(LIST_UNREAD, format!("{REMOTES_FILE} could not be read; see `plinth status` for the reason"));
         let mut next = persisted.clone().ok_or_else(unread)?;
         change(&mut next.added);
         state::write(&host.root().join(REMOTES_FILE), &next, 0o600)
@@ -203,7 +203,7 @@ impl AddedDisks {
                 }
                 Err(error) => {
                     if lock(&self.missing).insert(name, error.reason.to_string()).is_none() {
-                        tracing::warn!("{error}; it is tried again");
+                        tracing::warn!(%error, "cannot open remote disk; retrying");
                     }
                 }
             }

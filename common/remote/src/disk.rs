@@ -64,13 +64,13 @@ impl RemoteDisk {
         name: &str,
         address: &RemoteAddress,
         losses: Arc<WriteLossTracker>,
-        life: Box<dyn Send>,
+        lifetime_guard: Box<dyn Send>,
     ) -> io::Result<Arc<RemoteDisk>> {
         let backend = match address {
             RemoteAddress::Nbd(address) => {
-                Backend::Nbd(nbd::Device::connect(name, address.clone(), losses, life)?)
+                Backend::Nbd(nbd::Device::connect(name, address.clone(), losses, lifetime_guard)?)
             }
-            RemoteAddress::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, life)?),
+            RemoteAddress::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, lifetime_guard)?),
         };
         let names = Mutex::new(vec![name.to_owned()]);
         Ok(Arc::new_cyclic(|me| RemoteDisk { me: Weak::clone(me), backend, about: address.about(), names }))
@@ -158,7 +158,7 @@ impl BlockDevice for RemoteDisk {
         };
         match task::detach("flush", body) {
             Ok(()) => _ = ended.recv_timeout(limit),
-            Err(e) => tracing::warn!("cannot start a thread to flush {}: {e}", self.name()),
+            Err(e) => tracing::warn!(device = %self.name(), error = %e, "cannot start a flush thread"),
         }
     }
 

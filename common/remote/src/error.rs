@@ -23,13 +23,13 @@ pub enum RemoteErrorReason {
     #[error(transparent)]
     RbdAddress(rbd::AddressError),
     /// The server timed out so recently that no new attempt was made.
-    #[error("its server did not answer a moment ago")]
+    #[error("not retrying yet, because the server did not answer a moment ago")]
     RecentlyUnresponsive,
     /// The process has reached this limit on remote disks.
-    #[error("a process has {0} remote disks at most")]
+    #[error("a process can open at most {0} remote disks")]
     TooManyDisks(usize),
     /// The attempt did not finish within this many seconds.
-    #[error("no answer within {0} s")]
+    #[error("timed out after {0} s")]
     TimedOut(u64),
     /// The attempt failed. All callers that waited for it share the error.
     #[error("{0}")]
@@ -48,6 +48,7 @@ impl RemoteErrorReason {
 /// Several nodes must not write to the disk with this name concurrently.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{0} is an NBD export, which is for one node at a time: after a break, a node would write again what another one has overwritten"
+    "{0} is an NBD export, which is safe only for one node at a time: after a reconnect, a node would replay writes that another node \
+     has since overwritten"
 )]
 pub struct NotShareable(pub(crate) String);

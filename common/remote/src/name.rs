@@ -98,7 +98,7 @@ impl RemoteAddress {
             RemoteAddress::Nbd(address) => format!("an export of the NBD server at {}", address.server),
             RemoteAddress::Rbd(rbd::ImageAddress { snapshot, pool, cluster, id, .. }) => {
                 let what = if snapshot.is_some() { "a snapshot" } else { "an image" };
-                format!("{what} in the pool {pool} of the Ceph cluster {cluster}, as client.{id}")
+                format!("{what} in pool {pool} of Ceph cluster {cluster}, opened as client.{id}")
             }
         }
     }

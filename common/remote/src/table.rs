@@ -87,18 +87,18 @@ impl DiskEntry {
     fn begin(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
         let (outcome, end) = (WaitCell::new(None), WaitCell::new(None));
         // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
-        let before = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
-        let (name, losses, told) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
-        let life = Box::new(ThreadExitGuard(Arc::clone(&end)));
+        let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
+        let (name, losses, shared_outcome) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
+        let lifetime_guard = Box::new(ThreadExitGuard(Arc::clone(&end)));
         task::detach("remote-open", move || {
-            while before.as_ref().is_some_and(|before| before.wait(OPEN_TIMEOUT).is_none()) {}
-            let opened = RemoteDisk::connect(&name, &address, losses, life);
+            while previous.as_ref().is_some_and(|previous| previous.wait(OPEN_TIMEOUT).is_none()) {}
+            let opened = RemoteDisk::connect(&name, &address, losses, lifetime_guard);
             if let Ok(disk) = &opened {
-                tracing::info!("{name} is open");
+                tracing::info!(device = %name, "remote disk opened");
                 let key = address.disk();
                 lock(&TABLE).iter_mut().filter(|e| e.disk == key).for_each(|e| e.open = Arc::downgrade(disk));
             }
-            told.set(opened.map_err(|e| RemoteErrorReason::Io(e.into())));
+            shared_outcome.set(opened.map_err(|e| RemoteErrorReason::Io(e.into())));
         })?;
         (self.open, self.attempt, self.end) = (Weak::new(), Arc::downgrade(&outcome), end);
         Ok(outcome)
@@ -185,7 +185,7 @@ pub fn hurry() {
     if !all().is_empty()
         && let Err(e) = task::detach("remote-end", body)
     {
-        tracing::error!("{e}: requests to remote disks are waited for until their timeouts");
+        tracing::error!(error = %e, "cannot start the thread that closes unhealthy remote disks; shutdown waits for their requests to time out");
     }
 }
 
@@ -203,11 +203,11 @@ pub fn wait_closed(limit: Duration) {
 
 fn wait_for(limit: Duration, is_closing: fn(&DiskEntry) -> bool) {
     let until = Instant::now() + limit;
-    let is_meant = |entry: &&DiskEntry| {
+    let is_awaited = |entry: &&DiskEntry| {
         is_closing(entry) && entry.attempt.upgrade().is_none_or(|outcome| outcome.is_set())
     };
-    let ends: Vec<_> = lock(&TABLE).iter().filter(is_meant).map(|entry| Arc::clone(&entry.end)).collect();
+    let ends: Vec<_> = lock(&TABLE).iter().filter(is_awaited).map(|entry| Arc::clone(&entry.end)).collect();
     if ends.iter().any(|end| end.wait(until.saturating_duration_since(Instant::now())).is_none()) {
-        tracing::warn!("a remote disk was not closed within {} s", limit.as_secs());
+        tracing::warn!(timeout_s = limit.as_secs(), "timed out waiting for a remote disk to close");
     }
 }

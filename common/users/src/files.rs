@@ -41,17 +41,17 @@ impl OpenFiles {
         // Mount IDs are unique on the host. A process shows only the mounts below its root, and a kernel thread may show none.
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
-            let (pid, folder) = (process.0, process.live_thread().folder());
+            let (pid, dir) = (process.0, process.live_thread().folder());
             let mut is_known = false;
             for file in process.files() {
                 // Sockets, pipes and similar files have no path.
                 if !fs::read_link(&file).is_ok_and(|link| link.is_absolute()) {
                     continue;
                 }
-                let info = folder.join("fdinfo").join(file.file_name().unwrap_or_default());
+                let info = dir.join("fdinfo").join(file.file_name().unwrap_or_default());
                 let mut found = identity(&file, &info, &table);
                 if found.is_none() && !std::mem::replace(&mut is_known, true) {
-                    table.extend(mounts(&folder));
+                    table.extend(mounts(&dir));
                     found = identity(&file, &info, &table);
                 }
                 if let Some(identity) = found {
@@ -75,7 +75,7 @@ impl OpenFiles {
 
 fn of_path(path: &str) -> Option<FileIdentity> {
     let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let own = |folder: &str| PathBuf::from(format!("/proc/self/{folder}/{}", file.as_raw_fd()));
+    let own = |dir: &str| PathBuf::from(format!("/proc/self/{dir}/{}", file.as_raw_fd()));
     let device = fs::metadata(path).ok().filter(|m| m.file_type().is_block_device());
     match device {
         Some(device) => Some(FileIdentity::Device(device.rdev())),
@@ -99,7 +99,7 @@ fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<FileIdentity> {
 
 fn mounts(process: &Path) -> Mounts {
     let all = service::mounts::of_process(process).unwrap_or_default().into_iter();
-    all.map(|place| (place.id, (format!("{}:{}", place.number.0, place.number.1), place.kind))).collect()
+    all.map(|mount| (mount.id, (format!("{}:{}", mount.number.0, mount.number.1), mount.kind))).collect()
 }
 
 #[cfg(test)]
@@ -123,6 +123,6 @@ mod tests {
         holder.wait().unwrap();
         let held = Some(format!("process {pid} (sleep)"));
         assert_eq!(found, [held.clone(), held, None, None]);
-        assert_eq!((without, users.of(&file)), (None, None), "it is not open any more");
+        assert_eq!((without, users.of(&file)), (None, None), "the file is no longer open");
     }
 }

@@ -12,7 +12,7 @@ use crate::Process;
 /// Returns the users of the file system with device number `whole`, through any mount in any namespace. Also returns the users of
 /// the specific mounts `parts`, which may expose part of a file system that the whole host uses.
 pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<Process> {
-    let leads_there = |link: &Path| {
+    let is_on_mount = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
             whole == Some((file.stx_dev_major, file.stx_dev_minor))
                 || parts.iter().any(|part| part.id == file.stx_mnt_id)
@@ -22,16 +22,16 @@ pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<P
     let is_bound =
         |link: &Path| !sockets.is_empty() && fs::read_link(link).is_ok_and(|to| sockets.contains(&to));
     let uses = |process: &Process| {
-        let folder = process.live_thread().folder();
+        let dir = process.live_thread().folder();
         let directories = process.threads().flat_map(|thread| ["cwd", "root"].map(|name| thread.join(name)));
         let is_mapped = |(number, range): (_, String)| {
             whole == Some(number)
                 || parts.iter().any(|part| part.number == number)
-                    && leads_there(&folder.join("map_files").join(range))
+                    && is_on_mount(&dir.join("map_files").join(range))
         };
-        directories.chain([folder.join("exe")]).any(|link| leads_there(&link))
-            || process.files().any(|link| leads_there(&link) || is_bound(&link))
-            || mapped(&folder).into_iter().any(is_mapped)
+        directories.chain([dir.join("exe")]).any(|link| is_on_mount(&link))
+            || process.files().any(|link| is_on_mount(&link) || is_bound(&link))
+            || mapped(&dir).into_iter().any(is_mapped)
     };
     Process::all().filter(uses).collect()
 }
@@ -39,8 +39,8 @@ pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<P
 /// Returns the device number of each mapping's file system, and the mapping's name in `map_files`.
 fn mapped(process: &Path) -> Vec<((u32, u32), String)> {
     let file = |line: &str| {
-        let mut words = line.split(' ');
-        let ((from, to), (major, minor)) = (words.next()?.split_once('-')?, words.nth(2)?.split_once(':')?);
+        let mut fields = line.split(' ');
+        let ((from, to), (major, minor)) = (fields.next()?.split_once('-')?, fields.nth(2)?.split_once(':')?);
         let number = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
         Some((number, format!("{}-{}", from.trim_start_matches('0'), to.trim_start_matches('0'))))
     };

@@ -15,15 +15,15 @@ impl fmt::Display for Process {
     }
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 impl Process {
     /// Returns all processes that are visible to this one.
     pub fn all() -> impl Iterator<Item = Process> {
         entries(Path::new("/proc"))
-            .filter_map(|folder| folder.file_name()?.to_str()?.parse().ok().map(Process))
+            .filter_map(|dir| dir.file_name()?.to_str()?.parse().ok().map(Process))
     }
 
     /// Returns this process and its ancestors, up to init.
@@ -54,12 +54,12 @@ impl Process {
 
     /// Returns this process, or a running thread if the main thread has exited and no longer shows anything in /proc.
     pub(crate) fn live_thread(self) -> Process {
-        let lives = |folder: &PathBuf| fs::read_link(folder.join("root")).is_ok();
-        if lives(&self.folder()) {
+        let is_alive = |dir: &PathBuf| fs::read_link(dir.join("root")).is_ok();
+        if is_alive(&self.folder()) {
             return self;
         }
-        let other = self.threads().find(lives);
-        other.and_then(|folder| folder.file_name()?.to_str()?.parse().ok()).map_or(self, Process)
+        let other = self.threads().find(is_alive);
+        other.and_then(|dir| dir.file_name()?.to_str()?.parse().ok()).map_or(self, Process)
     }
 
     /// Returns the /proc links to the process's open files.

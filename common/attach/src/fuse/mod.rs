@@ -67,10 +67,10 @@ struct FuseSession {
 
 impl FuseSession {
     /// Waits until the last request has been answered.
-    fn wait(&self, until: Instant) {
-        let left = || until.saturating_duration_since(Instant::now());
+    fn wait(&self, deadline: Instant) {
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         // The kernel's initial offer may still be in the channel.
-        while self.ended.recv_timeout(left()).is_ok() {}
+        while self.ended.recv_timeout(remaining()).is_ok() {}
     }
 }
 
@@ -82,7 +82,7 @@ impl LoopDevice {
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Fuse;
-        record.save(&tools.dir).map_err(|e| AttachError::system("write the attachment's record", e))?;
+        record.save(&tools.dir).map_err(|e| AttachError::system("write the attachment record", e))?;
         // The file is the root of the file system.
         let mounted = match fuse::mount(&tag(&record.id), libc::S_IFREG, &[]) {
             Ok(mounted) => mounted,
@@ -91,38 +91,38 @@ impl LoopDevice {
                 return Err(AttachError::system(e.what, e.source));
             }
         };
-        let mut made = LoopDevice { record, mounted, tools: tools.clone(), serving: None };
-        let result = made.bring_up(device);
+        let mut attached = LoopDevice { record, mounted, tools: tools.clone(), serving: None };
+        let result = attached.bring_up(device);
         if result.is_err() {
-            made.end();
+            attached.end();
         }
-        result.map(|()| made)
+        result.map(|()| attached)
     }
 
     fn bring_up(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
-        let until = Instant::now() + ATTACH_IO_TIMEOUT;
+        let deadline = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
-        let kept = self.tools.keeper.keep(&self.record.id, fds);
-        kept.map_err(|e| AttachError::system("start the process that keeps devices over a restart", e))?;
+        let stored = self.tools.keeper.keep(&self.record.id, fds);
+        stored.map_err(|e| AttachError::system("start the helper process that holds devices across a restart", e))?;
         let serving = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
         let first = serving.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
         self.serving = Some(serving);
         self.record.resends = match first {
             Ok(init) => init.resends(),
             Err(RecvTimeoutError::Timeout) => {
-                let late = io::Error::from(io::ErrorKind::TimedOut);
-                return Err(AttachError::system("wait for the kernel's first request", late));
+                let timed_out = io::Error::from(io::ErrorKind::TimedOut);
+                return Err(AttachError::system("receive the kernel's first FUSE request", timed_out));
             }
             Err(RecvTimeoutError::Disconnected) => {
-                let why = "this kernel's FUSE is too old for block devices (Linux 5.8 is needed)";
-                return Err(AttachError::Unsupported(why.into()));
+                let reason = "this kernel's FUSE is too old for block devices (Linux 5.8 or later is required)";
+                return Err(AttachError::Unsupported(reason.into()));
             }
         };
         if !self.record.resends {
             self.leave(Instant::now() + KERNEL_CALL_TIMEOUT);
             self.serving = Some(self.serve(device, self.clone_private_fd()?, false)?);
         }
-        self.loop_device(until)?;
+        self.loop_device(deadline)?;
         let resizes = Some(self.follow(device));
         if let Some(serving) = &mut self.serving {
             serving.resizes = resizes;
@@ -130,17 +130,17 @@ impl LoopDevice {
         Ok(())
     }
 
-    fn loop_device(&mut self, until: Instant) -> Result<(), AttachError> {
+    fn loop_device(&mut self, deadline: Instant) -> Result<(), AttachError> {
         let setup = |e| AttachError::system("set up a loop device", e);
-        let left = || until.saturating_duration_since(Instant::now());
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         let block = self.record.block.to_string();
         let mode = if self.record.read_only { "ro" } else { "rw" };
-        let words = ["loop-attach", &self.tag(), &block, mode];
-        let mut job = HelperJob::start(&words, Some(&self.mounted.root)).map_err(setup)?;
-        self.record.path = Some(PathBuf::from(job.answer(left()).map_err(setup)?));
+        let args = ["loop-attach", &self.tag(), &block, mode];
+        let mut job = HelperJob::start(&args, Some(&self.mounted.root)).map_err(setup)?;
+        self.record.path = Some(PathBuf::from(job.answer(remaining()).map_err(setup)?));
         // The record tells the next daemon about the loop device. Only after it is saved may the job keep the device.
         self.record.save(&self.tools.dir).and_then(|()| job.accept()).map_err(setup)?;
-        job.finish(left()).map_err(setup)
+        job.finish(remaining()).map_err(setup)
     }
 
     /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
@@ -151,9 +151,9 @@ impl LoopDevice {
         fds: Option<Vec<Arc<OwnedFd>>>,
     ) -> Option<Self> {
         let Some(Ok([fuse, file])) = fds.map(<[_; 2]>::try_from) else {
-            tracing::error!("{}: what kept it over the restart has died; it is detached", record.name);
+            tracing::error!(device = %record.name, "the helper process that held the device across the restart has died; detaching");
             if let Err(e) = abandon(&record) {
-                tracing::error!("{}: {e}", record.name);
+                tracing::error!(device = %record.name, error = %e, "cannot remove the loop device");
             }
             record.remove(&tools.dir);
             return None;
@@ -165,9 +165,9 @@ impl LoopDevice {
             serving: None,
         };
         let tag = device.tag();
-        let words = ["loop-check", device.path().to_str().unwrap_or_default(), &tag];
-        if device.record.path.is_none() || job_runner::run(&words, None, KERNEL_CALL_TIMEOUT).is_err() {
-            tracing::warn!("{}: it was not attached to its end, or taken down meanwhile", device.record.name);
+        let args = ["loop-check", device.path().to_str().unwrap_or_default(), &tag];
+        if device.record.path.is_none() || job_runner::run(&args, None, KERNEL_CALL_TIMEOUT).is_err() {
+            tracing::warn!(device = %device.record.name, "dropping the attachment: it was never completed, or its loop device has been removed");
             device.end();
             return None;
         }
@@ -180,11 +180,11 @@ impl LoopDevice {
 
     /// Clones the FUSE descriptor for this daemon only. Requests read from the clone fail when the daemon exits.
     fn clone_private_fd(&self) -> Result<Arc<OwnedFd>, AttachError> {
-        let cloned = fuse::open().and_then(|end| {
-            clone_fuse(end.as_fd(), self.mounted.fuse.as_fd())?;
-            Ok(Arc::new(end))
+        let cloned = fuse::open().and_then(|fd| {
+            clone_fuse(fd.as_fd(), self.mounted.fuse.as_fd())?;
+            Ok(Arc::new(fd))
         });
-        cloned.map_err(|e| AttachError::system("open another end of a FUSE file system", e))
+        cloned.map_err(|e| AttachError::system("clone the FUSE descriptor", e))
     }
 
     /// Starts serving the requests from `fuse` with `device`.
@@ -195,10 +195,10 @@ impl LoopDevice {
         resend: bool,
     ) -> Result<FuseSession, AttachError> {
         let (started, ended) = sync_channel(1);
-        let (end, device, read_only) =
+        let (fd, device, read_only) =
             (Arc::clone(&fuse), crate::probe::watch(device, &self.record.name), self.record.read_only);
         let added = self.tools.fuse.ask(REACTOR_JOB_TIMEOUT, move |server| {
-            server.add(end, resend, |ring, connection| {
+            server.add(fd, resend, |ring, connection| {
                 let file = DeviceFile::open(device, read_only, started, ring, connection);
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
             })
@@ -214,9 +214,9 @@ impl LoopDevice {
         let (path, tag, name) = (self.path().to_owned(), self.tag(), self.record.name.clone());
         let file = Arc::clone(&self.mounted.root);
         self.tools.resizes.watch(device, move |_| {
-            let words = ["loop-resize", path.to_str().unwrap_or_default(), &tag];
-            if let Err(e) = job_runner::run(&words, Some(&file), KERNEL_CALL_TIMEOUT) {
-                tracing::error!("{name} has another size now, which {} does not get: {e}", path.display());
+            let args = ["loop-resize", path.to_str().unwrap_or_default(), &tag];
+            if let Err(e) = job_runner::run(&args, Some(&file), KERNEL_CALL_TIMEOUT) {
+                tracing::error!(device = %name, path = %path.display(), error = %e, "cannot apply the new size to the loop device");
             }
         })
     }
@@ -228,7 +228,7 @@ impl LoopDevice {
     /// Aborts the file system, even if requests are waiting, and removes its record.
     fn end(&mut self) {
         if let Err(e) = self.mounted.abort() {
-            tracing::error!("{}: its file system cannot be ended: {e}", self.record.name);
+            tracing::error!(device = %self.record.name, error = %e, "cannot abort the FUSE file system");
         }
         self.tools.keeper.forget(&self.record.id);
         self.record.remove(&self.tools.dir);
@@ -270,35 +270,35 @@ impl AttachedDevice for LoopDevice {
         !Path::new("/sys/class/block").join(name).join("loop").exists()
     }
 
-    fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError> {
-        let how = match (force, self.is_waiting()) {
+    fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError> {
+        let mode = match (force, self.is_waiting()) {
             (true, _) => "force",
             // No device could complete a flush, and nothing has been written since the last flush.
             (false, true) => "idle",
             (false, false) => "flush",
         };
         if force && let Err(e) = self.mounted.abort() {
-            return Err(AttachError::system("end the file system of the device", e));
+            return Err(AttachError::system("abort the device's FUSE file system", e));
         }
-        let limit = if how == "flush" { limit } else { KERNEL_CALL_TIMEOUT };
-        if let Err(e) = detach_loop(self.path(), &self.tag(), how, limit) {
+        let timeout = if mode == "flush" { timeout } else { KERNEL_CALL_TIMEOUT };
+        if let Err(e) = detach_loop(self.path(), &self.tag(), mode, timeout) {
             if !force {
                 return Err(e);
             }
-            tracing::error!("{}: {e}; the kernel has it until its last user is gone", self.record.name);
+            tracing::error!(device = %self.record.name, error = %e, "cannot remove the loop device; it remains until its last user closes it");
         }
         self.end();
         Ok(())
     }
 
-    fn leave(&mut self, until: Instant) {
+    fn leave(&mut self, deadline: Instant) {
         let Some(serving) = self.serving.take() else { return };
         let fuse = Arc::clone(&serving.fuse);
-        let limit = until.saturating_duration_since(Instant::now());
-        if self.tools.fuse.ask(limit, move |server| server.retire(&fuse)).is_err() {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        if self.tools.fuse.ask(timeout, move |server| server.retire(&fuse)).is_err() {
             return;
         }
-        serving.wait(until);
+        serving.wait(deadline);
     }
 }
 
@@ -314,11 +314,11 @@ fn tag(id: &str) -> String {
     format!("plinth:{id}")
 }
 
-fn detach_loop(path: &Path, tag: &str, how: &str, limit: Duration) -> Result<(), AttachError> {
-    let words = ["loop-detach", path.to_str().unwrap_or_default(), tag, how];
-    job_runner::alone(&words, path, limit)
+fn detach_loop(path: &Path, tag: &str, mode: &str, timeout: Duration) -> Result<(), AttachError> {
+    let args = ["loop-detach", path.to_str().unwrap_or_default(), tag, mode];
+    job_runner::alone(&args, path, timeout)
 }
 
 fn reactor_call_error(error: &ReactorCallError) -> AttachError {
-    AttachError::system("reach the engine that serves devices", io::Error::other(*error))
+    AttachError::system("reach the reactor that serves devices", io::Error::other(*error))
 }

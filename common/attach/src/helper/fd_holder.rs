@@ -38,22 +38,22 @@ pub fn run(dir: &Path) -> i32 {
     let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
     let mut kept: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
     let mut clients: Vec<OwnedFd> = Vec::new();
-    let mut met = false;
-    while !met || !clients.is_empty() || !kept.is_empty() {
-        let mut waiting: Vec<PollFd<'_>> =
+    let mut has_had_client = false;
+    while !has_had_client || !clients.is_empty() || !kept.is_empty() {
+        let mut poll_fds: Vec<PollFd<'_>> =
             std::iter::once(&listener).chain(&clients).map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
         if clients.len() >= CLIENTS_MAX {
-            waiting[0].clear_revents();
-            waiting.remove(0);
+            poll_fds[0].clear_revents();
+            poll_fds.remove(0);
         }
-        match poll(&mut waiting, (met && clients.is_empty()).then_some(&ORPHAN_CHECK_INTERVAL)) {
+        match poll(&mut poll_fds, (has_had_client && clients.is_empty()).then_some(&ORPHAN_CHECK_INTERVAL)) {
             Ok(0) => crate::namespace::orphaned(dir).iter().for_each(|id| drop(kept.remove(id))),
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(_) => return 1,
         }
         let offset = usize::from(clients.len() < CLIENTS_MAX);
-        let ready: Vec<bool> = waiting.iter().map(|w| !w.revents().is_empty()).collect();
-        drop(waiting);
+        let ready: Vec<bool> = poll_fds.iter().map(|w| !w.revents().is_empty()).collect();
+        drop(poll_fds);
         let mut index = offset;
         clients.retain(|client| {
             index += 1;
@@ -64,7 +64,7 @@ pub fn run(dir: &Path) -> i32 {
             && let Ok(client) = accept_with(&listener, SocketFlags::CLOEXEC)
         {
             clients.push(client);
-            met = true;
+            has_had_client = true;
         }
     }
     0
@@ -74,7 +74,7 @@ pub fn run(dir: &Path) -> i32 {
 fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
     let Ok(Some(HolderPacket { text, fds })) = receive(client) else { return false };
     let none: &[OwnedFd] = &[];
-    let answered = match text.split_once(' ') {
+    let sent = match text.split_once(' ') {
         Some(("keep", key)) if !fds.is_empty() && (kept.len() < KEYS_MAX || kept.contains_key(key)) => {
             kept.insert(key.to_owned(), fds);
             send(client, "ok", none)
@@ -93,5 +93,5 @@ fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
         }
         _ => return false,
     };
-    answered.is_ok()
+    sent.is_ok()
 }

@@ -37,7 +37,7 @@ pub(super) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Resu
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&fds)) {
-        return Err(io::Error::other("more descriptors than a packet takes"));
+        return Err(io::Error::other("too many file descriptors for one packet"));
     }
     sendmsg(socket, &[IoSlice::new(text.as_bytes())], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
@@ -48,7 +48,7 @@ pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HolderPacket>> {
     let mut bytes = vec![0; PACKET_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let got = retry_on_intr(|| {
+    let received = retry_on_intr(|| {
         recvmsg(&socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
     })?;
     let mut fds = Vec::new();
@@ -57,9 +57,9 @@ pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HolderPacket>> {
             fds.extend(rights);
         }
     }
-    bytes.truncate(got.bytes);
+    bytes.truncate(received.bytes);
     let text = String::from_utf8(bytes).map_err(io::Error::other)?;
-    Ok((got.bytes > 0).then_some(HolderPacket { text, fds }))
+    Ok((received.bytes > 0).then_some(HolderPacket { text, fds }))
 }
 
 /// Keeps descriptors open after the daemon exits. Starts the holder process on demand, and restarts it if it dies.
@@ -118,7 +118,7 @@ impl HolderClient {
         if state.kept.remove(key).is_some() && state.socket.is_some() {
             // If the holder has exited, its descriptors are closed anyway.
             if let Err(e) = state.ask(&format!("drop {key}"), &[]) {
-                tracing::warn!("the process that keeps attached devices did not answer: {e}");
+                tracing::warn!(error = %e, "the helper process that holds attached devices did not answer");
                 state.socket = None;
             }
         }
@@ -194,15 +194,13 @@ impl HolderClient {
             let keeper = HolderClient(shared);
             let mut state = keeper.lock();
             let Some(first) = state.kept.keys().next().cloned() else { return };
-            tracing::warn!(
-                "the process that keeps attached devices over a restart has ended; starting another"
-            );
+            tracing::warn!("the helper process that holds attached devices across a restart has exited; starting a new one");
             if let Err(e) = keeper.hand_over(&mut state, &first) {
-                tracing::error!("attached devices would not outlive this daemon: {e}");
+                tracing::error!(error = %e, "cannot restart the helper process; attached devices will not survive a daemon restart");
             }
         };
         if let Err(e) = task::detach("attach-keeper", body) {
-            tracing::warn!("the process that keeps attached devices is not watched: {e}");
+            tracing::warn!(error = %e, "cannot monitor the helper process that holds attached devices");
         }
     }
 }
@@ -218,7 +216,7 @@ impl HolderClientState {
         let fds = self.kept.get(key).map_or(&[][..], |fds| fds);
         match self.ask(&format!("keep {key}"), fds)?.text.as_str() {
             "ok" => Ok(()),
-            other => Err(io::Error::other(format!("the keeping process answered {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected reply from the helper process: {other:?}"))),
         }
     }
 }

@@ -20,27 +20,27 @@ pub struct HelperJob {
 }
 
 impl HelperJob {
-    /// Starts the helper with the arguments `words`, and `file` as its standard input.
-    pub fn start(words: &[&str], file: Option<&OwnedFd>) -> io::Result<HelperJob> {
-        let (ours, theirs) = UnixStream::pair()?;
+    /// Starts the helper with the arguments `args`, and `file` as its standard input.
+    pub fn start(args: &[&str], file: Option<&OwnedFd>) -> io::Result<HelperJob> {
+        let (daemon_end, helper_end) = UnixStream::pair()?;
         let input = match file {
             Some(file) => Stdio::from(file.try_clone()?),
             None => Stdio::null(),
         };
         let child = Command::new("/proc/self/exe")
             .arg(COMMAND)
-            .args(words)
+            .args(args)
             .stdin(input)
-            .stdout(OwnedFd::from(theirs))
+            .stdout(OwnedFd::from(helper_end))
             .stderr(Stdio::null())
             .current_dir("/")
             .spawn()?;
-        Ok(HelperJob { child: Some(child), talk: BufReader::new(ours) })
+        Ok(HelperJob { child: Some(child), talk: BufReader::new(daemon_end) })
     }
 
-    /// Waits up to `limit` for the job's reply.
-    pub fn answer(&mut self, limit: Duration) -> io::Result<String> {
-        self.talk.get_ref().set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
+    /// Waits up to `timeout` for the job's reply.
+    pub fn answer(&mut self, timeout: Duration) -> io::Result<String> {
+        self.talk.get_ref().set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         let mut line = String::new();
         match self.talk.read_line(&mut line) {
             Ok(_) => {}
@@ -48,12 +48,12 @@ impl HelperJob {
             Err(e) => return Err(e),
         }
         match line.trim_end_matches('\n').split_once(' ') {
-            Some(("ok", answer)) => Ok(answer.to_owned()),
+            Some(("ok", reply)) => Ok(reply.to_owned()),
             Some(("errno", errno)) => {
                 Err(errno.parse().map_or_else(io::Error::other, io::Error::from_raw_os_error))
             }
             _ => {
-                Err(io::Error::other(format!("this program has no command {COMMAND}, which attaching needs")))
+                Err(io::Error::other(format!("this binary lacks the {COMMAND} command, which is required to attach devices")))
             }
         }
     }
@@ -63,10 +63,10 @@ impl HelperJob {
         self.talk.get_mut().write_all(b"\n")
     }
 
-    /// Waits up to `limit` for the job to exit.
-    pub fn finish(mut self, limit: Duration) -> io::Result<()> {
+    /// Waits up to `timeout` for the job to exit.
+    pub fn finish(mut self, timeout: Duration) -> io::Result<()> {
         if let Some(child) = &mut self.child
-            && wait_while(child, Instant::now() + limit, || true)?.is_none()
+            && wait_while(child, Instant::now() + timeout, || true)?.is_none()
         {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -85,29 +85,29 @@ impl Drop for HelperJob {
 }
 
 /// Runs a job to completion.
-pub fn run(words: &[&str], file: Option<&OwnedFd>, limit: Duration) -> io::Result<String> {
-    let until = Instant::now() + limit;
-    let mut job = HelperJob::start(words, file)?;
-    let answer = job.answer(limit)?;
+pub fn run(args: &[&str], file: Option<&OwnedFd>, timeout: Duration) -> io::Result<String> {
+    let deadline = Instant::now() + timeout;
+    let mut job = HelperJob::start(args, file)?;
+    let reply = job.answer(timeout)?;
     job.accept()?;
-    job.finish(until.saturating_duration_since(Instant::now()))?;
-    Ok(answer)
+    job.finish(deadline.saturating_duration_since(Instant::now()))?;
+    Ok(reply)
 }
 
 /// Runs a job that needs exclusive access to `path`.
-pub fn alone(words: &[&str], path: &Path, limit: Duration) -> Result<(), AttachError> {
-    run(words, None, limit).map(drop).map_err(|e| match e.raw_os_error() {
+pub fn alone(args: &[&str], path: &Path, timeout: Duration) -> Result<(), AttachError> {
+    run(args, None, timeout).map(drop).map_err(|e| match e.raw_os_error() {
         Some(libc::EBUSY) => AttachError::Busy {
             name: String::new(),
             path: path.to_owned(),
-            by: "is in use where this process cannot see it (another mount namespace?)".into(),
+            by: "is in use by something that this process cannot see (another mount namespace?)".into(),
         },
-        _ => AttachError::system(&format!("take {} down", path.display()), e),
+        _ => AttachError::system(&format!("detach {}", path.display()), e),
     })
 }
 
-/// Fails if the block device is in use. Otherwise flushes it, if `answered` says that its requests are being served.
-pub fn flush(path: &Path, answered: bool, limit: Duration) -> Result<(), AttachError> {
-    let how = if answered { "flush" } else { "idle" };
-    alone(&["flush", path.to_str().unwrap_or_default(), how], path, limit)
+/// Fails if the block device is in use. Otherwise flushes it, if `is_served` says that its requests are being served.
+pub fn flush(path: &Path, is_served: bool, timeout: Duration) -> Result<(), AttachError> {
+    let mode = if is_served { "flush" } else { "idle" };
+    alone(&["flush", path.to_str().unwrap_or_default(), mode], path, timeout)
 }

@@ -17,9 +17,9 @@ use crate::sys::{
 /// How often to retry if another process takes the free loop device first.
 const TRIES_MAX: u32 = 64;
 
-/// Runs a job. Returns false if `words` do not name a job.
-pub fn run(words: &[&str]) -> bool {
-    let done = match words {
+/// Runs a job. Returns false if `args` do not name a job.
+pub fn run(args: &[&str]) -> bool {
+    let result = match args {
         ["loop-attach", tag, block, mode] => {
             let Ok(block) = block.parse() else { return false };
             attach(tag, block, *mode == "ro")
@@ -32,8 +32,8 @@ pub fn run(words: &[&str]) -> bool {
         _ => return false,
     };
     let Ok(talk) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
-    let taken = tell(&talk, &done);
-    if let (Ok(Some((_, device))), false) = (done, taken) {
+    let acknowledged = tell(&talk, &result);
+    if let (Ok(Some((_, device))), false) = (result, acknowledged) {
         // The daemon has exited or abandoned the job. A loop device that no daemon knows about must not remain.
         let _ = clear_loop(device.as_fd());
     }
@@ -42,14 +42,14 @@ pub fn run(words: &[&str]) -> bool {
 
 type JobOutput = Option<(String, OwnedFd)>;
 
-fn tell(mut talk: &UnixStream, done: &io::Result<JobOutput>) -> bool {
-    let line = match done {
-        Ok(made) => format!("ok {}\n", made.as_ref().map_or("", |(path, _)| path)),
+fn tell(mut talk: &UnixStream, result: &io::Result<JobOutput>) -> bool {
+    let line = match result {
+        Ok(output) => format!("ok {}\n", output.as_ref().map_or("", |(path, _)| path)),
         Err(e) => format!("errno {}\n", e.raw_os_error().unwrap_or(libc::EIO)),
     };
-    let mut answer = String::new();
+    let mut ack = String::new();
     talk.write_all(line.as_bytes()).is_ok()
-        && BufReader::new(talk).read_line(&mut answer).is_ok_and(|n| n > 0)
+        && BufReader::new(talk).read_line(&mut ack).is_ok_and(|n| n > 0)
 }
 
 fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<JobOutput> {
@@ -122,14 +122,14 @@ fn is_unwanted() -> io::Result<bool> {
     Ok(talk[0].revents().intersects(PollFlags::HUP | PollFlags::ERR))
 }
 
-/// Detaches a loop device. It must be unused unless `how` is `force`. If `how` is `flush`, it is flushed first.
-fn detach(path: &str, tag: &str, how: &str) -> io::Result<()> {
-    let alone = if how == "force" { OFlags::empty() } else { OFlags::EXCL };
-    let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | alone, Mode::empty())?;
+/// Detaches a loop device. It must be unused unless `mode` is `force`. If `mode` is `flush`, it is flushed first.
+fn detach(path: &str, tag: &str, mode: &str) -> io::Result<()> {
+    let exclusive = if mode == "force" { OFlags::empty() } else { OFlags::EXCL };
+    let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | exclusive, Mode::empty())?;
     if !is_ours(&device, tag)? {
         return Ok(());
     }
-    if how == "flush" {
+    if mode == "flush" {
         rustix::fs::fsync(&device)?;
     }
     if is_unwanted()? {

@@ -18,12 +18,12 @@ pub const COMMAND: &str = "attach-helper";
 
 /// Runs the helper and returns its exit code. The first argument is its name. The binary's main function calls this.
 pub fn main(arguments: &[OsString]) -> i32 {
-    let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|a| a.to_str()).collect();
-    match words.as_deref() {
+    let args: Option<Vec<&str>> = arguments.iter().skip(1).map(|a| a.to_str()).collect();
+    match args.as_deref() {
         Some(["hold", dir]) => fd_holder::run(dir.as_ref()),
         Some(job) if loop_jobs::run(job) => 0,
         _ => {
-            let text = "the node daemon runs this to attach devices; it is of no use by hand";
+            let text = "internal command that the node daemon runs to attach devices; not for manual use";
             // If the message cannot be written, the exit code is enough.
             let _ = writeln!(std::io::stderr(), "{COMMAND}: {text}");
             2

@@ -15,8 +15,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The device and inode numbers of a file, or the number of a block device.
 pub fn of(path: &str) -> Option<(u64, u64)> {
-    let known = std::fs::metadata(path).ok()?;
-    Some(if known.file_type().is_block_device() { (known.rdev(), 0) } else { (known.dev(), known.ino()) })
+    let metadata = std::fs::metadata(path).ok()?;
+    Some(if metadata.file_type().is_block_device() { (metadata.rdev(), 0) } else { (metadata.dev(), metadata.ino()) })
 }
 
 fn failed(name: String, device: &str, failure: String) -> Probe {
@@ -30,7 +30,7 @@ fn failed(name: String, device: &str, failure: String) -> Probe {
 pub fn lost(attachment: &Attachment) -> Probe {
     let (path, name) = (attachment.path.display(), shown(&attachment.name));
     let failure =
-        format!("whoever uses it gets errors until that is back; `plinth detach --force {path}` gives it up");
+        format!("its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device");
     failed(format!("{path} has lost {name}"), &attachment.name, failure)
 }
 

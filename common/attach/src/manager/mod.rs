@@ -37,7 +37,7 @@ pub enum AttachmentError {
     #[error(transparent)]
     Kernel(#[from] AttachError),
     /// The device is already attached with different options.
-    #[error("{name} is attached {how} already, as {path}; `plinth detach {path}` comes first", path = path.display())]
+    #[error("{name} is already attached {how}, as {path}; run `plinth detach {path}` first", path = path.display())]
     OptionsDiffer {
         /// The device's name.
         name: String,
@@ -47,7 +47,7 @@ pub enum AttachmentError {
         path: PathBuf,
     },
     /// No device or file has this name.
-    #[error("{name}: {why}; `plinth devices` lists what is there, and a file is named by its path")]
+    #[error("{name}: {why}; use a name from `plinth devices`, or the path of a file")]
     NoDevice {
         /// The requested name.
         name: String,
@@ -55,7 +55,7 @@ pub enum AttachmentError {
         why: String,
     },
     /// Another device was registered under the file's name concurrently.
-    #[error("{0}: another device took this name just now")]
+    #[error("{0}: another device was just registered under this name")]
     Taken(String),
     /// The remote disk cannot be opened.
     #[error(transparent)]
@@ -212,7 +212,7 @@ impl AttachmentManager {
                 self.failures().remove(&name);
                 self.create_links(&a);
                 if is_new {
-                    tracing::info!("{name} is {}", a.path.display());
+                    tracing::info!(device = %name, path = %a.path.display(), "device attached");
                 }
                 Ok(a)
             }
@@ -274,7 +274,7 @@ impl AttachmentManager {
         }
         let path = std::fs::canonicalize(name).map_err(|e| absent(&e))?;
         let Some(name) = path.to_str().map(str::to_owned) else {
-            return Err(absent(&"the path is no UTF-8"));
+            return Err(absent(&"the path is not valid UTF-8"));
         };
         if let Some(device) = self.registry.get(&name) {
             return Ok((name, device));
@@ -340,7 +340,7 @@ impl AttachmentManager {
         self.attacher.detach(&found.name, force || gone)?;
         lock(&self.removed).remove(&found.name);
         self.links.set(&found.path, []);
-        tracing::info!("{} is no longer {}", found.name, found.path.display());
+        tracing::info!(device = %found.name, path = %found.path.display(), "device detached");
         self.close_opened(&found.name);
         Ok(found)
     }
@@ -352,7 +352,7 @@ impl AttachmentManager {
         if lock(&self.removed).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, REMOVAL_DRAIN_TIMEOUT)
         {
-            tracing::error!("{name} is back, and what is attached does not get it: {e}");
+            tracing::error!(device = %name, error = %e, "the device has returned, but its attachment cannot be reconnected");
         }
         let left = self.list().into_iter().find(|a| a.name == name && a.waiting)?;
         self.resume(&left)
@@ -362,7 +362,7 @@ impl AttachmentManager {
     pub fn restore(&self, gone: &Attachment) {
         let options = AttachOptions { backend: Some(gone.backend), read_only: gone.read_only };
         if let Err(e) = self.attach_or_record_failure(&gone.name, options) {
-            tracing::error!("{} stays detached: {e}", gone.name);
+            tracing::error!(device = %gone.name, error = %e, "cannot reattach the device");
         }
     }
 
@@ -370,7 +370,7 @@ impl AttachmentManager {
         let options = AttachOptions { backend: Some(left.backend), read_only: left.read_only };
         let resumed = self.attach_or_record_failure(&left.name, options);
         resumed
-            .inspect_err(|e| tracing::error!("{} still waits for its device: {e}", left.path.display()))
+            .inspect_err(|e| tracing::error!(path = %left.path.display(), error = %e, "cannot resume the attachment; it is still waiting for its device"))
             .ok()
     }
 
@@ -380,7 +380,7 @@ impl AttachmentManager {
         if let Some(attachment) = self.list().into_iter().find(|a| a.name == name)
             && let Err(e) = self.detach(name, false)
         {
-            tracing::error!("{name} is gone: {e}");
+            tracing::error!(device = %name, error = %e, "the device was removed, but cannot be detached");
             lock(&self.removed).insert(name.to_owned(), identity::lost(&attachment));
         }
     }
@@ -392,9 +392,9 @@ impl AttachmentManager {
         match self.attacher.rename(old, new) {
             Ok(()) => {
                 self.create_links(&Attachment { name: new.to_owned(), ..existing });
-                tracing::info!("{old} is called {new}");
+                tracing::info!(%old, %new, "attached device renamed");
             }
-            Err(e) => tracing::error!("{old} is called {new}, and what is attached of it is not: {e}"),
+            Err(e) => tracing::error!(%old, %new, error = %e, "the device was renamed, but its attachment cannot be renamed"),
         }
     }
 
@@ -418,20 +418,17 @@ impl AttachmentManager {
 
     /// Like [`AttachmentManager::stop`], but syncs first. Use it if the next daemon will force-detach the remaining attachments, so that
     /// no earlier write is lost.
-    pub fn sync_and_stop(&self, limit: Duration) {
+    pub fn sync_and_stop(&self, timeout: Duration) {
         let began = Instant::now();
         // Sync all of them, because mounts in other namespaces are not visible.
         for a in self.list().into_iter().filter(|a| !a.waiting) {
-            if let Err(e) = Attacher::sync(&a.path, (limit / 2).saturating_sub(began.elapsed())) {
-                tracing::error!("what was written to {} and not synced may be lost: {e}", a.path.display());
+            if let Err(e) = Attacher::sync(&a.path, (timeout / 2).saturating_sub(began.elapsed())) {
+                tracing::error!(path = %a.path.display(), error = %e, "cannot sync the block device; unsynced writes may be lost");
             }
         }
-        self.stop(limit.saturating_sub(began.elapsed()));
+        self.stop(timeout.saturating_sub(began.elapsed()));
         for a in self.list() {
-            tracing::warn!(
-                "{} is in use: on a node of a cluster, its users will get errors",
-                a.path.display()
-            );
+            tracing::warn!(path = %a.path.display(), "the block device is still in use; on a cluster node, its users will get I/O errors");
         }
     }
 
@@ -440,7 +437,7 @@ impl AttachmentManager {
         for a in all {
             match self.detach(&a.name, true) {
                 Ok(_) => {
-                    tracing::warn!("{} was detached by force: what uses it gets errors", a.path.display());
+                    tracing::warn!(path = %a.path.display(), "block device detached by force; its users get I/O errors");
                 }
                 // It was detached concurrently.
                 Err(e) if e.is_not_attached() => {}
@@ -454,8 +451,8 @@ impl AttachmentManager {
         left
     }
 
-    /// Flushes the devices behind `attached`, and returns the names of those that succeeded within `limit`.
-    pub fn flush(&self, attached: &[Attachment], limit: Duration) -> Vec<String> {
+    /// Flushes the devices behind `attached`, and returns the names of those that succeeded within `timeout`.
+    pub fn flush(&self, attached: &[Attachment], timeout: Duration) -> Vec<String> {
         let (sender, flushed) = sync_channel(attached.len().max(1));
         for name in attached.iter().map(|a| a.name.clone()) {
             let (Some(device), sender) = (self.registry.get(&name), sender.clone()) else { continue };
@@ -466,11 +463,11 @@ impl AttachmentManager {
                 }
             };
             if let Err(e) = task::detach("flush", body) {
-                tracing::error!("no thread for a flush: {e}");
+                tracing::error!(error = %e, "cannot start a flush thread");
             }
         }
         drop(sender);
-        let end = Instant::now() + limit;
+        let end = Instant::now() + timeout;
         let left = || end.saturating_duration_since(Instant::now());
         std::iter::from_fn(|| flushed.recv_timeout(left()).ok()).collect()
     }
@@ -529,8 +526,8 @@ impl AttachmentManager {
     }
 
     /// Detaches the unused devices, and leaves the rest to the next daemon.
-    pub fn stop(&self, limit: Duration) {
-        self.attacher.stop(limit);
+    pub fn stop(&self, timeout: Duration) {
+        self.attacher.stop(timeout);
         self.prune_device_links();
     }
 }
@@ -542,8 +539,8 @@ fn check_options_match(
     is_inherently_read_only: bool,
 ) -> Result<(), AttachmentError> {
     let how = match wanted.backend {
-        Some(backend) if backend != existing.backend => "by another backend",
-        _ if wanted.read_only && !existing.read_only => "for writing",
+        Some(backend) if backend != existing.backend => "with a different backend",
+        _ if wanted.read_only && !existing.read_only => "read-write",
         _ if !wanted.read_only && existing.read_only && !is_inherently_read_only => "read-only",
         _ => return Ok(()),
     };
@@ -563,29 +560,29 @@ mod tests {
 
     #[test]
     fn second_attach_with_different_options_is_rejected() {
-        let there = |read_only| Attachment {
+        let existing = |read_only| Attachment {
             name: "/srv/disk".into(),
             path: "/dev/loop3".into(),
             backend: crate::Backend::Fuse,
             read_only,
             waiting: false,
         };
-        let ask = |there_read_only, backend, read_only, is_inherently_read_only| {
+        let check = |existing_read_only, backend, read_only, is_inherently_read_only| {
             check_options_match(
-                &there(there_read_only),
+                &existing(existing_read_only),
                 AttachOptions { backend, read_only },
                 is_inherently_read_only,
             )
             .map_err(|e| e.to_string())
         };
-        assert!(ask(true, None, true, false).is_ok() && ask(false, None, false, false).is_ok());
-        assert!(ask(true, None, false, true).is_ok(), "a disk that nobody can write to");
-        let refused = ask(true, None, false, false).unwrap_err();
+        assert!(check(true, None, true, false).is_ok() && check(false, None, false, false).is_ok());
+        assert!(check(true, None, false, true).is_ok(), "an inherently read-only disk must match a read-write request");
+        let refused = check(true, None, false, false).unwrap_err();
         assert!(
             refused.contains("read-only already, as /dev/loop3; `plinth detach /dev/loop3`"),
             "{refused}"
         );
-        assert!(ask(false, None, true, false).is_err());
-        assert!(ask(false, Some(crate::Backend::Nbd), false, false).is_err());
+        assert!(check(false, None, true, false).is_err());
+        assert!(check(false, Some(crate::Backend::Nbd), false, false).is_err());
     }
 }

@@ -57,9 +57,9 @@ impl NbdDriver {
             .u64(DEAD_CONN_TIMEOUT, setup.patience.as_secs())
             .text(BACKEND_IDENTIFIER, setup.identifier)
             .nested(SOCKETS, &sockets(socket));
-        let answers = self.0.ask(CONNECT, &attributes)?;
-        let index = answers.iter().find_map(|answer| Family::fields(answer).u32(INDEX));
-        index.ok_or_else(|| io::Error::other("the kernel did not say which nbd device it set up"))
+        let replies = self.0.ask(CONNECT, &attributes)?;
+        let index = replies.iter().find_map(|reply| Family::fields(reply).u32(INDEX));
+        index.ok_or_else(|| io::Error::other("the kernel's reply lacks the index of the new NBD device"))
     }
 
     /// Gives device `index` a new socket, if its current socket is dead. Also clears any request timeout that an earlier daemon

@@ -77,12 +77,12 @@ fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
 
 /// Creates a socket pair: our end, then the kernel's.
 fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    for end in [&ours, &theirs] {
+    let (server_end, kernel_end) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    for end in [&server_end, &kernel_end] {
         // A smaller buffer is only slower.
         let _ = sockopt::set_socket_send_buffer_size_force(end, SOCKET_BYTES);
     }
-    Ok((ours, theirs))
+    Ok((server_end, kernel_end))
 }
 
 impl NbdDevice {
@@ -93,9 +93,9 @@ impl NbdDevice {
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Nbd;
-        let driver = NbdDriver::open().map_err(failed("reach the nbd driver"))?;
-        let (ours, theirs) = pair().map_err(failed("make a socket pair"))?;
-        let (socket, ended) = serve(tools, &record, ours, device)?;
+        let driver = NbdDriver::open().map_err(failed("reach the NBD driver"))?;
+        let (server_end, kernel_end) = pair().map_err(failed("create a socket pair"))?;
+        let (socket, ended) = serve(tools, &record, server_end, device)?;
         let tag = tag(&record);
         let setup = NbdDeviceConfig {
             size: device.geometry().size_bytes,
@@ -104,14 +104,14 @@ impl NbdDevice {
             identifier: &tag,
             patience: DEAD_CONNECTION_TIMEOUT,
         };
-        let connected = driver.connect(theirs.as_fd(), &setup);
-        let index = connected.map_err(failed("set up an nbd device"))?;
+        let connected = driver.connect(kernel_end.as_fd(), &setup);
+        let index = connected.map_err(failed("set up an NBD device"))?;
         record.path = Some(PathBuf::from(format!("/dev/nbd{index}")));
         if let Err(e) = record.save(&tools.dir) {
             if let Err(e) = driver.disconnect(index) {
-                tracing::warn!("cannot disconnect /dev/nbd{index}, which has no attachment record: {e}");
+                tracing::warn!(index, error = %e, "cannot disconnect an NBD device that has no attachment record");
             }
-            return Err(AttachError::system("write the attachment's record", e));
+            return Err(AttachError::system("write the attachment record", e));
         }
         let resizes = follow(tools, &record, index, device);
         let serving = Some(NbdSession { socket, ended, _resizes: resizes });
@@ -127,7 +127,7 @@ impl NbdDevice {
                 Some(NbdDevice { record, index, tools: tools.clone(), serving: None })
             }
             _ => {
-                tracing::error!("{}: {} is not its device any more", record.name, path.display());
+                tracing::error!(device = %record.name, path = %path.display(), "dropping the attachment: the NBD device no longer belongs to it");
                 record.remove(&tools.dir);
                 None
             }
@@ -168,15 +168,15 @@ fn flags(read_only: bool, features: Features) -> u64 {
         | choice(features.discard, SEND_TRIM)
 }
 
-/// Starts serving the requests from the socket `ours` with `device`.
+/// Starts serving the requests from the socket `server_end` with `device`.
 fn serve(
     tools: &BackendResources,
     record: &AttachmentRecord,
-    ours: OwnedFd,
+    server_end: OwnedFd,
     device: &Arc<dyn BlockDevice>,
 ) -> Result<(Arc<OwnedFd>, Receiver<()>), AttachError> {
     let (open, ended) = sync_channel(1);
-    let socket = Arc::new(ours);
+    let socket = Arc::new(server_end);
     let service = ConnectionConfig {
         socket: Arc::clone(&socket),
         device: crate::probe::watch(device, &record.name),
@@ -185,7 +185,7 @@ fn serve(
     };
     let added = tools.nbd.ask(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
     let opened = added
-        .map_err(|e| AttachError::system("reach the engine that serves devices", io::Error::other(e)))?;
+        .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
     Ok((socket, ended))
 }
@@ -201,16 +201,16 @@ fn follow(
     tools.resizes.watch(device, move |geometry| {
         let resized = NbdDriver::open().and_then(|n| n.resize(index, &tag, geometry.size_bytes));
         if let Err(e) = resized {
-            tracing::error!("{name} has another size now, which /dev/nbd{index} does not get: {e}");
+            tracing::error!(device = %name, index, error = %e, "cannot apply the new size to the NBD device");
         }
     })
 }
 
 /// Whether the kernel has kept the socket's other end, shortly after receiving it.
-fn is_taken(ours: &OwnedFd) -> io::Result<bool> {
-    let mut waiting = [PollFd::new(ours, PollFlags::empty())];
-    let moment = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
-    Ok(poll(&mut waiting, Some(&moment))? == 0)
+fn is_taken(server_end: &OwnedFd) -> io::Result<bool> {
+    let mut waiting = [PollFd::new(server_end, PollFlags::empty())];
+    let timeout = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+    Ok(poll(&mut waiting, Some(&timeout))? == 0)
 }
 
 impl AttachedDevice for NbdDevice {
@@ -228,24 +228,24 @@ impl AttachedDevice for NbdDevice {
     }
 
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
-        let driver = NbdDriver::open().map_err(failed("reach the nbd driver"))?;
-        let until = Instant::now() + DISCONNECT_DETECT_TIMEOUT;
-        let ours = loop {
-            let (ours, theirs) = pair().map_err(failed("make a socket pair"))?;
-            let given = driver.reconnect(self.index, &tag(&self.record), theirs.as_fd());
-            given.map_err(failed("connect the nbd device again"))?;
-            drop(theirs);
+        let driver = NbdDriver::open().map_err(failed("reach the NBD driver"))?;
+        let deadline = Instant::now() + DISCONNECT_DETECT_TIMEOUT;
+        let server_end = loop {
+            let (server_end, kernel_end) = pair().map_err(failed("create a socket pair"))?;
+            let reconnected = driver.reconnect(self.index, &tag(&self.record), kernel_end.as_fd());
+            reconnected.map_err(failed("reconnect the NBD device"))?;
+            drop(kernel_end);
             // The driver accepts a socket only to replace a dead one, and otherwise ignores it silently.
-            if is_taken(&ours).map_err(failed("look at a socket"))? {
-                break ours;
+            if is_taken(&server_end).map_err(failed("poll the NBD socket"))? {
+                break server_end;
             }
-            if Instant::now() >= until {
-                let busy = io::Error::other("the connection of an earlier daemon is still alive");
-                return Err(AttachError::system("connect the nbd device again", busy));
+            if Instant::now() >= deadline {
+                let busy = io::Error::other("an earlier daemon's connection is still open");
+                return Err(AttachError::system("reconnect the NBD device", busy));
             }
             std::thread::sleep(Duration::from_millis(50));
         };
-        let (socket, ended) = serve(&self.tools, &self.record, ours, device)?;
+        let (socket, ended) = serve(&self.tools, &self.record, server_end, device)?;
         let resizes = follow(&self.tools, &self.record, self.index, device);
         resizes.look();
         self.serving = Some(NbdSession { socket, ended, _resizes: resizes });
@@ -256,13 +256,13 @@ impl AttachedDevice for NbdDevice {
         !is_ours(self.index, &self.record)
     }
 
-    fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError> {
+    fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError> {
         if !force {
-            helper::job_runner::flush(self.path(), !self.is_waiting(), limit)?;
+            helper::job_runner::flush(self.path(), !self.is_waiting(), timeout)?;
         }
         if !self.is_gone() {
-            let gone = NbdDriver::open().and_then(|n| n.disconnect(self.index));
-            gone.map_err(failed("take the nbd device down"))?;
+            let disconnected = NbdDriver::open().and_then(|n| n.disconnect(self.index));
+            disconnected.map_err(failed("disconnect the NBD device"))?;
         }
         self.record.remove(&self.tools.dir);
         if let Some(serving) = self.serving.take() {
@@ -272,12 +272,12 @@ impl AttachedDevice for NbdDevice {
         Ok(())
     }
 
-    fn leave(&mut self, until: Instant) {
+    fn leave(&mut self, deadline: Instant) {
         let Some(serving) = self.serving.take() else { return };
-        let left = || until.saturating_duration_since(Instant::now());
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         let socket = Arc::clone(&serving.socket);
-        if self.tools.nbd.ask(left(), move |server| server.retire(&socket)).is_ok() {
-            let _ = serving.ended.recv_timeout(left());
+        if self.tools.nbd.ask(remaining(), move |server| server.retire(&socket)).is_ok() {
+            let _ = serving.ended.recv_timeout(remaining());
         }
     }
 }

@@ -136,15 +136,15 @@ impl NbdServer {
 
     fn received(&self, connection: &Rc<Connection>, buf: Buf, n: usize) -> Result<(), MalformedMessage> {
         let mut input = connection.input.borrow_mut();
-        if let Some((asked, _, done)) = input.partial.take() {
+        if let Some((header, _, done)) = input.partial.take() {
             let mut buf = buf;
-            if done + n < asked.len as usize {
-                input.partial = Some((asked, buf, done + n));
+            if done + n < header.len as usize {
+                input.partial = Some((header, buf, done + n));
                 return Ok(());
             }
             buf.widen();
-            buf.truncate(asked.len as usize);
-            connection.submit(&asked, std::iter::once(buf).collect());
+            buf.truncate(header.len as usize);
+            connection.submit(&header, std::iter::once(buf).collect());
             return Ok(());
         }
         let filled = input.filled + n;
@@ -152,25 +152,25 @@ impl NbdServer {
         staging.widen();
         let mut at = 0;
         while let Some(head) = staging[at..filled].first_chunk::<REQUEST_BYTES>() {
-            let asked = parse(head)?;
+            let header = parse(head)?;
             at += REQUEST_BYTES;
             let mut bufs = Bufs::new();
-            match asked.kind {
-                NbdCommand::Read => bufs.push(self.context.ring().pool().get(asked.len as usize)),
+            match header.kind {
+                NbdCommand::Read => bufs.push(self.context.ring().pool().get(header.len as usize)),
                 NbdCommand::Write { .. } => {
-                    let mut data = self.context.ring().pool().get(asked.len as usize);
-                    let there = data.len().min(filled - at);
-                    data[..there].copy_from_slice(&staging[at..at + there]);
-                    at += there;
-                    if there < data.len() {
-                        input.partial = Some((asked, data, there));
+                    let mut data = self.context.ring().pool().get(header.len as usize);
+                    let staged = data.len().min(filled - at);
+                    data[..staged].copy_from_slice(&staging[at..at + staged]);
+                    at += staged;
+                    if staged < data.len() {
+                        input.partial = Some((header, data, staged));
                         break;
                     }
                     bufs.push(data);
                 }
                 _ => {}
             }
-            connection.submit(&asked, bufs);
+            connection.submit(&header, bufs);
         }
         staging.copy_within(at..filled, 0);
         input.filled = filled - at;
@@ -184,12 +184,12 @@ impl NbdServer {
         if input.receiving || connection.in_flight_bytes.get() > IN_FLIGHT_BYTES_MAX {
             return;
         }
-        let buf = if let Some((asked, mut buf, done)) = input.partial.take() {
+        let buf = if let Some((header, mut buf, done)) = input.partial.take() {
             buf.widen();
-            buf.truncate(asked.len as usize);
+            buf.truncate(header.len as usize);
             buf.advance(done);
             // An empty buffer serves as a placeholder.
-            input.partial = Some((asked, Buf::zeroed(0), done));
+            input.partial = Some((header, Buf::zeroed(0), done));
             Some(buf)
         } else {
             let filled = input.filled;
@@ -252,7 +252,7 @@ impl Handler for NbdServer {
                     Ok(1..) if connection.closing.get() => true,
                     Ok(n @ 1..) => {
                         let read = self.received(&connection, batch.staging, n);
-                        read.inspect_err(|e| tracing::error!("{e}")).is_ok()
+                        read.inspect_err(|e| tracing::error!(error = %e, "invalid request from the kernel; closing the NBD connection")).is_ok()
                     }
                     _ => false,
                 }
@@ -309,24 +309,24 @@ impl Handler for NbdServer {
 }
 
 impl Connection {
-    fn submit(self: &Rc<Self>, asked: &RequestHeader, bufs: Bufs) {
-        let (offset, len) = (asked.offset, u64::from(asked.len));
-        let changes = !matches!(asked.kind, NbdCommand::Read | NbdCommand::Flush);
-        let mut request = match asked.kind {
+    fn submit(self: &Rc<Self>, header: &RequestHeader, bufs: Bufs) {
+        let (offset, len) = (header.offset, u64::from(header.len));
+        let changes = !matches!(header.kind, NbdCommand::Read | NbdCommand::Flush);
+        let mut request = match header.kind {
             NbdCommand::Disconnect => return,
             _ if changes && self.service.read_only => {
-                return self.answer(asked.cookie, libc::EROFS, Bufs::new());
+                return self.answer(header.cookie, libc::EROFS, Bufs::new());
             }
             NbdCommand::Read => Request::read(offset, bufs),
             NbdCommand::Write { fua } => Request::write(offset, bufs, fua),
             NbdCommand::Flush => Request::flush(),
             NbdCommand::Trim => Request::new(Op::Discard, offset, len),
             NbdCommand::WriteZeroes { unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            NbdCommand::Other(_) => return self.answer(asked.cookie, libc::EINVAL, Bufs::new()),
+            NbdCommand::Other(_) => return self.answer(header.cookie, libc::EINVAL, Bufs::new()),
         };
         self.in_flight.set(self.in_flight.get() + 1);
         self.in_flight_bytes.set(self.in_flight_bytes.get() + held(&request));
-        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, asked.cookie);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, header.cookie);
         self.channel.submit(request);
     }
 

@@ -40,7 +40,7 @@ impl BlockDevice for GatedDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
         let (id, seen) = self.gate.enter(context.calls.caller());
-        let passage = Rc::new(ChannelGateState {
+        let state = Rc::new(ChannelGateState {
             id,
             gate: Arc::clone(&self.gate),
             below,
@@ -53,10 +53,10 @@ impl BlockDevice for GatedDevice {
             waiting: RefCell::default(),
             resting: Cell::new(false),
         });
-        passage.look();
-        let called = Rc::downgrade(&passage);
-        context.calls.add(called);
-        Ok(Rc::new(GatedChannel(passage)))
+        state.look();
+        let notifiable = Rc::downgrade(&state);
+        context.calls.add(notifiable);
+        Ok(Rc::new(GatedChannel(state)))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -118,11 +118,11 @@ enum GateDecision {
 
 impl Channel for GatedChannel {
     fn submit(&self, request: Request) {
-        let passage = &self.0;
-        if passage.gate.word() == passage.open.get() {
-            return passage.pass(request);
+        let state = &self.0;
+        if state.gate.word() == state.open.get() {
+            return state.pass(request);
         }
-        passage.judge(request);
+        state.judge(request);
     }
 
     fn recall(&self, token: u64) {

@@ -94,7 +94,7 @@ const CHANNEL_IDLE: u64 = u64::MAX;
 
 impl fmt::Debug for GateTransitions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Moves({}, {} channels)", self.count, self.registered_channels.len())
+        write!(f, "GateTransitions({}, {} channels)", self.count, self.registered_channels.len())
     }
 }
 
@@ -209,8 +209,8 @@ impl Gate {
     /// Records that channel `id` has no request in flight from before transition `count`.
     fn settle(&self, id: u64, count: u64) {
         let mut moves = self.moves();
-        if let Some(passage) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
-            passage.settled = passage.settled.max(count);
+        if let Some(channel) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
+            channel.settled = channel.settled.max(count);
         }
         let due = moves.due();
         drop(moves);
@@ -221,8 +221,8 @@ impl Gate {
     fn resume(&self, id: u64) {
         let mut moves = self.moves();
         let count = moves.count;
-        if let Some(passage) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
-            passage.settled = count;
+        if let Some(channel) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
+            channel.settled = count;
         }
     }
 

@@ -81,8 +81,8 @@ mod tests {
                 ranges.remove(at, len);
                 bytes.retain(|b| !(at..at + len).contains(b));
             }
-            let mine: Vec<u64> = ranges.0.iter().flat_map(|(&s, &e)| s..e).collect();
-            assert!(mine.iter().eq(bytes.iter()), "{ranges:?}");
+            let actual: Vec<u64> = ranges.0.iter().flat_map(|(&s, &e)| s..e).collect();
+            assert!(actual.iter().eq(bytes.iter()), "{ranges:?}");
             let apart = ranges.0.iter().zip(ranges.0.iter().skip(1)).all(|((_, e), (s, _))| e < s);
             assert!(apart, "{ranges:?}");
         }
@@ -93,7 +93,7 @@ mod tests {
         let mut ranges = ByteRangeSet::default();
         (0..RANGES_MAX as u64).for_each(|n| ranges.add(100 + n * 10, 5));
         ranges.remove(101, 1);
-        assert_eq!(ranges.0.first_key_value(), Some((&100, &105)), "no room to split");
+        assert_eq!(ranges.0.first_key_value(), Some((&100, &105)), "a full set must not split a range");
         ranges.add(10, 5);
         ranges.add(1 << 40, 5);
         assert_eq!(ranges.0.len(), RANGES_MAX);

@@ -82,16 +82,16 @@ impl UnflushedLog {
         self.end.load(SeqCst) == 0
     }
 
-    pub fn each(&self, mut tell: impl FnMut(u64, u64)) {
+    pub fn each(&self, mut visit: impl FnMut(u64, u64)) {
         let (start, end) = (self.start.load(SeqCst), self.end.load(SeqCst));
         let count = self.count.load(SeqCst);
         if count <= WRITE_RECORDS_MAX {
             for note in (0..count).filter_map(|at| self.notes.get(at)) {
                 let (offset, len) = unpack(note.load(SeqCst));
-                tell(offset, len);
+                visit(offset, len);
             }
         } else if start < end {
-            tell(start, end - start);
+            visit(start, end - start);
         }
     }
 
@@ -154,10 +154,10 @@ mod tests {
     #[test]
     fn record_storage_grows_to_its_limit() {
         let soft = UnflushedLog::default();
-        let places: Vec<*const AtomicU64> =
+        let slots: Vec<*const AtomicU64> =
             (0..WRITE_RECORDS_MAX).map(|at| std::ptr::from_ref(soft.notes.get(at).unwrap())).collect();
         assert!(soft.notes.get(WRITE_RECORDS_MAX).is_none());
-        let different: std::collections::HashSet<_> = places.iter().collect();
+        let different: std::collections::HashSet<_> = slots.iter().collect();
         assert_eq!(different.len(), WRITE_RECORDS_MAX);
     }
 

@@ -96,9 +96,9 @@ impl KernelOffer {
     pub(super) fn read(arguments: &[u8]) -> Option<KernelOffer> {
         // Kernels before 5.17 send no second flags word, so missing bytes count as zero.
         let mut bytes = [0; size_of::<InitIn>()];
-        let there = arguments.len().min(bytes.len());
-        bytes[..there].copy_from_slice(&arguments[..there]);
-        let init = InitIn::read_from_bytes(&bytes).ok().filter(|_| there >= 16)?;
+        let len = arguments.len().min(bytes.len());
+        bytes[..len].copy_from_slice(&arguments[..len]);
+        let init = InitIn::read_from_bytes(&bytes).ok().filter(|_| len >= 16)?;
         let flags = u64::from(init.flags) | u64::from(init.flags2) << 32;
         Some(KernelOffer { major: init.major, minor: init.minor, readahead: init.max_readahead, flags })
     }

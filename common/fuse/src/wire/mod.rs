@@ -25,7 +25,7 @@ pub const ROOT: u64 = 1;
 
 /// A time since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Time {
     pub seconds: u64,
     pub nanos: u32,

@@ -50,7 +50,7 @@ impl OutHeader {
 /// A node's attributes, as in stat(2).
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-#[expect(missing_docs, reason = "the fields of stat(2); times in seconds, and what is left in nanoseconds")]
+#[expect(missing_docs, reason = "the fields of stat(2); times are split into seconds and nanoseconds")]
 pub struct Attributes {
     pub ino: u64,
     pub size: u64,

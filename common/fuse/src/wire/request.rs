@@ -109,7 +109,7 @@ impl Range {
 /// A FUSE operation. Names are byte strings without a terminating NUL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "fields have the names of the system calls that they come from")]
+#[expect(missing_docs, reason = "fields are named after the system call arguments")]
 pub enum Operation<'a> {
     /// The first request, with the kernel's capabilities. The server answers it.
     Init(KernelOffer),
@@ -234,7 +234,7 @@ impl Iterator for ForgetList<'_> {
 
 /// The error for a request that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the kernel sent {got} bytes that are no request (opcode {opcode:?})")]
+#[error("malformed FUSE request of {got} bytes from the kernel (opcode {opcode:?})")]
 pub struct MalformedRequest {
     got: usize,
     opcode: Option<u32>,
@@ -322,9 +322,9 @@ impl<'a> Arguments<'a> {
         let (uid, gid) = (self.u32()?, self.u32()?);
         // FATTR_*
         let has = |bit: u32| valid & 1 << bit != 0;
-        let time = |place: usize, bit, now| match (has(bit), has(now)) {
+        let time = |index: usize, bit, now| match (has(bit), has(now)) {
             (_, true) => Some(TimeOrNow::Now),
-            (true, false) => Some(TimeOrNow::At(Time { seconds: seconds[place], nanos: nanos[place] })),
+            (true, false) => Some(TimeOrNow::At(Time { seconds: seconds[index], nanos: nanos[index] })),
             (false, false) => None,
         };
         Some(AttributeChanges {
@@ -430,8 +430,8 @@ fn parse_handle_op(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Op
             a.skip(12)?;
             let command = a.u32()?;
             a.skip(8)?;
-            let (given, size) = (a.u32()? as usize, a.u32()?);
-            Operation::Ioctl { command, input: a.0.get(..given)?, size }
+            let (input_len, size) = (a.u32()? as usize, a.u32()?);
+            Operation::Ioctl { command, input: a.0.get(..input_len)?, size }
         }
         other => Operation::Other(other),
     })

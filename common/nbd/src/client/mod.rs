@@ -219,20 +219,20 @@ impl NbdClient {
             });
         }
         let first = self.queue.front_mut()?;
-        let waits = self.replaying > 0
+        let must_wait = self.replaying > 0
             || (self.unflushed.is_full() && matches!(first.what, CommandKind::Change { .. }));
-        if waits && first.owner != CommandOrigin::Replay {
+        if must_wait && first.owner != CommandOrigin::Replay {
             return None;
         }
-        let most = match first.what {
+        let max_len = match first.what {
             CommandKind::Change { content: ChangeContent::Trim, .. } => RANGE_BYTES_MAX,
             _ => u64::from(self.export.payload),
         };
-        if first.end - first.start <= most {
+        if first.end - first.start <= max_len {
             return self.queue.pop_front();
         }
-        first.start += most;
-        Some(Command { start: first.start - most, end: first.start, ..first.clone() })
+        first.start += max_len;
+        Some(Command { start: first.start - max_len, end: first.start, ..first.clone() })
     }
 
     /// Handles a lost connection. No more data may arrive from it.
@@ -321,19 +321,19 @@ impl NbdClient {
         self.fail(IoErrorKind::TimedOut, |user| all || now.since(user.since) >= timeout);
     }
 
-    fn fail(&mut self, kind: IoErrorKind, is_over: impl Fn(&UserRequest) -> bool) {
-        let over: Vec<usize> =
-            self.users.iter().filter(|(_, user)| is_over(user)).map(|(key, _)| key).collect();
-        over.into_iter()
+    fn fail(&mut self, kind: IoErrorKind, is_expired: impl Fn(&UserRequest) -> bool) {
+        let expired: Vec<usize> =
+            self.users.iter().filter(|(_, user)| is_expired(user)).map(|(key, _)| key).collect();
+        expired.into_iter()
             .for_each(|key| self.completions.push(self.users.remove(key).request, Err(kind.into())));
         self.queue
             .retain(|command| matches!(command.owner, CommandOrigin::User(key) if self.users.contains(key)));
     }
 
     /// Records that the unflushed writes may be permanently lost.
-    fn lose(&mut self, why: IoError) {
+    fn lose(&mut self, error: IoError) {
         if self.unflushed.all().next().is_some() {
-            self.loss = Some(why);
+            self.loss = Some(error);
         }
         self.unflushed.forget(self.unflushed.mark());
         self.flush_at = Mono::NEVER;

@@ -52,7 +52,7 @@ impl NbdClient {
     pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), ClientError> {
         while !bytes.is_empty() {
             bytes = match self.incoming.data {
-                Some((cookie, got)) => self.data(now, (cookie, got), bytes)?,
+                Some((cookie, received)) => self.data(now, (cookie, received), bytes)?,
                 None => self.head(now, bytes)?,
             };
         }
@@ -61,9 +61,9 @@ impl NbdClient {
 
     fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], ClientError> {
         let PartialReply { head, head_len, .. } = &mut self.incoming;
-        let (own, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
-        head[*head_len..*head_len + own.len()].copy_from_slice(own);
-        *head_len = (*head_len + own.len()) % REPLY_BYTES;
+        let (consumed, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
+        head[*head_len..*head_len + consumed.len()].copy_from_slice(consumed);
+        *head_len = (*head_len + consumed.len()) % REPLY_BYTES;
         if *head_len > 0 {
             return Ok(rest);
         }
@@ -84,18 +84,18 @@ impl NbdClient {
     fn data<'b>(
         &mut self,
         now: Mono,
-        (cookie, got): (u64, usize),
+        (cookie, received): (u64, usize),
         bytes: &'b [u8],
     ) -> Result<&'b [u8], ClientError> {
         let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
         let (start, len) = (command.start, (command.end - command.start) as usize);
-        let (own, rest) = bytes.split_at(bytes.len().min(len - got));
+        let (consumed, rest) = bytes.split_at(bytes.len().min(len - received));
         if let CommandOrigin::User(key) = command.owner {
             let request = &mut self.users[key].request;
-            scatter(request, (start - request.offset) as usize + got, own);
+            scatter(request, (start - request.offset) as usize + received, consumed);
         }
-        self.incoming.copy.iter_mut().for_each(|copy| copy.extend_from_slice(own));
-        self.incoming.data = Some((cookie, got + own.len())).filter(|(_, got)| *got < len);
+        self.incoming.copy.iter_mut().for_each(|copy| copy.extend_from_slice(consumed));
+        self.incoming.data = Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
         if self.incoming.data.is_none() {
             let overtaken =
                 self.incoming.copy.take().and_then(|copy| self.doubts.judge(start, &copy, cookie));

@@ -94,22 +94,19 @@ impl DiskRef {
         if self.losses.is_flushed() {
             return;
         }
-        let (tell, told) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         let (own, path) = (self.clone(), path.to_owned());
         let body = move || {
             if let Err(e) = own.losses.flush(|| own.write_back.sync(), || own.write_back.news()) {
-                tracing::error!(
-                    "{}: what was written before it was closed may be lost: {e}. Flushes fail until it is written again",
-                    path.display()
-                );
+                tracing::error!(path = %path.display(), error = %e, "the final flush failed; writes made before the close may be lost, and flushes fail until the data is rewritten");
             }
             drop(own);
             // The waiter may have timed out.
-            let _ = tell.send(());
+            let _ = sender.send(());
         };
         match std::thread::Builder::new().name("put-away".into()).spawn(body) {
-            Ok(_) => drop(told.recv_timeout(limit)),
-            Err(e) => tracing::error!("no thread for a flush: {e}"),
+            Ok(_) => drop(receiver.recv_timeout(limit)),
+            Err(e) => tracing::error!(error = %e, "cannot start a flush thread"),
         }
     }
 
@@ -130,9 +127,7 @@ impl Drop for DiskRef {
         if self.losses.pending().is_none() {
             all.remove(id);
         } else if all.values().filter(closed).count() > LOST_DISKS_MAX {
-            tracing::error!(
-                "data were lost on more than {LOST_DISKS_MAX} closed disks: that of {id:?} is forgotten"
-            );
+            tracing::error!(disk = ?id, limit = LOST_DISKS_MAX, "too many closed disks have lost data; forgetting this disk's loss");
             all.remove(id);
         }
         drop(all);
@@ -175,11 +170,11 @@ mod tests {
 
     #[test]
     fn loss_tracking_for_closed_disks_is_bounded() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |n: usize| FileDevice::open(&folder.path().join(n.to_string()), FileOptions::default());
+        let dir = tempfile::tempdir().unwrap();
+        let open = |n: usize| FileDevice::open(&dir.path().join(n.to_string()), FileOptions::default());
         let all = 0..LOST_DISKS_MAX + 20;
         for n in all.clone() {
-            std::fs::write(folder.path().join(n.to_string()), [0; 4096]).unwrap();
+            std::fs::write(dir.path().join(n.to_string()), [0; 4096]).unwrap();
             let device = std::sync::Arc::new(open(n).unwrap());
             BlockingDevice::open(device.clone() as _).unwrap().write(0, &[1; 512], false).unwrap();
             device.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
@@ -205,11 +200,11 @@ mod tests {
         );
         by_one.write(4096, &[1; 4096], false).unwrap();
         one.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
-        assert!(by_other.flush().is_err() && by_other.flush().is_err(), "lost by the other way");
+        assert!(by_other.flush().is_err() && by_other.flush().is_err(), "a loss must affect every open file of the disk");
         drop((by_one, by_other, one, other));
         let again = open();
         let by_again = BlockingDevice::open(again.clone() as _).unwrap();
-        assert!(again.lost().is_some() && by_again.flush().is_err(), "opening it brought nothing back");
+        assert!(again.lost().is_some() && by_again.flush().is_err(), "reopening must not clear the loss");
         by_again.write(4096, &[1; 4096], false).unwrap();
         by_again.flush().unwrap();
         by_again.write(0, &[1; 4096], false).unwrap();

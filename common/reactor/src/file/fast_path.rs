@@ -28,11 +28,11 @@ pub(super) fn read(
     let fd = file.fd.as_fd();
     if let Some(window) = window.filter(|_| len >= LOAN_BYTES_MIN && file.lends()) {
         // A splice would block on missing pages.
-        let is_there = if file.is_memory() { Some(true) } else { window.has_all(fd, offset, len) };
-        if is_there == Some(false) {
+        let is_cached = if file.is_memory() { Some(true) } else { window.has_all(fd, offset, len) };
+        if is_cached == Some(false) {
             return None;
         }
-        if let Some(loan) = is_there.and_then(|_| ring.pipes.lend(fd, offset, len)) {
+        if let Some(loan) = is_cached.and_then(|_| ring.pipes.lend(fd, offset, len)) {
             return Some(FastRead::Lent(loan));
         }
     }

@@ -73,8 +73,8 @@ impl FileJob {
             return self.transfer_via_bounce();
         }
         while self.done < self.len {
-            let moved = if self.op == Op::Read { self.read() } else { self.write() };
-            match moved.map_err(|e| self.error(e))? {
+            let transferred = if self.op == Op::Read { self.read() } else { self.write() };
+            match transferred.map_err(|e| self.error(e))? {
                 // The file was truncated.
                 0 => return Err(IoError::at(IoErrorKind::Medium, self.offset + self.done)),
                 n => self.done += n as u64,
@@ -90,14 +90,14 @@ impl FileJob {
             let bytes = self.bufs.iter().flat_map(|b| b.iter());
             whole.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
         }
-        let theirs = std::mem::replace(&mut self.bufs, std::iter::once(whole.loosen()).collect());
-        let there = self.done as usize;
+        let original = std::mem::replace(&mut self.bufs, std::iter::once(whole.loosen()).collect());
+        let already_done = self.done as usize;
         let result = self.transfer();
-        let whole = std::mem::replace(&mut self.bufs, theirs);
+        let whole = std::mem::replace(&mut self.bufs, original);
         if self.op == Op::Read {
             let bytes = whole.iter().flat_map(|b| b.iter());
             let pairs = self.bufs.iter_mut().flat_map(|b| b.iter_mut()).zip(bytes);
-            pairs.skip(there).for_each(|(to, from)| *to = *from);
+            pairs.skip(already_done).for_each(|(to, from)| *to = *from);
         }
         result
     }
@@ -158,21 +158,21 @@ impl FileJob {
         }
     }
 
-    fn allocate(&self, how: FallocateFlags) -> Result<(), Errno> {
-        let how = how | FallocateFlags::KEEP_SIZE;
-        retry_on_eintr(|| rustix::fs::fallocate(self.fd(), how, self.offset, self.len))
+    fn allocate(&self, mode: FallocateFlags) -> Result<(), Errno> {
+        let mode = mode | FallocateFlags::KEEP_SIZE;
+        retry_on_eintr(|| rustix::fs::fallocate(self.fd(), mode, self.offset, self.len))
     }
 
     fn zero(&mut self, unmap: bool) -> Result<(), IoError> {
-        let ways = [FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE];
-        for how in &ways[usize::from(!unmap)..] {
+        let modes = [FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE];
+        for mode in &modes[usize::from(!unmap)..] {
             if unmap
-                && *how == FallocateFlags::ZERO_RANGE
+                && *mode == FallocateFlags::ZERO_RANGE
                 && self.file.zeroes_by_discard.load(Ordering::Relaxed)
             {
                 return self.zero_by_discard();
             }
-            match self.allocate(*how) {
+            match self.allocate(*mode) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {}
                 done => return done.map_err(|e| self.error(e)),
             }
@@ -212,8 +212,8 @@ impl FileJob {
         while self.done < self.len {
             let n = zeroes.len().min((self.len - self.done) as usize);
             let at = self.offset + self.done;
-            let moved = retry_on_eintr(|| rustix::io::pwrite(self.fd(), &zeroes[..n], at));
-            self.done += moved.map_err(|e| self.error(e))? as u64;
+            let transferred = retry_on_eintr(|| rustix::io::pwrite(self.fd(), &zeroes[..n], at));
+            self.done += transferred.map_err(|e| self.error(e))? as u64;
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ pub enum FileError {
         path: PathBuf,
     },
     /// The block size is not a power of two from 512 to 4096, or is smaller than the device's own.
-    #[error("{}: block size {bytes} does not fit (the device's own is {own}; a power of two from 512 to 4096 would)", path.display())]
+    #[error("{}: invalid block size {bytes}: expected a power of two from 512 to 4096, and at least the device's own block size of {own}", path.display())]
     BlockSize {
         /// The file.
         path: PathBuf,
@@ -295,12 +295,12 @@ fn lock(file: &File, path: &Path, options: &FileOptions, is_block_device: bool) 
     if !options.exclusive || is_block_device {
         return Ok(());
     }
-    let how = if options.read_only {
+    let operation = if options.read_only {
         FlockOperation::NonBlockingLockShared
     } else {
         FlockOperation::NonBlockingLockExclusive
     };
-    match rustix::fs::flock(file, how) {
+    match rustix::fs::flock(file, operation) {
         Ok(()) => Ok(()),
         Err(e) if e == rustix::io::Errno::WOULDBLOCK => Err(FileError::InUse { path: path.to_owned() }),
         // Some network file systems have no locks at all.
@@ -366,11 +366,8 @@ impl FileShared {
     fn news(&self) -> Option<IoError> {
         let news = self.disk.write_back.news();
         if let Some(error) = &news {
-            tracing::error!(
-                "{}: data could not be written back: {error}. What was written since the last flush may be lost; flushes fail \
-                 until it is written again, or the device opened anew",
-                self.path.display()
-            );
+            tracing::error!(path = %self.path.display(), %error, "data could not be written back; writes since the last flush may be lost, and flushes fail until the data is rewritten \
+                 or the device is reopened");
         }
         news
     }

@@ -21,8 +21,8 @@ pub(super) struct IoPaths {
 impl IoPaths {
     /// Selects the paths for O_DIRECT.
     pub fn direct(meta: &Metadata) -> IoPaths {
-        let way = if is_userspace_backed(device(meta)) { IoPath::Workers } else { IoPath::Ring };
-        IoPaths { reads: way, writes: way, splices: false }
+        let io_path = if is_userspace_backed(device(meta)) { IoPath::Workers } else { IoPath::Ring };
+        IoPaths { reads: io_path, writes: io_path, splices: false }
     }
 
     /// Selects the paths for buffered I/O.

@@ -42,8 +42,8 @@ impl ResidencyWindow {
         let first = mapping.as_ref()?.at.wrapping_byte_add(within - before);
         // SAFETY: the kernel writes one byte per page of the range, and `states` has that length. The range itself is not
         // accessed.
-        let asked = unsafe { libc::mincore(first, before + len, states.as_mut_ptr()) };
-        (asked == 0).then(|| states.iter().all(|state| state & 1 == 1))
+        let result = unsafe { libc::mincore(first, before + len, states.as_mut_ptr()) };
+        (result == 0).then(|| states.iter().all(|state| state & 1 == 1))
     }
 }
 

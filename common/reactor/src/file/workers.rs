@@ -1,12 +1,12 @@
 //! A process-wide pool of worker threads for system calls that may block on a disk.
 //!
 //! ```text
-//!   hand ─▶ the file's lane ── at its thread limit? ─ no ─▶ ready ─▶ an idle or new thread ─▶ message to the ring
+//!   hand ─▶ the file's queue ─ at its thread limit? ─ no ─▶ ready ─▶ an idle or new thread ─▶ message to the ring
 //!                 ▲                     └─ yes: wait                             │
-//!                 └────────────────── the lane's next job ◀──────────────────────┘
+//!                 └───────────────── the queue's next job ◀──────────────────────┘
 //! ```
 //!
-//! Each file has its own queue (a lane) with a thread limit, so a hung disk cannot occupy other files' threads. (A ring's kernel
+//! Each file has its own queue with a thread limit, so a hung disk cannot occupy other files' threads. (A ring's kernel
 //! threads are few and shared, so writes to different files could block each other there.)
 
 use std::collections::VecDeque;
@@ -84,11 +84,11 @@ fn state() -> MutexGuard<'static, PoolState> {
 
 /// Queues `job` for a worker. The result goes to `back`.
 pub(crate) fn hand(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
-    let lane = Arc::clone(&job.file.lane);
-    let mut queue = lane.queue();
+    let file_queue = Arc::clone(&job.file.lane);
+    let mut queue = file_queue.queue();
     // If many disks hang at the same time, each gets only one thread.
-    let most = if state().threads < FILE_THREADS_MAX / 2 { THREADS_PER_FILE_MAX } else { 1 };
-    if queue.running >= most {
+    let max_threads = if state().threads < FILE_THREADS_MAX / 2 { THREADS_PER_FILE_MAX } else { 1 };
+    if queue.running >= max_threads {
         return queue.waiting.push_back((job, back));
     }
     queue.running += 1;
@@ -96,9 +96,9 @@ pub(crate) fn hand(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
     start((job, back));
 }
 
-fn start(order: QueuedJob) {
+fn start(queued: QueuedJob) {
     let mut state = state();
-    state.ready.push_back(order);
+    state.ready.push_back(queued);
     if state.ready.len() <= state.idle {
         JOB_READY.notify_one();
     } else if state.threads < FILE_THREADS_MAX {
@@ -106,10 +106,10 @@ fn start(order: QueuedJob) {
         match thread.spawn(work) {
             Ok(_) => state.threads += 1,
             Err(error) if state.threads == 0 => {
-                tracing::error!("no thread for a disk's system calls: {error}");
-                let orders = std::mem::take(&mut state.ready);
+                tracing::error!(%error, "cannot start a worker thread for disk I/O");
+                let failed = std::mem::take(&mut state.ready);
                 drop(state);
-                for (job, back) in orders {
+                for (job, back) in failed {
                     let result = Err(IoErrorKind::Other.into());
                     job.file.lane.queue().running -= 1;
                     tell(back, OffloadResult { key: job.key, bufs: job.bufs, extents: Vec::new(), result });
@@ -123,19 +123,19 @@ fn start(order: QueuedJob) {
 
 fn tell(back: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
     // Sending fails only if the ring is gone, and then no completion handler is left to run.
-    let _ = back.map(|post| post.send(done));
+    let _ = back.map(|sender| sender.send(done));
 }
 
 fn work() {
     while let Some((job, back)) = next() {
-        let lane = Arc::clone(&job.file.lane);
+        let file_queue = Arc::clone(&job.file.lane);
         tell(back, job.run());
-        let mut queue = lane.queue();
+        let mut queue = file_queue.queue();
         match queue.waiting.pop_front() {
-            Some(order) => {
+            Some(queued) => {
                 drop(queue);
                 // Queue it behind the earlier jobs of other files.
-                state().ready.push_back(order);
+                state().ready.push_back(queued);
             }
             None => queue.running -= 1,
         }
@@ -146,8 +146,8 @@ fn work() {
 fn next() -> Option<QueuedJob> {
     let mut state = state();
     loop {
-        if let Some(order) = state.ready.pop_front() {
-            return Some(order);
+        if let Some(queued) = state.ready.pop_front() {
+            return Some(queued);
         }
         state.idle += 1;
         let (back, waited) =

@@ -50,33 +50,33 @@ impl WritebackMonitor {
 
     /// Returns the number of errors so far.
     pub fn count(&self) -> u64 {
-        self.ask(|heard| heard.errors)
+        self.ask(|state| state.errors)
     }
 
     /// Returns the last error since the previous call, if any.
     pub fn news(&self) -> Option<IoError> {
-        self.ask(|heard| heard.news.take())
+        self.ask(|state| state.news.take())
     }
 
     /// Records the failure of a flush or FUA write that started after `count` errors. If the kernel has recorded no error since,
     /// the failure did not come from writeback, and only the caller knows about it. Examples are a failed disk cache flush and an
     /// aborted journal.
     pub fn failed(&self, count: u64, error: IoError) {
-        self.ask(|heard| {
-            if heard.errors == count {
-                heard.errors += 1;
-                heard.news = Some(error);
+        self.ask(|state| {
+            if state.errors == count {
+                state.errors += 1;
+                state.news = Some(error);
             }
         });
     }
 
     fn ask<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(error) = self.second.as_ref().and_then(take_writeback_error) {
-            heard.errors += 1;
-            heard.news = Some(error);
+            state.errors += 1;
+            state.news = Some(error);
         }
-        then(&mut heard)
+        then(&mut state)
     }
 }
 

@@ -58,12 +58,12 @@ impl WriterShared {
                 drop(state);
                 let done = job.run();
                 state = self.lock();
-                let lane = state.at.take();
+                let file_queue = state.at.take();
                 if !std::mem::take(&mut state.alone) {
                     state.done.push(done);
                     continue;
                 }
-                lane.iter().for_each(|lane| lane.recovers());
+                file_queue.iter().for_each(|file_queue| file_queue.recovers());
                 // Sending fails only if the ring is gone, and then no completion handler is left to run.
                 let _ = self.back.as_ref().map(|back| back.send(done));
             }
@@ -88,8 +88,8 @@ impl WriterThread {
             owner: std::thread::current(),
         });
         let name = format!("{}-writer", desk.owner.name().unwrap_or("ring"));
-        let theirs = Arc::clone(&desk);
-        let thread = std::thread::Builder::new().name(name).spawn(move || theirs.work())?;
+        let thread_shared = Arc::clone(&desk);
+        let thread = std::thread::Builder::new().name(name).spawn(move || thread_shared.work())?;
         Ok(WriterThread { desk, thread: thread.thread().clone() })
     }
 
@@ -123,8 +123,8 @@ impl WriterThread {
             }
             std::mem::swap(&mut state.done, done);
             std::mem::swap(&mut state.jobs, jobs);
-            if let Some(lane) = &state.at {
-                lane.mark_write_blocked();
+            if let Some(file_queue) = &state.at {
+                file_queue.mark_write_blocked();
                 state.alone = true;
             }
             return;
