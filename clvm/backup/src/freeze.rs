@@ -76,13 +76,7 @@ fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<Freeze
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
             let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
-<<<<<<< HEAD
             let reply = tool::request::<Administer>(
-||||||| 535a2ce3
-            let was: Option<bool> = tool::ask(
-=======
-            let was_frozen: Option<bool> = tool::ask(
->>>>>>> m-lvm1
                 &tool::root(),
                 &AdminRequest { number: device, order },
                 tool::LONG_REQUEST_TIMEOUT,

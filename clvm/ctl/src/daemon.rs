@@ -32,7 +32,6 @@ pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
     // An unresponsive daemon is reported later, by the device scan.
     let all = tool::query::<ListDevices>(root).unwrap_or_default();
     for operand in disks {
-<<<<<<< HEAD
         let renamed = |known: &DeviceView| {
             let links = known.links.iter().filter_map(|link| link.to_str());
             let mut rests = known
@@ -42,17 +41,6 @@ pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
                 .chain(links)
                 .filter_map(|other| operand.strip_prefix(other));
             Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
-||||||| 535a2ce3
-        let renamed = |known: &Known| {
-            let mut rests =
-                known.aliases.iter().chain(&known.links).filter_map(|other| operand.strip_prefix(other));
-            Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
-=======
-        let renamed = |device: &Known| {
-            let mut rests =
-                device.aliases.iter().chain(&device.links).filter_map(|other| operand.strip_prefix(other));
-            Some(device.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
->>>>>>> m-lvm1
         };
         if let Some(name) = all.iter().find_map(renamed) {
             *operand = name;

@@ -107,7 +107,6 @@ impl Diagnostics {
 
     /// Returns the notes and warnings, or the problems if there are any, in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
-<<<<<<< HEAD
         let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
             found.sort();
             found.dedup();
@@ -116,17 +115,6 @@ impl Diagnostics {
                 ..Diagnostic::at(text, at, message)
             };
             found.into_iter().map(locate).collect()
-||||||| 8e973a04
-        let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
-            found.sort();
-            found.dedup();
-            found.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
-=======
-        let locate = |mut entries: Vec<(usize, String)>| -> Vec<Diagnostic> {
-            entries.sort();
-            entries.dedup();
-            entries.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
->>>>>>> m-clu2
         };
         if self.problems.is_empty() {
             return Ok((locate(self.notes), locate(self.warnings)));

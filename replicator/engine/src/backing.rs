@@ -72,13 +72,7 @@ pub(crate) fn is_volume(path: &str) -> bool {
 fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<OpenedDisk, RequestRefusal> {
     if remote::is_name(path) {
         return Ok(OpenedDisk {
-<<<<<<< HEAD
             device: remote::open(path).map_err(|why| RequestRefusal::new(104, why.to_string()))?,
-||||||| 3ca397e9
-            device: remote::open(path).map_err(|why| RequestRefusal::new(104, why))?,
-=======
-            device: remote::open(path).map_err(|reason| RequestRefusal::new(104, reason))?,
->>>>>>> m-rep1
             file: None,
         });
     }

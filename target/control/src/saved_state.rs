@@ -129,24 +129,8 @@ pub enum RestoreError {
 impl Stored for SavedState {
     const VERSION: u32 = 2;
 
-<<<<<<< HEAD
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         if version == FIRST_VERSION { Ok(fields) } else { Err(UpgradeError::UnknownVersion(version)) }
-||||||| 99566286
-    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
-        if version == FIRST_VERSION {
-            Ok(fields)
-        } else {
-            Err(format!("version {version} was never written"))
-        }
-=======
-    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
-        if version == FIRST_VERSION {
-            Ok(fields)
-        } else {
-            Err(format!("unknown format version {version}"))
-        }
->>>>>>> m-tgt2
     }
 }
 

@@ -72,13 +72,7 @@ impl state::Stored for PersistedNodeState {
             if fields.get("epoch") == Some(&json!(0)) { LastPeerState::Nothing } else { LastPeerState::Both };
         fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
         for name in ["knowledge", "views"] {
-<<<<<<< HEAD
             let bytes = fields.remove(name).ok_or(state::UpgradeError::MissingField(name))?;
-||||||| 8e973a04
-            let bytes = fields.remove(name).ok_or_else(|| format!("it has no {name}"))?;
-=======
-            let bytes = fields.remove(name).ok_or_else(|| format!("the field {name} is missing"))?;
->>>>>>> m-clu2
             fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
         }
         Ok(fields)

@@ -64,18 +64,10 @@ impl RmReader {
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
             let hint = self.found.hint(a.name(), accepted());
-<<<<<<< HEAD
             let summary = format!("{} has no {}{hint}", tag(node), shown(a.name()));
             let names =
                 if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { String::new() };
             self.found.problem_with_list(a.range().start, summary, &names);
-||||||| 8e973a04
-            let hint = if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { hint };
-            self.found.problem(a.range().start, format!("{} has no {}{hint}", tag(node), shown(a.name())));
-=======
-            let hint = if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { hint };
-            self.found.problem(a.range().start, format!("{} has no attribute {}{hint}", tag(node), shown(a.name())));
->>>>>>> m-clu2
         }
     }
 

@@ -324,34 +324,12 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Attaches a device as a kernel block device, and links its configured name to it.
     fn attach(&mut self, device: &str) -> Result<(), OcfError> {
-<<<<<<< HEAD
         let made = tool::request::<Attach>(
             &self.t.root,
             &AttachRequest { name: device.to_owned(), ..AttachRequest::default() },
             LONG_REQUEST_TIMEOUT,
         )
         .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
-||||||| 3ca397e9
-        let made: Value = self
-            .t
-            .ask(
-                "attach",
-                &json!({ "name": device, "backend": null, "read_only": false }),
-                LONG_REQUEST_TIMEOUT,
-            )
-            .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
-        let path = made["path"].as_str().unwrap_or_default();
-=======
-        let created: Value = self
-            .t
-            .ask(
-                "attach",
-                &json!({ "name": device, "backend": null, "read_only": false }),
-                LONG_REQUEST_TIMEOUT,
-            )
-            .map_err(|e| generic(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step")))?;
-        let path = created["path"].as_str().unwrap_or_default();
->>>>>>> m-rep2
         let link = self.t.root.join(device);
         link_to(&link, &made.path).map_err(|e| generic(format!("{}: {e}", link.display())))
     }

@@ -166,18 +166,10 @@ impl EngineBackend {
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
         let known = match remote::is_name(path) {
-<<<<<<< HEAD
             true => {
                 Some(remote::open(path).map_err(|why| MgmtError::new(TgtError::Unknown, why.to_string()))?
                     as Arc<dyn BlockDevice>)
             }
-||||||| 99566286
-            true => Some(remote::open(path).map_err(|why| MgmtError::new(TgtError::Unknown, why))?
-                as Arc<dyn BlockDevice>),
-=======
-            true => Some(remote::open(path).map_err(|reason| MgmtError::new(TgtError::Unknown, reason))?
-                as Arc<dyn BlockDevice>),
->>>>>>> m-tgt3
             false => self.shared.config.registry.get(path),
         };
         if let Some(device) = known {

@@ -97,19 +97,7 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
     let request = AttachRequest { name: p.device.clone(), ..AttachRequest::default() };
     let attached = tool::request::<Attach>(&t.root, &request, tool::LONG_REQUEST_TIMEOUT)
         .map_err(|e| absent(e.to_string()))?;
-<<<<<<< HEAD
     Ok(attached.path)
-||||||| 3f8863fd
-    attached["path"]
-        .as_str()
-        .map(PathBuf::from)
-        .ok_or_else(|| absent("the daemon names no block device".into()))
-=======
-    attached["path"]
-        .as_str()
-        .map(PathBuf::from)
-        .ok_or_else(|| absent("the daemon did not return a block device".into()))
->>>>>>> m-gfs1
 }
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
