@@ -60,7 +60,7 @@ pub fn run_concurrently<J: Sync, T: Send>(
     mut report: impl FnMut(&J, Result<T, AdmError>),
 ) {
     let next = AtomicUsize::new(0);
-    let (done, ends): (Vec<_>, Vec<_>) = jobs.iter().map(|_| mpsc::channel()).unzip();
+    let (done, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| mpsc::channel()).unzip();
     std::thread::scope(|scope| {
         for _ in 0..jobs.len().min(CONCURRENT_REQUESTS_MAX) {
             let (next, done) = (&next, done.clone());
@@ -75,9 +75,11 @@ pub fn run_concurrently<J: Sync, T: Send>(
             });
         }
         drop(done);
-        for (job, end) in jobs.iter().zip(&ends) {
-            let lost = || Err(AdmError::new(AdmExitCode::Internal, "a thread of iscsiadm ended"));
-            report(job, end.recv().unwrap_or_else(|_| lost()));
+        for (job, receiver) in jobs.iter().zip(&receivers) {
+            let lost = || {
+                Err(AdmError::new(AdmExitCode::Internal, "an iscsiadm worker thread exited without a result"))
+            };
+            report(job, receiver.recv().unwrap_or_else(|_| lost()));
         }
     });
 }

@@ -21,12 +21,12 @@ const GRAMMAR: OptionSpec = OptionSpec {
 /// Runs `iscsi-iname` and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let parsed = parse(args, &GRAMMAR);
-    let (mut prefix, mut before) = (PREFIX.to_owned(), "");
+    let (mut prefix, mut line_prefix) = (PREFIX.to_owned(), "");
     for item in parsed.items {
         match item {
             ParsedOption::Option('p', Some(text)) if text.len() <= PREFIX_BYTES_MAX => prefix = text,
             ParsedOption::Option('p', _) => return wrong(t, "error: prefix too long\n"),
-            ParsedOption::Option('g', _) => before = "InitiatorName=",
+            ParsedOption::Option('g', _) => line_prefix = "InitiatorName=",
             ParsedOption::Option(..) => {
                 usage(t);
                 return 0;
@@ -39,11 +39,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
     match new_name(&prefix) {
         Ok(name) => {
-            t.print(&format!("{before}{name}\n"));
+            t.print(&format!("{line_prefix}{name}\n"));
             0
         }
         Err(e) => {
-            t.complain(&format!("iscsi-iname: no random bytes: {e}\n"));
+            t.complain(&format!("iscsi-iname: cannot get random bytes: {e}\n"));
             1
         }
     }

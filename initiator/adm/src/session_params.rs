@@ -18,7 +18,7 @@ const SESSIONS_MAX: i32 = 64;
 pub fn sessions(node: &NodeRecord, names: &InitiatorName) -> Result<Vec<ConnectParams>, AdmError> {
     let count = node.session.nr_sessions;
     if !(1..=SESSIONS_MAX).contains(&count) {
-        let text = format!("node.session.nr_sessions is {count}; 1 to {SESSIONS_MAX} is right");
+        let text = format!("node.session.nr_sessions is {count}; expected 1 to {SESSIONS_MAX}");
         return Err(AdmError::invalid(text));
     }
     (0..count).map(|n| session(node, names, u16::try_from(n).unwrap_or(0))).collect()
@@ -89,23 +89,28 @@ fn common(
 ) -> Result<ConnectParams, AdmError> {
     if &*iface.transport != TRANSPORT {
         let text = format!(
-            "iface {} is of transport {:?}; Plinth has software iSCSI, {TRANSPORT}, alone",
+            "iface {} uses transport {:?}; Plinth supports only software iSCSI ({TRANSPORT})",
             iface.name, &*iface.transport
         );
         return Err(AdmError::new(AdmExitCode::NoTransport, text));
     }
     let initiator = iface.initiator.given().or(names.name.given()).ok_or_else(|| {
-        AdmError::invalid("/etc/iscsi/initiatorname.iscsi has no InitiatorName; iscsi-iname makes one")
+        AdmError::invalid(
+            "/etc/iscsi/initiatorname.iscsi has no InitiatorName; generate one with iscsi-iname",
+        )
     })?;
     let source = match iface.ipaddress.given().filter(|a| *a != "default") {
         None => None,
         Some(address) => Some(address.parse::<IpAddr>().map_err(|_| {
-            AdmError::invalid(format!("iface.ipaddress of iface {} is {address:?}, no address", iface.name))
+            AdmError::invalid(format!(
+                "iface {}: iface.ipaddress {address:?} is not an IP address",
+                iface.name
+            ))
         })?),
     };
     let port = u16::try_from(port).ok().filter(|p| *p != 0);
-    let port =
-        port.ok_or_else(|| AdmError::invalid(format!("the portal {host} has no port from 1 to 65535")))?;
+    let port = port
+        .ok_or_else(|| AdmError::invalid(format!("invalid port for portal {host}: expected 1 to 65535")))?;
     Ok(ConnectParams {
         iface: iface.name.to_string(),
         device: device(iface)?,
@@ -123,14 +128,14 @@ fn device(iface: &IfaceRecord) -> Result<Option<String>, AdmError> {
     }
     let Some(address) = iface.hwaddress.given().filter(|a| named(a)) else { return Ok(None) };
     let has = |device: &Path| {
-        let its = std::fs::read_to_string(device.join("address")).unwrap_or_default();
-        its.trim().eq_ignore_ascii_case(address)
+        let device_address = std::fs::read_to_string(device.join("address")).unwrap_or_default();
+        device_address.trim().eq_ignore_ascii_case(address)
     };
     let devices = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     match devices.into_iter().find(|d| has(&d.path())) {
         Some(device) => Ok(Some(device.file_name().to_string_lossy().into_owned())),
         None => Err(AdmError::invalid(format!(
-            "iface {} wants the hardware address {address}, which no network device has",
+            "iface {}: no network device has the hardware address {address}",
             iface.name
         ))),
     }
@@ -140,14 +145,16 @@ fn accounts(auth: &AuthSettings, keys: &str) -> Result<(Option<Account>, Option<
     if auth.authmethod == AuthMethod::None {
         return Ok((None, None));
     }
-    let account = |user: &str, secret: &str, end: &str| match (user.is_empty(), secret.is_empty()) {
+    let account = |user: &str, secret: &str, suffix: &str| match (user.is_empty(), secret.is_empty()) {
         (true, true) => Ok(None),
         (false, false) => Ok(Some(Account { user: user.to_owned(), secret: secret.to_owned() })),
-        _ => Err(AdmError::invalid(format!("{keys}.username{end} and {keys}.password{end} go together"))),
+        _ => Err(AdmError::invalid(format!(
+            "{keys}.username{suffix} and {keys}.password{suffix} must be set together"
+        ))),
     };
     let own = account(&auth.username, &auth.password, "")?;
     if own.is_none() {
-        let text = format!("{keys}.authmethod is CHAP, but there is no {keys}.username and password");
+        let text = format!("{keys}.authmethod is CHAP, but {keys}.username and password are not set");
         return Err(AdmError::invalid(text));
     }
     Ok((own, account(&auth.username_in, &auth.password_in, "_in")?))
@@ -158,7 +165,7 @@ fn algorithms(auth: &AuthSettings) -> Vec<String> {
 }
 
 fn unsigned(key: &str, value: i32) -> Result<u32, AdmError> {
-    u32::try_from(value).map_err(|_| AdmError::invalid(format!("{key} is {value}; 0 or more is right")))
+    u32::try_from(value).map_err(|_| AdmError::invalid(format!("{key} is {value}; expected 0 or more")))
 }
 
 fn limits(node: &NodeRecord) -> Result<SessionLimits, AdmError> {
@@ -225,7 +232,7 @@ mod tests {
 
     #[test]
     fn invalid_record_settings_are_reported() {
-        for (key, value, says) in [
+        for (key, value, expected) in [
             ("node.session.nr_sessions", "0", "nr_sessions is 0"),
             ("node.session.auth.authmethod", "CHAP", "no node.session.auth.username"),
             ("node.session.cmds_max", "-5", "cmds_max is -5"),
@@ -235,8 +242,8 @@ mod tests {
         ] {
             let mut node = node();
             node.change(key, value).unwrap();
-            let fault = sessions(&node, &names()).unwrap_err();
-            assert!(fault.message.contains(says), "{fault}");
+            let error = sessions(&node, &names()).unwrap_err();
+            assert!(error.message.contains(expected), "{error}");
         }
         assert!(sessions(&node(), &InitiatorName::default()).is_err());
     }

@@ -73,7 +73,7 @@ impl RecordSessionKey {
     fn names(&self, node: &NodeRecord) -> bool {
         let (at, iface) = (&node.conn, &node.iface.name);
         let names = [(&self.target, &*node.name), (&self.host, &*at.address), (&self.iface, &**iface)];
-        names.iter().all(|(ours, theirs)| ours.eq_ignore_ascii_case(theirs))
+        names.iter().all(|(own_name, record_name)| own_name.eq_ignore_ascii_case(record_name))
             && i32::from(self.port) == at.port
     }
 
@@ -106,15 +106,19 @@ pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecor
         logins: Err(b.error.into()),
     });
     let starts = |n: &NodeRecord| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
-    let asked = |n: &NodeRecord| starts(n) || also.iter().any(|place| place.names(n));
-    let good: Vec<_> = crate::db::drop_untagged_duplicates(nodes.good).into_iter().filter(asked).collect();
+    let is_selected = |n: &NodeRecord| starts(n) || also.iter().any(|key| key.names(n));
+    let good: Vec<_> =
+        crate::db::drop_untagged_duplicates(nodes.good).into_iter().filter(is_selected).collect();
     let mut wanted: Vec<_> = broken.collect();
     if good.is_empty() {
         return Ok(wanted);
     }
     let names = db.initiator()?.unwrap_or_default();
     wanted.extend(good.iter().map(|node| StartupRecord {
-        record: format!("{} at {}:{} by {}", node.name, node.conn.address, node.conn.port, node.iface.name),
+        record: format!(
+            "{} at {}:{} via iface {}",
+            node.name, node.conn.address, node.conn.port, node.iface.name
+        ),
         leading: node.leading_login.on(),
         logins: session_params::sessions(node, &names).map(|mut all| {
             all.retain(|connect| {

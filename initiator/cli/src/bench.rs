@@ -15,42 +15,45 @@ use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// the unit
+    /// URL of the LUN
     url: Url,
-    /// write instead of reading: THIS DESTROYS WHAT THE UNIT HOLDS
+    /// Write instead of reading. THIS DESTROYS THE DATA ON THE LUN
     #[arg(long)]
     write: bool,
-    /// one after the other, instead of anywhere
+    /// Use sequential instead of random offsets
     #[arg(long)]
     sequential: bool,
-    /// bytes of a request
+    /// Size of each request
     #[arg(long, value_name = "BYTES", default_value = "4k")]
     block: Size,
-    /// requests in flight
+    /// Number of requests in flight
     #[arg(long, value_name = "N", default_value_t = 32)]
     depth: u32,
-    /// for how long
+    /// Duration of the benchmark
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
 }
 
 impl BenchArgs {
     /// Runs the benchmark and prints the results.
-    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
-        let block_bytes =
-            u32::try_from(self.block.0).ok().filter(|b| *b > 0).context("--block: 1 to 4G would be right")?;
-        ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds begin at 1");
-        let unit = units.open_logical_unit(&self.url)?;
-        let home = units.home().context("there is no session")?;
+    pub fn run(&self, sessions: &mut LunSessions, json: bool) -> Result<()> {
+        let block_bytes = u32::try_from(self.block.0)
+            .ok()
+            .filter(|b| *b > 0)
+            .context("invalid --block: expected at least 1 byte and less than 4G")?;
+        ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds must be at least 1");
+        let unit = sessions.open_logical_unit(&self.url)?;
+        let reactor_thread = sessions.home().context("no iSCSI session is open")?;
         let time = Duration::from_secs(self.seconds);
         let load =
             BenchParams { write: self.write, random: !self.sequential, block_bytes, depth: self.depth, time };
         let progress = Progress::bytes(None, json);
-        let measured = bench::run(home, unit.device, load, |ios| progress.at(ios * u64::from(block_bytes)));
+        let measured =
+            bench::run(reactor_thread, unit.device, load, |ios| progress.at(ios * u64::from(block_bytes)));
         progress.done();
         let m = measured.with_context(|| unit.name.clone())?;
         if let Some(e) = m.error {
-            bail!("{}: {e}, after {} requests", unit.name, m.ios);
+            bail!("{}: benchmark failed after {} requests: {e}", unit.name, m.ios);
         }
         let mib = m.iops() * f64::from(block_bytes) / f64::from(1 << 20);
         let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|q| m.latency.quantile_us(q));
@@ -60,12 +63,8 @@ impl BenchArgs {
                 "cpu_us_per_io": m.cpu_us_per_io(), "latency_us": { "p50": p50, "p99": p99, "p999": p999 },
             }));
         }
-        println!(
-            "{:.0} requests a second, {mib:.1} MiB/s, {:.2} us of CPU each",
-            m.iops(),
-            m.cpu_us_per_io()
-        );
-        println!("half took less than {p50} us, 99 % less than {p99} us, 99.9 % less than {p999} us");
+        println!("{:.0} IOPS, {mib:.1} MiB/s, {:.2} us of CPU time per request", m.iops(), m.cpu_us_per_io());
+        println!("latency: p50 {p50} us, p99 {p99} us, p99.9 {p999} us");
         Ok(())
     }
 }

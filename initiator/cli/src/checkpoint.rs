@@ -36,11 +36,13 @@ impl Stored for CheckpointState {
         match version {
             1 => {}
             2 => return Ok(fields),
-            _ => return Err(format!("version {version} was never written")),
+            _ => return Err(format!("unknown version {version}")),
         }
-        let position = fields.get("position").and_then(Value::as_u64).ok_or("it has no position")?;
-        let kept = fields.get("sha256").and_then(Value::as_str).ok_or("it has no checksum")?;
-        let hash = Sha256::restore_legacy_hash_state(kept, position).ok_or("its checksum makes no sense")?;
+        let position = fields.get("position").and_then(Value::as_u64).ok_or("the position is missing")?;
+        let saved_state =
+            fields.get("sha256").and_then(Value::as_str).ok_or("the checksum state is missing")?;
+        let hash = Sha256::restore_legacy_hash_state(saved_state, position)
+            .ok_or("the checksum state is invalid")?;
         fields.insert("sha256".into(), hash.serialize_hash_state().into());
         Ok(fields)
     }
@@ -64,34 +66,38 @@ impl Checkpoint {
     }
 
     /// Returns the offset and hash state to resume from. `None` if there is no checkpoint, or if the destination was newly
-    /// created (`made`), so that the copied data is gone.
-    pub fn load(&self, made: bool) -> Result<Option<(u64, Sha256)>> {
+    /// created (`is_new_destination`), so that the copied data is gone.
+    pub fn load(&self, is_new_destination: bool) -> Result<Option<(u64, Sha256)>> {
         let shown = self.path.display();
-        let advice = "remove it to begin anew";
+        let advice = "remove the state file to start over";
         let Some(state) = state::read::<CheckpointState>(&self.path).with_context(|| advice)? else {
             return Ok(None);
         };
         if (&state.from, &state.to, state.size_bytes) != (&self.from.0, &self.to.0, self.size_bytes) {
             bail!(
-                "{shown}: it is of another copy, of {} bytes from {} to {}; {advice}",
+                "{shown}: the state file belongs to another copy ({} bytes from {} to {}); {advice}",
                 state.size_bytes,
                 state.from,
                 state.to
             );
         }
-        if made {
+        if is_new_destination {
             // Remove the stale checkpoint. Otherwise, if this copy were also interrupted, the next one could resume at the old
             // offset.
             self.done()?;
             return Ok(None);
         }
-        for ((name, now), then) in [(&self.from, &state.from_mark), (&self.to, &state.to_mark)] {
-            let other = then.is_some() && now.mark.is_some() && *then != now.mark;
-            ensure!(!other, "{shown}: {name} is not what it was when this copy began; {advice}");
+        for ((name, identity), saved_mark) in [(&self.from, &state.from_mark), (&self.to, &state.to_mark)] {
+            let other = saved_mark.is_some() && identity.mark.is_some() && *saved_mark != identity.mark;
+            ensure!(
+                !other,
+                "{shown}: {name} has been replaced or modified since this copy started; {advice}"
+            );
         }
         let hash = Sha256::restore_hash_state(&state.sha256, state.position)
             .filter(|_| state.position <= state.size_bytes);
-        let hash = hash.with_context(|| format!("{shown}: what it says makes no sense; {advice}"))?;
+        let hash = hash
+            .with_context(|| format!("{shown}: the saved position or checksum state is invalid; {advice}"))?;
         Ok(Some((state.position, hash)))
     }
 
@@ -175,18 +181,18 @@ mod tests {
             0
         );
         std::fs::write(&path, &text).unwrap();
-        let begun = copy(&path, "a", "b", 629_145_600);
-        let (position, hash) = begun.load(false).unwrap().unwrap();
+        let checkpoint = copy(&path, "a", "b", 629_145_600);
+        let (position, hash) = checkpoint.load(false).unwrap().unwrap();
         assert_eq!(position, 256 << 20);
         assert!(
             hash.serialize_hash_state().starts_with("2de1c2927663bdc5"),
             "{}",
             hash.serialize_hash_state()
         );
-        begun.save(position, &hash).unwrap();
-        assert_eq!(begun.load(false).unwrap().unwrap(), (position, hash));
+        checkpoint.save(position, &hash).unwrap();
+        assert_eq!(checkpoint.load(false).unwrap().unwrap(), (position, hash));
         std::fs::write(&path, text.replace("0000400000000000", "0000300000000000")).unwrap();
-        let refused = format!("{:#}", begun.load(false).unwrap_err());
-        assert!(refused.contains("makes no sense") && refused.contains("remove it"), "{refused}");
+        let error = format!("{:#}", checkpoint.load(false).unwrap_err());
+        assert!(error.contains("makes no sense") && error.contains("remove it"), "{error}");
     }
 }

@@ -19,14 +19,14 @@ const CHECKPOINT_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// a unit's URL, a file or a block device
+    /// Source: a LUN's URL, a file or a block device
     from: String,
-    /// the same; a file is made, or emptied
+    /// Destination: a LUN's URL, a file or a block device; a file is created or truncated
     to: String,
-    /// keep in FILE how far it is, and go on from there where it is there already
+    /// Record progress in FILE, and resume from it if it exists
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// read back what was written, and compare its checksum
+    /// Read back the written data and compare its checksum
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
@@ -43,17 +43,17 @@ struct CopyResult {
 
 impl CopyArgs {
     /// Runs the copy and prints its checksum.
-    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
-        let from = units.source(&self.from)?;
+    pub fn run(&self, luns: &mut LunSessions, json: bool) -> Result<()> {
+        let from = luns.source(&self.from)?;
         let size = from.device.geometry().size_bytes;
-        let (mut to, made) = units.destination(&self.to)?;
+        let (mut to, created) = luns.destination(&self.to)?;
         to.check(&from)?;
         let checkpoint = self.state.as_ref().map(|path| Checkpoint::new(path, &from, &to));
-        let begun = checkpoint.as_ref().map(|c| c.load(made)).transpose()?.flatten();
-        if begun.is_none() {
+        let partial = checkpoint.as_ref().map(|c| c.load(created)).transpose()?.flatten();
+        if partial.is_none() {
             to.start_anew(size)?;
         }
-        let (start, hash) = begun.unwrap_or_default();
+        let (start, hash) = partial.unwrap_or_default();
         let progress = Progress::bytes(Some(size), json);
         let done = self.copy(&from, &to, (start, size), hash, checkpoint.as_ref(), &progress)?;
         let took = progress.done();
@@ -68,9 +68,9 @@ impl CopyArgs {
                 "seconds": took.as_secs_f64(), "sha256": done.sha256, "verified": self.verify,
             }));
         }
-        let verified = if self.verify { ", read back and equal" } else { "" };
+        let verified = if self.verify { ", verified" } else { "" };
         eprintln!(
-            "{} in {:.1} s, {} of zeroes{verified}",
+            "copied {} in {:.1} s, including {} of zeroes{verified}",
             size::text(size),
             took.as_secs_f64(),
             size::text(done.zero_bytes)
@@ -122,7 +122,10 @@ impl CopyArgs {
         let found = checksum(to, size, self.flow, &progress)?;
         progress.done();
         if found != sha256 {
-            bail!("{} has SHA-256 {found} after the copy, and the source {sha256}", to.name);
+            bail!(
+                "verification failed: {} has SHA-256 {found} after the copy, but the source has {sha256}",
+                to.name
+            );
         }
         Ok(())
     }
@@ -178,21 +181,21 @@ mod tests {
     #[test]
     fn interrupted_copy_resumes_at_its_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
-        let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-        let (from, to, state) = (place("from"), place("to"), PathBuf::from(place("state")));
+        let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+        let (from, to, state) = (path_of("from"), path_of("to"), PathBuf::from(path_of("state")));
         let mib = 1 << 20;
         let mut data: Vec<u8> = (0..3 * mib).map(|i: usize| (i * i / 7) as u8).collect();
         data[2 * mib..][..mib / 2].fill(0);
         std::fs::write(&from, &data).unwrap();
         // Simulate a run that was killed after 1 MiB. Its output is a marker pattern, to show that it is not rewritten.
-        let mut begun = vec![0xee; mib];
-        begun.resize(3 * mib, 0x11);
-        std::fs::write(&to, &begun).unwrap();
+        let mut partial = vec![0xee; mib];
+        partial.resize(3 * mib, 0x11);
+        std::fs::write(&to, &partial).unwrap();
         let mut hash = Sha256::default();
         hash.update(&data[..mib]);
         let interrupted = |position, hash: &Sha256| {
-            let mut units = sessions();
-            let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
+            let mut luns = sessions();
+            let (from, to) = (luns.source(&from).unwrap(), luns.destination(&to).unwrap().0);
             Checkpoint::new(&state, &from, &to).save(position, hash).unwrap();
         };
         interrupted(mib as u64, &hash);
@@ -205,35 +208,35 @@ mod tests {
         };
         job(false).run(&mut sessions(), true).unwrap();
         let copied = std::fs::read(&to).unwrap();
-        assert!(copied[..mib] == begun[..mib] && copied[mib..] == data[mib..]);
+        assert!(copied[..mib] == partial[..mib] && copied[mib..] == data[mib..]);
         assert!(!state.exists());
         // A complete copy passes verification. The copy with the marker pattern does not match its checksum.
         job(true).run(&mut sessions(), true).unwrap();
         assert!(std::fs::read(&to).unwrap() == data);
         interrupted(mib as u64, &hash);
-        std::fs::write(&to, &begun).unwrap();
-        let wrong = job(true).run(&mut sessions(), true).unwrap_err().to_string();
-        assert!(wrong.contains("after the copy") && state.exists(), "{wrong}");
+        std::fs::write(&to, &partial).unwrap();
+        let error = job(true).run(&mut sessions(), true).unwrap_err().to_string();
+        assert!(error.contains("after the copy") && state.exists(), "{error}");
     }
 
     #[test]
     fn a_refused_copy_destroys_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let place = |name: &str| dir.path().join(name);
+        let path_of = |name: &str| dir.path().join(name);
         let data = vec![7; 8192];
         for name in ["image", "exported"] {
-            std::fs::write(place(name), &data).unwrap();
+            std::fs::write(path_of(name), &data).unwrap();
         }
-        std::fs::hard_link(place("image"), place("hard")).unwrap();
-        std::os::unix::fs::symlink(place("image"), place("soft")).unwrap();
-        let _target = reactor::FileDevice::open(&place("exported"), Default::default()).unwrap();
-        for (to, why) in [
+        std::fs::hard_link(path_of("image"), path_of("hard")).unwrap();
+        std::os::unix::fs::symlink(path_of("image"), path_of("soft")).unwrap();
+        let _target = reactor::FileDevice::open(&path_of("exported"), Default::default()).unwrap();
+        for (to, expected) in [
             ("exported", "in use by another process"),
             ("image", "both the source and the destination"),
             ("hard", "both the source and the destination"),
             ("soft", "both the source and the destination"),
         ] {
-            let text = |name| place(name).to_str().unwrap().to_owned();
+            let text = |name| path_of(name).to_str().unwrap().to_owned();
             let copy = CopyArgs {
                 from: text("image"),
                 to: text(to),
@@ -241,17 +244,17 @@ mod tests {
                 verify: false,
                 flow: IoOptions { depth: 1 },
             };
-            let refused = copy.run(&mut sessions(), true).unwrap_err();
-            assert!(format!("{refused:#}").contains(why), "{refused:#}");
-            assert!(std::fs::read(place(to)).unwrap() == data, "{to}");
+            let error = copy.run(&mut sessions(), true).unwrap_err();
+            assert!(format!("{error:#}").contains(expected), "{error:#}");
+            assert!(std::fs::read(path_of(to)).unwrap() == data, "{to}");
         }
     }
 
     #[test]
     fn copy_resumes_only_with_the_same_source_and_destination() {
         let dir = tempfile::tempdir().unwrap();
-        let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-        let (from, to, state) = (place("from"), place("to"), place("state"));
+        let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+        let (from, to, state) = (path_of("from"), path_of("to"), path_of("state"));
         let job = || CopyArgs {
             from: from.clone(),
             to: to.clone(),
@@ -262,18 +265,18 @@ mod tests {
         let interrupted = || {
             std::fs::write(&from, [1; 8192]).unwrap();
             std::fs::write(&to, [1; 8192]).unwrap();
-            let mut units = sessions();
-            let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
+            let mut luns = sessions();
+            let (from, to) = (luns.source(&from).unwrap(), luns.destination(&to).unwrap().0);
             let mut hash = Sha256::default();
             hash.update(&[1; 4096]);
             Checkpoint::new(state.as_ref(), &from, &to).save(4096, &hash).unwrap();
         };
         for replaced in [&from, &to] {
             interrupted();
-            std::fs::write(place("other"), [2; 8192]).unwrap();
-            std::fs::rename(place("other"), replaced).unwrap();
-            let refused = job().run(&mut sessions(), true).unwrap_err().to_string();
-            assert!(refused.contains(&format!("{replaced} is not what it was")), "{refused}");
+            std::fs::write(path_of("other"), [2; 8192]).unwrap();
+            std::fs::rename(path_of("other"), replaced).unwrap();
+            let error = job().run(&mut sessions(), true).unwrap_err().to_string();
+            assert!(error.contains(&format!("{replaced} is not what it was")), "{error}");
             assert_eq!(std::fs::read(replaced).unwrap(), [2; 8192]);
         }
         // A destination that was deleted is copied again from the start.

@@ -26,19 +26,19 @@ const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of login attempts. It is small so that the command fails quickly.
 const LOGIN_ATTEMPTS: u32 = 3;
 
-/// How units are reached.
+/// Login options.
 #[derive(Clone, Debug, Default, Args)]
 pub struct LoginOptions {
-    /// a file with the CHAP password, on its first line (also the variable LIBISCSI_CHAP_PASSWORD)
+    /// Read the CHAP password from the first line of FILE (alternatively, set LIBISCSI_CHAP_PASSWORD)
     #[arg(long, value_name = "FILE", global = true)]
     password_file: Option<PathBuf>,
-    /// the initiator's name; without it that of /etc/iscsi/initiatorname.iscsi
+    /// Initiator name (default: the name in /etc/iscsi/initiatorname.iscsi)
     #[arg(long, value_name = "IQN", global = true)]
     initiator: Option<String>,
-    /// protect headers and data by CRC32C
+    /// Protect headers and data with CRC32C digests
     #[arg(long, global = true)]
     digests: bool,
-    /// seconds that a lost connection is waited for
+    /// How long to wait for a lost connection to recover
     #[arg(long, value_name = "SECONDS", default_value_t = 120, global = true)]
     patience: u32,
 }
@@ -60,9 +60,7 @@ impl LoginOptions {
         let secret =
             url.password.clone().or(in_file.transpose()?).or_else(|| variable("LIBISCSI_CHAP_PASSWORD"));
         let secret = secret.with_context(|| {
-            format!(
-                "the password of {user} is missing: --password-file or LIBISCSI_CHAP_PASSWORD would have it"
-            )
+            format!("no CHAP password for user {user}; use --password-file or set LIBISCSI_CHAP_PASSWORD")
         })?;
         let target = variable("LIBISCSI_CHAP_TARGET_USERNAME").zip(variable("LIBISCSI_CHAP_TARGET_PASSWORD"));
         let target = target.map(|(user, secret)| Account { user, secret });
@@ -138,13 +136,13 @@ impl OpenEndpoint {
     /// Fails if `from` cannot be copied to this destination.
     pub fn check(&self, from: &OpenEndpoint) -> Result<()> {
         let same = from.name == self.name || from.identity.is_same(&self.identity);
-        ensure!(!same, "{}: that is both the source and the destination", from.name);
+        ensure!(!same, "{} is both the source and the destination", from.name);
         let mut own = self.device.geometry();
         if self.file.is_some() {
             own.size_bytes = from.device.geometry().size_bytes;
         }
         let fits = check_destination_fits(&from.device.geometry(), &own);
-        fits.map_err(|error| anyhow::anyhow!("{} does not fit into {}: {error}", from.name, self.name))
+        fits.map_err(|error| anyhow::anyhow!("cannot copy {} to {}: {error}", from.name, self.name))
     }
 
     /// Resets a regular file to `size_bytes` of zeroes.
@@ -164,10 +162,10 @@ impl OpenEndpoint {
 /// device. The flag is true if the file was created.
 pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
     let shown = || path.display().to_string();
-    let made = !path.exists();
+    let created = !path.exists();
     let file = File::options().write(true).create(true).truncate(false).open(path).with_context(shown)?;
     let device = FileDevice::open(path, FileOptions::default())?;
-    Ok((file, device, made))
+    Ok((file, device, created))
 }
 
 impl LunSessions {
@@ -178,17 +176,18 @@ impl LunSessions {
 
     /// The reactor thread that handles the sessions' requests.
     pub fn home(&self) -> Option<&ReactorThread> {
-        self.engine.as_ref().map(|(home, _)| home)
+        self.engine.as_ref().map(|(reactor_thread, _)| reactor_thread)
     }
 
     fn initiator(&mut self) -> Result<Initiator> {
         if let Some((_, initiator)) = &self.engine {
             return Ok(initiator.clone());
         }
-        let home =
-            ReactorThread::start("iscsi").map_err(self.diagnose).context("no thread for the session")?;
-        let initiator = Initiator::start(&home, Arc::clone(&self.registry), |_| ())?;
-        self.engine = Some((home, initiator.clone()));
+        let reactor_thread = ReactorThread::start("iscsi")
+            .map_err(self.diagnose)
+            .context("cannot start the iSCSI reactor thread")?;
+        let initiator = Initiator::start(&reactor_thread, Arc::clone(&self.registry), |_| ())?;
+        self.engine = Some((reactor_thread, initiator.clone()));
         Ok(initiator)
     }
 
@@ -214,7 +213,7 @@ impl LunSessions {
             let disks = units.iter().filter(|u| u.device.is_some()).map(|u| u.lun.to_string());
             let disks = disks.collect::<Vec<_>>().join(", ");
             bail!(
-                "{url}: there is no disk; LUNs of disks there: {}",
+                "{url}: no disk at this LUN; LUNs with disks on this target: {}",
                 if disks.is_empty() { "none" } else { &disks }
             );
         };
@@ -235,9 +234,11 @@ impl LunSessions {
             return self.open_logical_unit(&text.parse()?);
         }
         let path = Path::new(text);
-        let length = std::fs::metadata(path).with_context(|| text.to_owned())?;
-        if length.is_file() && !length.len().is_multiple_of(512) {
-            bail!("{text}: its length is no multiple of 512; `truncate -s %512 FILE` fills it up");
+        let metadata = std::fs::metadata(path).with_context(|| text.to_owned())?;
+        if metadata.is_file() && !metadata.len().is_multiple_of(512) {
+            bail!(
+                "{text}: the file size is not a multiple of 512 bytes; pad it with `truncate -s %512 FILE`"
+            );
         }
         let options = FileOptions { read_only: true, exclusive: false, ..FileOptions::default() };
         let device = FileDevice::open(path, options)?;
@@ -251,12 +252,12 @@ impl LunSessions {
             return Ok((self.open_logical_unit(&text.parse()?)?, false));
         }
         let path = Path::new(text);
-        let (file, device, made) = match std::fs::metadata(path) {
+        let (file, device, created) = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => (None, FileDevice::open(path, FileOptions::default())?, false),
-            _ => claim(path).map(|(file, device, made)| (Some(file), device, made))?,
+            _ => claim(path).map(|(file, device, created)| (Some(file), device, created))?,
         };
         let identity = Identity::of_destination(path).with_context(|| text.to_owned())?;
-        Ok((opened(path, device, identity, file), made))
+        Ok((opened(path, device, identity, file), created))
     }
 }
 
@@ -267,9 +268,9 @@ fn opened(path: &Path, device: FileDevice, identity: Identity, file: Option<File
 
 impl Drop for LunSessions {
     fn drop(&mut self) {
-        if let Some((home, initiator)) = self.engine.take() {
+        if let Some((reactor_thread, initiator)) = self.engine.take() {
             initiator.stop(LOGOUT_TIMEOUT);
-            home.stop();
+            reactor_thread.stop();
         }
     }
 }

@@ -34,9 +34,9 @@ impl Identity {
 
     /// The identity of a destination file or block device.
     pub fn of_destination(path: &Path) -> io::Result<Identity> {
-        let made = |meta: &Metadata| meta.created().ok()?.duration_since(UNIX_EPOCH).ok();
+        let created = |meta: &Metadata| meta.created().ok()?.duration_since(UNIX_EPOCH).ok();
         Identity::of(path, |meta| {
-            made(meta).map(|at| format!("made {}.{:09}", at.as_secs(), at.subsec_nanos()))
+            created(meta).map(|at| format!("made {}.{:09}", at.as_secs(), at.subsec_nanos()))
         })
     }
 
@@ -101,24 +101,24 @@ mod tests {
     #[test]
     fn identity_matches_links_and_detects_a_replaced_file() {
         let dir = tempfile::tempdir().unwrap();
-        let place = |name: &str| dir.path().join(name);
-        std::fs::write(place("a"), "one").unwrap();
-        std::fs::write(place("b"), "two").unwrap();
-        std::fs::hard_link(place("a"), place("hard")).unwrap();
-        std::os::unix::fs::symlink(place("a"), place("soft")).unwrap();
-        let source = Identity::from_source_file(&place("a")).unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        std::fs::write(path_of("a"), "one").unwrap();
+        std::fs::write(path_of("b"), "two").unwrap();
+        std::fs::hard_link(path_of("a"), path_of("hard")).unwrap();
+        std::os::unix::fs::symlink(path_of("a"), path_of("soft")).unwrap();
+        let source = Identity::from_source_file(&path_of("a")).unwrap();
         for (name, same) in [("a", true), ("hard", true), ("soft", true), ("b", false)] {
-            assert_eq!(Identity::of_destination(&place(name)).unwrap().is_same(&source), same, "{name}");
+            assert_eq!(Identity::of_destination(&path_of(name)).unwrap().is_same(&source), same, "{name}");
         }
         assert!(!Identity::from_lun_wwid(None).is_same(&Identity::from_lun_wwid(None)));
         let device = |number, below| Identity { node: Some((true, number, 0)), below, mark: None };
         assert!(device(7, source.node).is_same(&source) && source.is_same(&device(7, source.node)));
         assert!(!device(7, source.node).is_same(&device(8, source.node)), "two partitions of one image");
-        let begun = Identity::of_destination(&place("a")).unwrap().mark;
-        std::fs::write(place("a"), "more").unwrap();
-        assert_eq!(Identity::of_destination(&place("a")).unwrap().mark, begun);
-        std::fs::rename(place("b"), place("a")).unwrap();
-        assert_ne!(Identity::of_destination(&place("a")).unwrap().mark, begun);
-        assert_ne!(Identity::from_source_file(&place("a")).unwrap().mark, source.mark);
+        let initial_mark = Identity::of_destination(&path_of("a")).unwrap().mark;
+        std::fs::write(path_of("a"), "more").unwrap();
+        assert_eq!(Identity::of_destination(&path_of("a")).unwrap().mark, initial_mark);
+        std::fs::rename(path_of("b"), path_of("a")).unwrap();
+        assert_ne!(Identity::of_destination(&path_of("a")).unwrap().mark, initial_mark);
+        assert_ne!(Identity::from_source_file(&path_of("a")).unwrap().mark, source.mark);
     }
 }

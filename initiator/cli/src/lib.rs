@@ -25,7 +25,7 @@ use clap::{Parser, Subcommand};
 
 use endpoint::{LoginOptions, LunSessions};
 
-/// Reads and writes units of iSCSI targets, by iscsi://[user[%password]@]host[:port]/iqn.../lun
+/// Read and write the LUNs of iSCSI targets, addressed as iscsi://[user[%password]@]host[:port]/iqn.../lun
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
 #[derive(Debug, Parser)]
 #[command(name = "plinth iscsi", version)]
@@ -34,29 +34,29 @@ pub struct Arguments {
     command: Command,
     #[command(flatten)]
     access: LoginOptions,
-    /// print the outcome as JSON
+    /// Print the result as JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Reads a unit into a file or to the standard output
+    /// Read a LUN into a file or to standard output
     Read(stream::ReadArgs),
-    /// Writes a file or the standard input to a unit
+    /// Write a file or standard input to a LUN
     Write(stream::WriteArgs),
-    /// Copies between units, files and block devices; holes and zeroes take no space and no time
+    /// Copy between LUNs, files and block devices; holes and zeroes take no space or time
     Copy(copy::CopyArgs),
-    /// Compares two of them, or one with a checksum
+    /// Compare a LUN, file or block device with another one, or with a checksum
     Verify(verify::VerifyArgs),
-    /// Measures a unit
+    /// Measure a LUN's throughput and latency
     Bench(bench::BenchArgs),
 }
 
-/// How the commands work on a device.
+/// I/O options.
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct IoOptions {
-    /// requests of 1 MiB in flight
+    /// Number of 1 MiB requests in flight
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     depth: u16,
 }

@@ -185,12 +185,12 @@ impl PipelinedReader {
         };
         // Accept the reply only if its extents start at `next` and are contiguous.
         let mut at = self.next;
-        let whole = done.extents.iter().all(|e| {
+        let is_contiguous = done.extents.iter().all(|e| {
             let fits = e.offset == at && e.len > 0 && e.len <= MAP_RANGE_BYTES;
             at = e.offset.saturating_add(e.len);
             fits
         });
-        self.maps = done.result.is_ok() && whole && !done.extents.is_empty();
+        self.maps = done.result.is_ok() && is_contiguous && !done.extents.is_empty();
         self.mapped = if self.maps { done.extents.into() } else { VecDeque::new() };
         Ok(self.maps)
     }
@@ -286,8 +286,8 @@ impl PipelinedWriter {
         Ok(())
     }
 
-    /// Waits until at most `out` requests are in flight.
-    fn wait_for(&mut self, out: usize) -> Result<(), IoError> {
+    /// Waits until at most `max_in_flight` requests are in flight.
+    fn wait_for(&mut self, max_in_flight: usize) -> Result<(), IoError> {
         loop {
             let mut unsupported = Vec::new();
             while let Some((_, request)) = self.back.0.borrow_mut().pop_front() {
@@ -310,7 +310,7 @@ impl PipelinedWriter {
                 self.zeroes = false;
                 self.put_zeroes(offset, len)?;
             }
-            if self.out <= out {
+            if self.out <= max_in_flight {
                 return Ok(());
             }
             self.lane.turn()?;
@@ -349,10 +349,17 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 pub fn check_destination_fits(from: &Geometry, to: &Geometry) -> anyhow::Result<()> {
     let block = u64::from(to.logical_block_bytes);
     if from.size_bytes > to.size_bytes {
-        anyhow::bail!("{} bytes do not fit into {}", from.size_bytes, to.size_bytes);
+        anyhow::bail!(
+            "the source has {} bytes, but the destination has only {}",
+            from.size_bytes,
+            to.size_bytes
+        );
     }
     if !from.size_bytes.is_multiple_of(block) {
-        anyhow::bail!("{} bytes are no whole number of blocks of {block}", from.size_bytes);
+        anyhow::bail!(
+            "the source size of {} bytes is not a multiple of the destination's block size of {block}",
+            from.size_bytes
+        );
     }
     Ok(())
 }

@@ -65,22 +65,22 @@ impl Sha256 {
         hex::encode(&[&words, &self.rest[..self.partial_block_len()]].concat())
     }
 
-    /// Restores the state after `len` bytes. Returns `None` if `kept` is not a valid state for that length.
-    pub fn restore_hash_state(kept: &str, len: u64) -> Option<Sha256> {
-        let bytes = hex::decode(kept)?;
+    /// Restores the state after `len` bytes. Returns `None` if `saved` is not a valid state for that length.
+    pub fn restore_hash_state(saved: &str, len: u64) -> Option<Sha256> {
+        let bytes = hex::decode(saved)?;
         let (words, after) = bytes.split_at_checked(32)?;
         Sha256::from_state_parts(words, len, after, u32::from_be_bytes)
     }
 
     /// Restores the internal state of the library that the first release used. It consists of the words and the block count
     /// (little-endian), the number of bytes after the last block, and those bytes padded with zeroes.
-    pub fn restore_legacy_hash_state(kept: &str, len: u64) -> Option<Sha256> {
-        let bytes = hex::decode(kept).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
+    pub fn restore_legacy_hash_state(saved: &str, len: u64) -> Option<Sha256> {
+        let bytes = hex::decode(saved).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
         let (words, bytes) = bytes.split_at(32);
         let (blocks, rest) = bytes.split_first_chunk()?;
         let after = rest.get(1..1 + usize::from(rest[0]))?;
-        let whole = u64::from_le_bytes(*blocks) == len / BLOCK as u64;
-        Sha256::from_state_parts(words, len, after, u32::from_le_bytes).filter(|_| whole)
+        let is_count_valid = u64::from_le_bytes(*blocks) == len / BLOCK as u64;
+        Sha256::from_state_parts(words, len, after, u32::from_le_bytes).filter(|_| is_count_valid)
     }
 
     fn from_state_parts(words: &[u8], len: u64, after: &[u8], word: fn([u8; 4]) -> u32) -> Option<Sha256> {
@@ -103,16 +103,17 @@ mod tests {
     fn digest_is_unchanged_by_chunking_and_state_restore() {
         let data: Vec<u8> = (0..300u32).map(|i| (i * i / 7) as u8).collect();
         for len in 0..data.len() {
-            let wanted = hex::encode(&sha2::Sha256::digest(&data[..len]));
+            let expected = hex::encode(&sha2::Sha256::digest(&data[..len]));
             for cut in [0, len / 3, len / 2, len] {
                 let mut hash = Sha256::default();
                 hash.update(&data[..cut]);
-                let theirs = sha2::Sha256::new().chain_update(&data[..cut]).serialize();
-                let earlier = Sha256::restore_legacy_hash_state(&hex::encode(&theirs), cut as u64).unwrap();
+                let legacy_state = sha2::Sha256::new().chain_update(&data[..cut]).serialize();
+                let earlier =
+                    Sha256::restore_legacy_hash_state(&hex::encode(&legacy_state), cut as u64).unwrap();
                 assert_eq!(earlier.serialize_hash_state(), hash.serialize_hash_state());
                 let mut hash = Sha256::restore_hash_state(&hash.serialize_hash_state(), cut as u64).unwrap();
                 hash.update(&data[cut..len]);
-                assert_eq!(hash.finish(), wanted, "{cut} of {len}");
+                assert_eq!(hash.finish(), expected, "{cut} of {len}");
             }
         }
     }
@@ -121,11 +122,11 @@ mod tests {
     fn invalid_saved_state_is_rejected() {
         let mut hash = Sha256::default();
         hash.update(&[7; 70]);
-        let kept = hash.serialize_hash_state();
-        assert_eq!(kept.len(), 64 + 12);
-        assert!(Sha256::restore_hash_state(&kept, 70).is_some());
+        let saved = hash.serialize_hash_state();
+        assert_eq!(saved.len(), 64 + 12);
+        assert!(Sha256::restore_hash_state(&saved, 70).is_some());
         for (text, len) in
-            [(&*kept, 64), (&kept[..64], 70), (&kept[..10], 70), ("", 0), ("é", 0), (&kept[1..], 70)]
+            [(&*saved, 64), (&saved[..64], 70), (&saved[..10], 70), ("", 0), ("é", 0), (&saved[1..], 70)]
         {
             assert!(Sha256::restore_hash_state(text, len).is_none(), "{text} {len}");
             assert!(Sha256::restore_legacy_hash_state(text, len).is_none(), "{text} {len}");

@@ -21,14 +21,14 @@ use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct ReadArgs {
-    /// the unit
+    /// URL of the LUN
     url: Url,
-    /// where to; without it, or with -, the standard output
+    /// Output file; standard output if omitted or -
     file: Option<PathBuf>,
-    /// the first byte
+    /// Offset of the first byte to read
     #[arg(long, value_name = "BYTES", default_value = "0")]
     offset: Size,
-    /// how many bytes; without it, all that follow
+    /// Number of bytes to read (default: to the end of the LUN)
     #[arg(long, value_name = "BYTES")]
     length: Option<Size>,
     #[command(flatten)]
@@ -37,11 +37,11 @@ pub struct ReadArgs {
 
 #[derive(Debug, Args)]
 pub struct WriteArgs {
-    /// the unit
+    /// URL of the LUN
     url: Url,
-    /// what to write; without it, or with -, the standard input
+    /// Input file; standard input if omitted or -
     file: Option<PathBuf>,
-    /// where on the unit, bytes
+    /// Byte offset on the LUN at which to start writing
     #[arg(long, value_name = "BYTES", default_value = "0")]
     offset: Size,
     #[command(flatten)]
@@ -63,13 +63,17 @@ impl Sink {
         let Some(path) = path.filter(|p| p.as_os_str() != "-") else {
             ensure!(
                 !io::stdout().is_terminal(),
-                "the bytes of a disk are not for a terminal; name a file, or - with a pipe"
+                "refusing to write disk data to a terminal; specify a file, or use - with a pipe"
             );
             return Ok(Sink::Stream(CheckedStdout));
         };
         // Require a regular file, because a pipe or device cannot have holes.
         let regular = path.metadata().map_or(true, |m| m.is_file());
-        ensure!(regular, "{}: no regular file; `plinth iscsi copy` writes to devices", path.display());
+        ensure!(
+            regular,
+            "{} is not a regular file; use `plinth iscsi copy` to write to a device",
+            path.display()
+        );
         let (file, claimed, _) = claim(path)?;
         file.set_len(0).with_context(|| path.display().to_string())?;
         Ok(Sink::File { file, _claimed: claimed })
@@ -81,12 +85,14 @@ impl Sink {
             (Sink::File { file, .. }, ContentChunk::Data(buf)) => {
                 file.write_all(&buf[from as usize..to as usize])
             }
-            (Sink::Stream(out), ContentChunk::Data(buf)) => out.write_all(&buf[from as usize..to as usize]),
+            (Sink::Stream(stdout), ContentChunk::Data(buf)) => {
+                stdout.write_all(&buf[from as usize..to as usize])
+            }
             (Sink::File { file, .. }, ContentChunk::Hole(_)) => {
                 file.seek(SeekFrom::Current((to - from) as i64)).map(drop)
             }
-            (Sink::Stream(out), ContentChunk::Hole(_)) => {
-                io::copy(&mut io::repeat(0).take(to - from), out).map(drop)
+            (Sink::Stream(stdout), ContentChunk::Hole(_)) => {
+                io::copy(&mut io::repeat(0).take(to - from), stdout).map(drop)
             }
         }
     }
@@ -95,21 +101,23 @@ impl Sink {
         match self {
             // A trailing hole exists only once the length is set.
             Sink::File { file, .. } => file.set_len(len).and_then(|()| file.sync_all()),
-            Sink::Stream(mut out) => out.flush(),
+            Sink::Stream(mut stdout) => stdout.flush(),
         }
     }
 }
 
 impl ReadArgs {
     /// Reads the requested range into the file or to standard output.
-    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
-        let from = units.open_logical_unit(&self.url)?;
+    pub fn run(&self, sessions: &mut LunSessions, json: bool) -> Result<()> {
+        let from = sessions.open_logical_unit(&self.url)?;
         let geometry = from.device.geometry();
         let (size, start) = (geometry.size_bytes, self.offset.0);
-        ensure!(start <= size, "{}: byte {start} is behind its end; it has {size}", from.name);
+        ensure!(start <= size, "{}: offset {start} is beyond the end of the LUN ({size} bytes)", from.name);
         let length = self.length.map_or(size - start, |l| l.0);
         let end = start.checked_add(length).filter(|end| *end <= size);
-        let end = end.with_context(|| format!("{}: it ends at byte {size}", from.name))?;
+        let end = end.with_context(|| {
+            format!("{}: the requested range extends beyond the end of the LUN ({size} bytes)", from.name)
+        })?;
         // Read whole blocks, and trim them to the requested range.
         let block = u64::from(geometry.logical_block_bytes);
         let (low, high) = (start - start % block, end.next_multiple_of(block));
@@ -123,11 +131,11 @@ impl ReadArgs {
         let mut at = low;
         while let Some(piece) = reader.next().with_context(reading)? {
             let (first, last) = (start.max(at) - at, end.min(at + piece.len()) - at);
-            sink.put(&piece, first, last).context("writing what was read")?;
+            sink.put(&piece, first, last).context("writing the output")?;
             at += piece.len();
             progress.at(at.min(end).saturating_sub(start));
         }
-        sink.finish(length).context("writing what was read")?;
+        sink.finish(length).context("writing the output")?;
         let took = progress.done();
         match json {
             // Print to standard error if the data went to standard output.
@@ -135,7 +143,7 @@ impl ReadArgs {
                 eprintln!("{}", json!({ "bytes": length, "seconds": took.as_secs_f64() }));
             }
             true => print_json(&json!({ "bytes": length, "seconds": took.as_secs_f64() }))?,
-            false => eprintln!("{} in {:.1} s", size::text(length), took.as_secs_f64()),
+            false => eprintln!("read {} in {:.1} s", size::text(length), took.as_secs_f64()),
         }
         Ok(())
     }
@@ -143,7 +151,7 @@ impl ReadArgs {
 
 impl WriteArgs {
     /// Writes the file or standard input to the LUN.
-    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
+    pub fn run(&self, sessions: &mut LunSessions, json: bool) -> Result<()> {
         let (mut input, total): (Box<dyn io::Read>, _) =
             match self.file.as_ref().filter(|p| p.as_os_str() != "-") {
                 Some(path) => {
@@ -153,15 +161,21 @@ impl WriteArgs {
                 }
                 None => (Box::new(io::stdin()), None),
             };
-        let to = units.open_logical_unit(&self.url)?;
+        let to = sessions.open_logical_unit(&self.url)?;
         let size = to.device.geometry().size_bytes;
         let (start, block) = (self.offset.0, u64::from(to.device.geometry().logical_block_bytes));
-        ensure!(start.is_multiple_of(block), "{}: byte {start} begins no block of {block}", to.name);
-        let room = size.checked_sub(start).with_context(|| format!("{}: it ends at byte {size}", to.name))?;
+        ensure!(
+            start.is_multiple_of(block),
+            "{}: offset {start} is not a multiple of the block size ({block} bytes)",
+            to.name
+        );
+        let available = size.checked_sub(start).with_context(|| {
+            format!("{}: the offset is beyond the end of the LUN ({size} bytes)", to.name)
+        })?;
         if let Some(total) = total {
             ensure!(
-                total <= room,
-                "{total} bytes do not fit into the {room} from byte {start} of {}",
+                total <= available,
+                "the input has {total} bytes, but only {available} are available from offset {start} of {}",
                 to.name
             );
         }
@@ -172,8 +186,8 @@ impl WriteArgs {
         let mut at = start;
         loop {
             let mut buf = Buf::zeroed(CHUNK_BYTES as usize);
-            let len = fill(&mut input, &mut buf).context("reading what is to be written")?;
-            ensure!(len as u64 <= size - at, "{} is full, and more bytes came", to.name);
+            let len = fill(&mut input, &mut buf).context("reading the input")?;
+            ensure!(len as u64 <= size - at, "the input extends beyond the end of {}", to.name);
             buf.truncate(len);
             if !(len as u64).is_multiple_of(block) {
                 buf = pad_with_existing_data(&lane, &to, &buf, at, block).with_context(writing)?;
@@ -192,7 +206,7 @@ impl WriteArgs {
         if json {
             return print_json(&json!({ "bytes": bytes, "seconds": took.as_secs_f64() }));
         }
-        eprintln!("{} in {:.1} s", size::text(bytes), took.as_secs_f64());
+        eprintln!("wrote {} in {:.1} s", size::text(bytes), took.as_secs_f64());
         Ok(())
     }
 }
@@ -221,12 +235,12 @@ fn pad_with_existing_data(
 ) -> Result<Buf, block::IoError> {
     let len = buf.len() as u64;
     let last = len - len % block;
-    let mut whole = Buf::zeroed((last + block) as usize);
+    let mut padded = Buf::zeroed((last + block) as usize);
     if let Some(ContentChunk::Data(old)) =
         PipelinedReader::new(lane, &to.device, (at + last, at + last + block), 1)?.next()?
     {
-        whole[last as usize..].copy_from_slice(&old);
+        padded[last as usize..].copy_from_slice(&old);
     }
-    whole[..buf.len()].copy_from_slice(buf);
-    Ok(whole)
+    padded[..buf.len()].copy_from_slice(buf);
+    Ok(padded)
 }

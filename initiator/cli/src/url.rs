@@ -46,7 +46,7 @@ impl fmt::Display for Url {
 
 /// The error for an invalid URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}; iscsi://[user[%password]@]host[:port]/iqn.../lun would be right")]
+#[error("{what}; expected iscsi://[user[%password]@]host[:port]/iqn.../lun")]
 pub struct UrlError {
     what: String,
 }
@@ -71,20 +71,20 @@ impl FromStr for Url {
         }
         let rest = text.get(SCHEME.len()..).unwrap_or_default();
         // Split at the last @. The password may contain a slash or an @, but the names after it contain no @.
-        let (login, place) = match rest.rsplit_once('@') {
-            Some((login, place)) => (Some(login), place),
+        let (login, address) = match rest.rsplit_once('@') {
+            Some((login, address)) => (Some(login), address),
             None => (None, rest),
         };
-        let mut parts = place.split('/');
+        let mut parts = address.split('/');
         let (portal, target, lun) = (parts.next(), parts.next(), parts.next());
         let (Some(portal), Some(target), Some(lun), None) = (portal, target, lun, parts.next()) else {
-            return wrong("the address has not a portal, a target and a LUN");
+            return wrong("the URL must consist of a portal, a target and a LUN");
         };
         let (host, port) = split_portal(portal)?;
         if target.is_empty() {
             return wrong("the target's name is missing");
         }
-        let Ok(lun) = lun.parse() else { return wrong(format!("the LUN {lun:?} is no number")) };
+        let Ok(lun) = lun.parse() else { return wrong(format!("the LUN {lun:?} is not a number")) };
         let (user, password) = match login.map(|l| l.split_once('%').unwrap_or((l, ""))) {
             Some(("", _)) => return wrong("the user before the @ is missing"),
             Some((user, password)) => (Some(user), Some(password).filter(|p| !p.is_empty())),
@@ -104,7 +104,7 @@ impl FromStr for Url {
 fn split_portal(text: &str) -> Result<(&str, u16), UrlError> {
     let (host, port) = match text.strip_prefix('[').map(|t| t.split_once(']')) {
         Some(Some((host, rest))) => (host, rest.strip_prefix(':').or(rest.is_empty().then_some(""))),
-        Some(None) => return wrong("the [ of the host has no ]"),
+        Some(None) => return wrong("the host has no closing ]"),
         None => match text.split_once(':') {
             Some((_, port)) if port.contains(':') => return wrong("an IPv6 address needs brackets"),
             Some((host, port)) => (host, Some(port)),
@@ -118,9 +118,9 @@ fn split_portal(text: &str) -> Result<(&str, u16), UrlError> {
         Some("") => Ok((host, PORT)),
         Some(port) => match port.parse() {
             Ok(port) if port != 0 => Ok((host, port)),
-            _ => wrong(format!("the port {port:?} is no number from 1 to 65535")),
+            _ => wrong(format!("the port {port:?} is not a number from 1 to 65535")),
         },
-        None => wrong("after the ] there is no port"),
+        None => wrong("the ] is not followed by a port"),
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn invalid_url_error_names_the_problem() {
-        for (text, why) in [
+        for (text, expected) in [
             ("http://h/iqn.t/1", "does not begin"),
             ("iscsi://h/iqn.t", "not a portal, a target and a LUN"),
             ("iscsi://h/iqn.t/1/2", "not a portal, a target and a LUN"),
@@ -160,7 +160,7 @@ mod tests {
             ("iscsi://@h/iqn.t/1", "user"),
         ] {
             let e = text.parse::<Url>().unwrap_err().to_string();
-            assert!(e.contains(why) && e.contains("would be right"), "{text}: {e}");
+            assert!(e.contains(expected) && e.contains("would be right"), "{text}: {e}");
         }
     }
 }

@@ -15,12 +15,12 @@ use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// a unit's URL, a file or a block device
+    /// A LUN's URL, a file or a block device
     one: String,
-    /// what it is compared with; where that is larger, its beginning is
+    /// The LUN, file or block device to compare with; if it is larger, only its beginning is compared
     #[arg(required_unless_present = "sha256")]
     other: Option<String>,
-    /// the SHA-256 that it should have
+    /// Expected SHA-256 checksum
     #[arg(long, value_name = "DIGITS", conflicts_with = "other")]
     sha256: Option<String>,
     #[command(flatten)]
@@ -29,21 +29,26 @@ pub struct VerifyArgs {
 
 impl VerifyArgs {
     /// Runs the comparison and prints the checksum.
-    pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
-        let one = units.source(&self.one)?;
+    pub fn run(&self, sessions: &mut LunSessions, json: bool) -> Result<()> {
+        let one = sessions.source(&self.one)?;
         let size = one.device.geometry().size_bytes;
         let progress = Progress::bytes(Some(size), json);
         let sha256 = match (&self.other, &self.sha256) {
             (Some(other), _) => {
-                let other = units.source(other)?;
-                let theirs = other.device.geometry().size_bytes;
-                ensure!(theirs >= size, "{} has {size} bytes, {} only {theirs}", one.name, other.name);
+                let other = sessions.source(other)?;
+                let other_size = other.device.geometry().size_bytes;
+                ensure!(
+                    other_size >= size,
+                    "{} has {size} bytes, but {} has only {other_size}",
+                    one.name,
+                    other.name
+                );
                 self.compare(&one, &other, size, &progress)?
             }
-            (None, wanted) => {
+            (None, expected) => {
                 let found = copy::checksum(&one, size, self.flow, &progress)?;
-                if let Some(wanted) = wanted.as_ref().filter(|w| !w.eq_ignore_ascii_case(&found)) {
-                    bail!("{} has SHA-256 {found}, not {wanted}", one.name);
+                if let Some(expected) = expected.as_ref().filter(|w| !w.eq_ignore_ascii_case(&found)) {
+                    bail!("checksum mismatch: {} has SHA-256 {found}, expected {expected}", one.name);
                 }
                 found
             }
@@ -54,7 +59,7 @@ impl VerifyArgs {
                 "equal": true, "bytes": size, "seconds": took.as_secs_f64(), "sha256": sha256,
             }));
         }
-        eprintln!("{} are equal", size::text(size));
+        eprintln!("verified {}: no differences", size::text(size));
         println!("{sha256}  {}", one.name);
         Ok(())
     }
@@ -76,7 +81,7 @@ impl VerifyArgs {
         while at < size {
             let [a, b] = &mut sides;
             let len = a.ready()?.min(b.ready()?);
-            ensure!(len > 0, "{} or {} ended at byte {at}", one.name, other.name);
+            ensure!(len > 0, "{} or {} ended unexpectedly at byte {at}", one.name, other.name);
             let (left, right) = (a.take(len), b.take(len));
             if let Some(first) = difference(left, right) {
                 bail!("{} and {} differ at byte {}", one.name, other.name, at + first);

@@ -70,9 +70,9 @@ pub(crate) enum ProbeFailure {
 /// Why a LUN's reported capacity is unusable.
 #[derive(Debug, thiserror::Error)]
 enum GeometryError {
-    #[error("blocks of {0} bytes; a power of two from 512 to 65536 would do")]
+    #[error("unsupported block size of {0} bytes: expected a power of two from 512 to 65536")]
     BlockSize(u32),
-    #[error("{0} blocks are too many")]
+    #[error("the capacity of {0} blocks is too large")]
     TooManyBlocks(u64),
 }
 
@@ -203,26 +203,26 @@ impl LunProbe {
         }
         match &completed.outcome {
             CommandOutcome::Lost { .. } => self.failure = Some(ProbeFailure::Lost),
-            CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "a reset ends its commands"),
-            CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "it does not answer in time"),
+            CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "the command was aborted by a reset"),
+            CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "the command timed out"),
             CommandOutcome::Answered { status: Status::Good, .. } => self.good(&completed.received()),
             CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } => {
                 self.refused(cx, Sense::parse(sense), &completed.received());
             }
             CommandOutcome::Answered { status: Status::ReservationConflict, .. } => self.skip(),
             CommandOutcome::Answered { status, .. } => {
-                self.pause(cx, BUSY_RETRY_DELAY, &format!("it answers {status:?}"));
+                self.pause(cx, BUSY_RETRY_DELAY, &format!("the LUN returned status {status:?}"));
             }
         }
     }
 
     /// Retries the current step after `pause`, unless the retry limit is reached.
-    fn pause(&mut self, cx: &DiskContext<'_>, pause: Duration, why: &str) {
+    fn pause(&mut self, cx: &DiskContext<'_>, pause: Duration, reason: &str) {
         // A timeout takes so long that it counts for more than a busy response.
         self.retries += if pause.is_zero() { RETRIES_MAX / 3 } else { 1 };
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {
-            self.failure = Some(ProbeFailure::Refused(format!("{:?}: {why}", self.step)));
+            self.failure = Some(ProbeFailure::Refused(format!("{:?}: {reason}", self.step)));
         }
     }
 
@@ -234,8 +234,8 @@ impl LunProbe {
                 self.seen.luns |= sense.asc == 0x3f0e;
                 self.retries += 1;
                 if self.retries > RETRIES_MAX {
-                    let why = format!("unit attentions without end, the last {sense}");
-                    self.failure = Some(ProbeFailure::Refused(why));
+                    let reason = format!("too many unit attentions; the last was {sense}");
+                    self.failure = Some(ProbeFailure::Refused(reason));
                 } else if !matches!(self.step, ProbeStep::Inquiry | ProbeStep::Ready)
                     && self.scope == ProbeScope::All
                 {
@@ -248,7 +248,7 @@ impl LunProbe {
                     self.skip();
                 }
                 (_, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
-                    self.pause(cx, BUSY_RETRY_DELAY, &format!("it is not ready: {sense}"));
+                    self.pause(cx, BUSY_RETRY_DELAY, &format!("the LUN is not ready: {sense}"));
                 }
                 _ => self.skip(),
             },
@@ -278,7 +278,7 @@ impl LunProbe {
                 Some(i) if i.qualifier == 0 && i.device_type != 0x1f => self.inquiry = i,
                 Some(_) => self.failure = Some(ProbeFailure::Absent),
                 None => {
-                    self.failure = Some(ProbeFailure::Refused("INQUIRY: an answer without content".into()));
+                    self.failure = Some(ProbeFailure::Refused("INQUIRY returned no usable data".into()));
                 }
             },
             ProbeStep::Pages => self.pages = vpd::supported_pages(b),
@@ -297,7 +297,7 @@ impl LunProbe {
                         Capacity { blocks, block_bytes, physical_exponent: 0, provisioned, unmapped_zeroes };
                     self.capacity = Some(capacity);
                 }
-                _ => self.failure = Some(ProbeFailure::Refused("READ CAPACITY: no size".into())),
+                _ => self.failure = Some(ProbeFailure::Refused("READ CAPACITY returned no size".into())),
             },
             ProbeStep::Modes6 | ProbeStep::Modes10 => {
                 match parameter_data::modes(b, self.step == ProbeStep::Modes10) {

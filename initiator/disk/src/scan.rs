@@ -31,19 +31,19 @@ pub enum ScanError {
     #[error("the session was lost")]
     SessionLost,
     /// REPORT LUNS timed out.
-    #[error("REPORT LUNS was not answered in time")]
+    #[error("REPORT LUNS timed out")]
     TimedOut,
     /// The reply to REPORT LUNS has no LUN list.
-    #[error("REPORT LUNS: an answer without content")]
+    #[error("REPORT LUNS returned no LUN list")]
     EmptyReply,
     /// The last retry of REPORT LUNS was aborted.
-    #[error("REPORT LUNS: it was aborted")]
+    #[error("REPORT LUNS was aborted")]
     Aborted,
     /// The last retry ended with CHECK CONDITION.
-    #[error("REPORT LUNS: {0}")]
+    #[error("REPORT LUNS failed: {0}")]
     Sense(Sense),
     /// The last retry ended with another status.
-    #[error("REPORT LUNS: {0:?}")]
+    #[error("REPORT LUNS failed with status {0:?}")]
     Status(Status),
 }
 
@@ -199,7 +199,7 @@ impl LunScan {
             Ok(info) => self.found.units.push(info),
             Err(ProbeFailure::Absent) => {}
             Err(ProbeFailure::Lost) => return self.fail(ScanError::SessionLost),
-            Err(ProbeFailure::Refused(why)) => self.found.failed.push((lun, why)),
+            Err(ProbeFailure::Refused(reason)) => self.found.failed.push((lun, reason)),
         }
         self.next_unit();
     }

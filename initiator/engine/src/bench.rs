@@ -65,18 +65,18 @@ impl BenchResult {
     }
 }
 
-/// Runs `load` on `device`, which ideally is served by the reactor `home`. `tell` periodically receives the number of completed
+/// Runs `load` on `device`, which ideally is served by `reactor_thread`. `on_progress` periodically receives the number of completed
 /// requests.
 pub fn run(
-    home: &ReactorThread,
+    reactor_thread: &ReactorThread,
     device: Arc<dyn BlockDevice>,
     load: BenchParams,
-    mut tell: impl FnMut(u64),
+    mut on_progress: impl FnMut(u64),
 ) -> Result<BenchResult, IoError> {
     let geometry = device.geometry();
     let block = u64::from(load.block_bytes);
-    let whole = block != 0 && block.is_multiple_of(geometry.logical_block_bytes.into());
-    if !whole || load.depth == 0 || load.depth > DEPTH_MAX {
+    let is_aligned = block != 0 && block.is_multiple_of(geometry.logical_block_bytes.into());
+    if !is_aligned || load.depth == 0 || load.depth > DEPTH_MAX {
         return Err(IoErrorKind::Misaligned.into());
     }
     let places = geometry.size_bytes / block;
@@ -85,8 +85,8 @@ pub fn run(
     }
     let done = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&done);
-    let (answer, answered) = sync_channel(1);
-    let started = home.run(move |context| {
+    let (answer, result_rx) = sync_channel(1);
+    let started = reactor_thread.run(move |context| {
         if let Err(e) = BenchRunner::start(context, &device, load, places, count, answer.clone()) {
             let _ = answer.send(Err(e));
         }
@@ -96,11 +96,11 @@ pub fn run(
     }
     let end = clock::now() + load.time + DRAIN_TIMEOUT;
     loop {
-        match answered.recv_timeout(PROGRESS_INTERVAL) {
+        match result_rx.recv_timeout(PROGRESS_INTERVAL) {
             Ok(result) => return result,
             Err(RecvTimeoutError::Disconnected) => return Err(IoErrorKind::Gone.into()),
             Err(RecvTimeoutError::Timeout) if clock::now() > end => return Err(IoErrorKind::TimedOut.into()),
-            Err(RecvTimeoutError::Timeout) => tell(done.load(Ordering::Relaxed)),
+            Err(RecvTimeoutError::Timeout) => on_progress(done.load(Ordering::Relaxed)),
         }
     }
 }
@@ -172,14 +172,14 @@ impl BenchRunner {
     }
 
     fn submit(&self, me: &Rc<BenchRunner>, token: u64, mut request: Request, now: Mono) {
-        let place = if self.load.random {
+        let block_index = if self.load.random {
             self.random.borrow_mut().below(self.places)
         } else {
             let at = self.next.get();
             self.next.set((at + 1) % self.places);
             at
         };
-        request.offset = place * u64::from(self.load.block_bytes);
+        request.offset = block_index * u64::from(self.load.block_bytes);
         self.sent.borrow_mut()[token as usize] = now;
         request.push_frame(Rc::clone(me) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
@@ -222,20 +222,23 @@ mod tests {
 
     #[test]
     fn bench_counts_every_request_and_rejects_invalid_parameters() {
-        let home = ReactorThread::start("bench").unwrap();
+        let reactor_thread = ReactorThread::start("bench").unwrap();
         let device = Arc::new(MemoryDevice::new(1 << 20, 512));
         let time = Duration::from_millis(50);
         for (write, random) in [(false, true), (true, false)] {
             let load = BenchParams { write, random, block_bytes: 4096, depth: 8, time };
-            let measured = run(&home, device.clone(), load, |_| {}).unwrap();
+            let measured = run(&reactor_thread, device.clone(), load, |_| {}).unwrap();
             assert!(measured.ios >= 8 && measured.error.is_none(), "{measured:?}");
             assert_eq!(measured.latency.count(), measured.ios);
             assert!(measured.elapsed >= time && measured.iops() > 0.0);
         }
         let load = BenchParams { write: false, random: true, block_bytes: 1000, depth: 1, time };
-        assert_eq!(run(&home, device.clone(), load, |_| {}).unwrap_err().kind, IoErrorKind::Misaligned);
+        assert_eq!(
+            run(&reactor_thread, device.clone(), load, |_| {}).unwrap_err().kind,
+            IoErrorKind::Misaligned
+        );
         let load = BenchParams { block_bytes: 2 << 20, ..load };
-        assert_eq!(run(&home, device, load, |_| {}).unwrap_err().kind, IoErrorKind::OutOfRange);
-        home.stop();
+        assert_eq!(run(&reactor_thread, device, load, |_| {}).unwrap_err().kind, IoErrorKind::OutOfRange);
+        reactor_thread.stop();
     }
 }

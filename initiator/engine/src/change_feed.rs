@@ -26,9 +26,9 @@ impl ChangeFeed {
     /// Starts the thread that calls `watch`.
     pub fn start(watch: impl Fn(DiskChange) + Send + Sync + 'static) -> io::Result<Arc<ChangeFeed>> {
         let feed = Arc::new(ChangeFeed::default());
-        let mine = Arc::clone(&feed);
+        let worker_feed = Arc::clone(&feed);
         task::detach("disk-watcher", move || {
-            while let Some(change) = mine.next() {
+            while let Some(change) = worker_feed.next() {
                 watch(change);
             }
         })?;
@@ -38,9 +38,9 @@ impl ChangeFeed {
     /// Adds a change.
     pub fn push(&self, change: DiskChange) {
         let mut queue = self.lock();
-        if let DiskChange::Went { device: gone, .. } = &change {
-            let came = |c: &DiskChange| matches!(c, DiskChange::Came { device, .. } if device == gone);
-            if let Some(at) = queue.changes.iter().position(came) {
+        if let DiskChange::Went { device: removed, .. } = &change {
+            let added = |c: &DiskChange| matches!(c, DiskChange::Came { device, .. } if device == removed);
+            if let Some(at) = queue.changes.iter().position(added) {
                 queue.changes.remove(at);
                 return;
             }
@@ -80,13 +80,13 @@ mod tests {
     #[test]
     fn changes_are_delivered_in_order_and_coalesced() {
         let feed = ChangeFeed::default();
-        let came = |d: &str| DiskChange::Came { device: d.into(), sid: 1 };
-        let went = |d: &str| DiskChange::Went { device: d.into(), fenced: false };
-        for change in [went("a"), came("a"), came("b"), went("a"), came("a"), went("b")] {
+        let added = |d: &str| DiskChange::Came { device: d.into(), sid: 1 };
+        let removed = |d: &str| DiskChange::Went { device: d.into(), fenced: false };
+        for change in [removed("a"), added("a"), added("b"), removed("a"), added("a"), removed("b")] {
             feed.push(change);
         }
         feed.close();
-        let told: Vec<DiskChange> = std::iter::from_fn(|| feed.next()).collect();
-        assert_eq!(told, [went("a"), came("a")]);
+        let delivered: Vec<DiskChange> = std::iter::from_fn(|| feed.next()).collect();
+        assert_eq!(delivered, [removed("a"), added("a")]);
     }
 }

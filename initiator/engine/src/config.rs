@@ -23,14 +23,14 @@ pub(crate) fn session_config(connect: &ConnectParams, isid: Isid) -> Result<Sess
             // A record may contain an invalid name. No target can have that name, so iscsiadm reports a fatal login error.
             IscsiName::parse(target).map_err(|e| InitiatorError {
                 kind: InitiatorErrorKind::FatalLogin,
-                message: format!("target {target}: {e}"),
+                message: format!("invalid target name {target}: {e}"),
             })?;
             SessionPurpose::Normal { target: target.clone() }
         }
         None => SessionPurpose::Discovery,
     };
     IscsiName::parse(&connect.initiator)
-        .map_err(|e| invalid(format!("initiator name {}: {e}", connect.initiator)))?;
+        .map_err(|e| invalid(format!("invalid initiator name {}: {e}", connect.initiator)))?;
     Ok(SessionConfig {
         initiator: connect.initiator.clone(),
         alias: connect.alias.clone(),
@@ -49,10 +49,16 @@ pub(crate) fn session_config(connect: &ConnectParams, isid: Isid) -> Result<Sess
 
 fn portal(connect: &ConnectParams) -> Result<TargetAddress, InitiatorError> {
     if connect.host.is_empty() || connect.host.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(invalid(format!("{:?} is no host; an address or a name would be right", connect.host)));
+        return Err(invalid(format!(
+            "invalid portal host {:?}: expected an IP address or a host name",
+            connect.host
+        )));
     }
     if connect.port == 0 {
-        return Err(invalid(format!("{}: port 0 cannot be connected to; iSCSI's is 3260", connect.host)));
+        return Err(invalid(format!(
+            "invalid port 0 for portal {}; the standard iSCSI port is 3260",
+            connect.host
+        )));
     }
     let host = match connect.host.parse() {
         Ok(ip) => Host::Ip(ip),
@@ -65,12 +71,12 @@ fn credentials(connect: &ConnectParams) -> Result<ChapCredentials, InitiatorErro
     let account = |a: &Account| chap::Account { user: a.user.clone(), secret: a.secret.clone().into_bytes() };
     if connect.target_account.is_some() && connect.account.is_none() {
         return Err(invalid(
-            "the target is to authenticate, but this side has no account (username, password): mutual CHAP needs both",
+            "mutual CHAP needs an account for both sides, but the initiator has none (username, password)",
         ));
     }
     let algorithm = |name: &String| {
         Algorithm::from_name(name).ok_or_else(|| {
-            invalid(format!("CHAP algorithm {name}: {} would be right", Algorithm::valid_names()))
+            invalid(format!("unknown CHAP algorithm {name}: expected {}", Algorithm::valid_names()))
         })
     };
     Ok(ChapCredentials {
@@ -96,14 +102,14 @@ fn settings(keys: &[(String, String)]) -> Result<NegotiationSettings, InitiatorE
             // 0 means the target's own limit, which is always used.
             "MaxXmitDataSegmentLength" if value == "0" => {}
             "MaxXmitDataSegmentLength" => {
-                tracing::warn!("MaxXmitDataSegmentLength={value} is not heeded: the target's own limit is");
+                tracing::warn!(%value, "ignoring MaxXmitDataSegmentLength; using the target's limit");
             }
             _ => settings.set(key, value).map_err(|e| invalid(e.to_string()))?,
         }
     }
     if settings.session.error_recovery_level > 0 {
         tracing::warn!(
-            "ErrorRecoveryLevel=0 is proposed: a lost session is replaced, whatever the record says"
+            "ignoring the record's ErrorRecoveryLevel and proposing 0; a lost session is replaced by a new one"
         );
         settings.session.error_recovery_level = 0;
     }
@@ -162,11 +168,15 @@ mod tests {
     #[test]
     fn session_ids_are_stable_and_distinct() {
         let one = connect();
-        assert_eq!(isid(&one).to_string(), "808abddba5ce", "this value is in targets' reservations");
+        assert_eq!(
+            isid(&one).to_string(),
+            "808abddba5ce",
+            "the ISID must not change, because targets store it in reservations"
+        );
         assert_eq!(
             isid(&ConnectParams { group: -1, ..one.clone() }),
             isid(&one),
-            "a group that becomes known"
+            "the ISID must not depend on the portal group tag"
         );
         let others = [
             ConnectParams { host: "10.0.0.2".into(), ..one.clone() },
@@ -213,7 +223,7 @@ mod tests {
     #[test]
     fn invalid_parameters_are_rejected_with_a_reason() {
         let key = |k: &str, v: &str| ConnectParams { keys: vec![(k.into(), v.into())], ..connect() };
-        for (bad, word) in [
+        for (bad, expected) in [
             (ConnectParams { host: String::new(), ..connect() }, "host"),
             (ConnectParams { port: 0, ..connect() }, "port"),
             (ConnectParams { initiator: "me\n".into(), ..connect() }, "RFC 3722"),
@@ -230,7 +240,7 @@ mod tests {
         ] {
             let error = session_config(&bad, Isid::default()).unwrap_err();
             assert_eq!(error.kind, InitiatorErrorKind::Invalid);
-            assert!(error.message.contains(word), "{error}");
+            assert!(error.message.contains(expected), "{error}");
         }
         let no_name = ConnectParams { target: Some("disk\u{1b}1".into()), ..connect() };
         let error = session_config(&no_name, Isid::default()).unwrap_err();

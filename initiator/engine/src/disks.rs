@@ -42,12 +42,12 @@ pub(crate) struct DiskIdentity {
 }
 
 impl DiskIdentity {
-    fn of(info: &UnitInfo, target: &str, life: Option<&NodeIncarnation>) -> Option<DiskIdentity> {
+    fn of(info: &UnitInfo, target: &str, incarnation: Option<&NodeIncarnation>) -> Option<DiskIdentity> {
         if info.designator.is_empty() {
             return None;
         }
         let within = (!info.is_globally_unique()).then(|| target.to_owned());
-        let start = life.map(|life| NodeIncarnation { epoch: Epoch(0), ..life.clone() });
+        let start = incarnation.map(|incarnation| NodeIncarnation { epoch: Epoch(0), ..incarnation.clone() });
         Some(DiskIdentity { designator: info.designator.clone(), within, start })
     }
 
@@ -59,8 +59,8 @@ impl DiskIdentity {
     /// uses.
     fn name(&self) -> String {
         let id = file_name(&self.designator);
-        let counted = TGT_DESIGNATOR_PREFIXES.iter().any(|prefix| self.designator.starts_with(prefix));
-        match self.within.as_ref().filter(|_| counted) {
+        let is_tgt_default = TGT_DESIGNATOR_PREFIXES.iter().any(|prefix| self.designator.starts_with(prefix));
+        match self.within.as_ref().filter(|_| is_tgt_default) {
             None => format!("/dev/disk/by-id/scsi-{id}"),
             Some(target) => format!("/dev/disk/by-id/scsi-{id}-{target}"),
         }
@@ -109,8 +109,8 @@ pub(crate) struct DiskEntry {
 /// Converts a designator to a file name as udev does. Each run of spaces and each disallowed character becomes an underscore.
 fn file_name(designator: &str) -> String {
     let words: Vec<&str> = designator.split_whitespace().collect();
-    let kept = |c: char| c.is_alphanumeric() || "#+-.:=@_".contains(c);
-    words.join("_").chars().map(|c| if kept(c) { c } else { '_' }).collect()
+    let is_allowed = |c: char| c.is_alphanumeric() || "#+-.:=@_".contains(c);
+    words.join("_").chars().map(|c| if is_allowed(c) { c } else { '_' }).collect()
 }
 
 fn by_path(connect: &ConnectParams, lun: u64) -> String {
@@ -152,7 +152,7 @@ impl InitiatorEngine {
         match action {
             DiskAction::Issue { path, token, command } => {
                 let Some(p) = self.paths.get_mut(path.0 as usize) else {
-                    debug_assert!(false, "a command for a path that is gone");
+                    debug_assert!(false, "a command was issued on a removed path");
                     return;
                 };
                 p.commands += 1;
@@ -163,8 +163,8 @@ impl InitiatorEngine {
             DiskAction::Reset { path, lun, token } => self.reset(key, path, lun, token),
             DiskAction::Abort { path, lun } => {
                 if let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) {
-                    let nobody = self.resets.insert((u32::MAX, 0)) as u64;
-                    with_session!(self, session, manage, nobody, TmfFunction::AbortTaskSet, lun);
+                    let unowned_token = self.resets.insert((u32::MAX, 0)) as u64;
+                    with_session!(self, session, manage, unowned_token, TmfFunction::AbortTaskSet, lun);
                 }
             }
             DiskAction::Changed => {
@@ -194,20 +194,27 @@ impl InitiatorEngine {
     pub fn scanned(&mut self, session: u32, scanned: ScanResult) {
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         let (sid, connect) = (entry.sid, entry.connect.clone());
-        for (lun, why) in &scanned.failed {
-            tracing::error!("session{sid}: LUN {lun:#018x}: {why}");
+        for (lun, reason) in &scanned.failed {
+            tracing::error!(
+                session = sid,
+                lun = %format_args!("{lun:#018x}"),
+                error = %reason,
+                "cannot probe the LUN"
+            );
         }
         self.notify_lun_resets(session, &scanned.reset);
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         // A LUN that is listed but does not respond keeps its previous state.
-        let mute = |lun| scanned.failed.iter().any(|f| f.0 == lun);
+        let is_unresponsive = |lun| scanned.failed.iter().any(|f| f.0 == lun);
         let same = |old: &UnitInfo, new: &UnitInfo| {
             old.lun == new.lun && old.device_type == new.device_type && old.designator == new.designator
         };
-        let stays = |u: &SessionLun| mute(u.info.lun) || scanned.units.iter().any(|new| same(&u.info, new));
-        let (mut units, gone): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut entry.units).into_iter().partition(stays);
-        for unit in gone {
+        let is_still_present = |u: &SessionLun| {
+            is_unresponsive(u.info.lun) || scanned.units.iter().any(|new| same(&u.info, new))
+        };
+        let (mut units, removed): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut entry.units).into_iter().partition(is_still_present);
+        for unit in removed {
             self.remove_unit(&unit);
         }
         for info in scanned.units {
@@ -239,8 +246,8 @@ impl InitiatorEngine {
 
     /// Notifies the disks of resets that their LUNs reported only to a scan.
     fn notify_lun_resets(&mut self, session: u32, luns: &[u64]) {
-        let concerned = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
-        let disks: Vec<u32> = concerned.map(|(_, p)| p.disk).collect();
+        let affected = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
+        let disks: Vec<u32> = affected.map(|(_, p)| p.disk).collect();
         for disk in disks {
             with_disk!(self, disk, unit_reset);
         }
@@ -263,7 +270,7 @@ impl InitiatorEngine {
     pub fn drop_paths(&mut self, session: u32) {
         let left = self.paths.iter().filter(|(_, p)| p.session == session);
         let left: Vec<u32> = left.map(|(path, _)| path as u32).collect();
-        debug_assert!(left.is_empty(), "commands are out on a session that ended");
+        debug_assert!(left.is_empty(), "an ended session still has commands in flight");
         left.into_iter().for_each(|path| self.drop_path(path));
     }
 
@@ -283,8 +290,8 @@ impl InitiatorEngine {
 
     fn add_path(&mut self, session: u32, sid: u32, connect: &ConnectParams, info: &UnitInfo) -> u32 {
         let target = connect.target.as_deref().unwrap_or_default();
-        let life = self.sessions.get(session as usize).and_then(|s| s.life.as_ref());
-        let identity = DiskIdentity::of(info, target, life);
+        let incarnation = self.sessions.get(session as usize).and_then(|s| s.life.as_ref());
+        let identity = DiskIdentity::of(info, target, incarnation);
         let known = identity.as_ref().and_then(|id| self.identities.get(id)).copied();
         let alias = by_path(connect, info.lun);
         let disk = match known {
@@ -335,10 +342,12 @@ impl InitiatorEngine {
         let vacant = self.disks.vacant_key() as u32;
         let port = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);
         tracing::info!(
-            "session{sid}: {name}: {} {}, {} bytes",
-            info.vendor,
-            info.product,
-            info.geometry.size_bytes
+            session = sid,
+            device = %name,
+            vendor = %info.vendor,
+            product = %info.product,
+            size_bytes = info.geometry.size_bytes,
+            "found a disk"
         );
         let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::unit);
         // A LUN without a designator is recognized by its address, whichever portal a node uses.
@@ -371,7 +380,10 @@ impl InitiatorEngine {
             if self.registry.insert(name, Arc::clone(&device) as Arc<dyn BlockDevice>).is_ok() {
                 return device;
             }
-            tracing::warn!("{name} is the name of another device");
+            tracing::warn!(
+                device = %name,
+                "cannot register the disk under this name: another device uses it"
+            );
         }
         make(&by_session)
     }
@@ -379,14 +391,14 @@ impl InitiatorEngine {
     /// Removes a path, after its last command has completed.
     fn drop_path(&mut self, path: u32) {
         self.with_path(path, |disk, cx, path| disk.remove_path(cx, path));
-        let Some(gone) = self.paths.try_remove(path as usize) else { return };
-        let Some(entry) = self.disks.get(gone.disk as usize) else { return };
-        let shared = self.paths.iter().any(|(_, p)| p.disk == gone.disk && p.alias == gone.alias);
-        if !shared && entry.device.name() != gone.alias {
-            self.unname(gone.disk, &gone.alias);
+        let Some(removed) = self.paths.try_remove(path as usize) else { return };
+        let Some(entry) = self.disks.get(removed.disk as usize) else { return };
+        let shared = self.paths.iter().any(|(_, p)| p.disk == removed.disk && p.alias == removed.alias);
+        if !shared && entry.device.name() != removed.alias {
+            self.unname(removed.disk, &removed.alias);
         }
-        if !self.paths.iter().any(|(_, p)| p.disk == gone.disk) {
-            self.retire(gone.disk);
+        if !self.paths.iter().any(|(_, p)| p.disk == removed.disk) {
+            self.retire(removed.disk);
         }
     }
 
@@ -449,7 +461,9 @@ impl InitiatorEngine {
         };
         let sid = self.sessions.get(session as usize).map_or(0, |s| s.sid);
         tracing::warn!(
-            "session{sid}: LUN {lun:#018x}: reset, to end writes that a lost session may have left there"
+            session = sid,
+            lun = %format_args!("{lun:#018x}"),
+            "resetting the LUN to abort writes that a lost session may have left pending"
         );
         let key = self.resets.insert((disk, token)) as u64;
         with_session!(self, session, manage, key, TmfFunction::LogicalUnitReset, lun);
@@ -465,11 +479,18 @@ impl InitiatorEngine {
         };
         let name = self.disks.get(disk as usize).map(|d| d.device.name());
         match (name, response) {
-            (Some(name), Some(refused)) if end == ResetOutcome::Refused => tracing::error!(
-                "{name}: the target refuses a reset ({refused:?}): writes of the same blocks as lost ones wait for a minute"
-            ),
+            (Some(name), Some(refused)) if end == ResetOutcome::Refused => {
+                tracing::error!(
+                    device = %name,
+                    response = ?refused,
+                    "the target rejected the LUN reset; writes that overlap those of a lost session are delayed for a minute"
+                )
+            }
             (Some(name), None) => {
-                tracing::warn!("{name}: the target has not answered the reset yet; writes wait");
+                tracing::warn!(
+                    device = %name,
+                    "the target has not responded to the LUN reset yet; writes are blocked"
+                );
             }
             _ => {}
         }

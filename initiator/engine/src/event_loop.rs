@@ -7,7 +7,7 @@
 //!     └── one send per connection and loop iteration
 //! ```
 //!
-//! The state machines do not refer to each other. Each command in flight has an [`CommandOwner`] in one table, and its key there is the
+//! The state machines do not refer to each other. Each command in flight has a [`CommandOwner`] in one table, and its key there is the
 //! command's token. A state machine is marked when it is called, and its actions are run before the loop iteration ends.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -173,7 +173,7 @@ impl InitiatorEngine {
             }
             Some(CommandOwner::Scan(number)) => self.on_scan_command_done(session, number, completed),
             Some(CommandOwner::Raw { lun, answer }) => self.raw_done(session, lun, &answer, &completed),
-            None => debug_assert!(false, "a command that is not out was completed"),
+            None => debug_assert!(false, "completion for a command that is not in flight"),
         }
     }
 

@@ -69,7 +69,7 @@ fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorErro
 }
 
 fn unanswered(e: ReactorCallError) -> InitiatorError {
-    failed(InitiatorErrorKind::Other, format!("the initiator does not answer: {e}"))
+    failed(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
 }
 
 fn seconds(n: u32) -> Duration {
@@ -83,16 +83,16 @@ fn initial_login_time_limit(connect: &ConnectParams) -> Duration {
 }
 
 impl Initiator {
-    /// Starts the engine on the reactor `home`. Disks are added to `registry`. `watch` is notified of changes on a thread that
+    /// Starts the engine on `reactor_thread`. Disks are added to `registry`. `watch` is notified of changes on a thread that
     /// may block.
     pub fn start(
-        home: &ReactorThread,
+        reactor_thread: &ReactorThread,
         registry: Arc<Registry>,
         watch: impl Fn(DiskChange) + Send + Sync + 'static,
     ) -> io::Result<Initiator> {
         let feed = ChangeFeed::start(watch)?;
         let given = Arc::clone(&feed);
-        let engine = home.install(ENGINE_REPLY_TIMEOUT, move |context, lane| {
+        let engine = reactor_thread.install(ENGINE_REPLY_TIMEOUT, move |context, lane| {
             Ok(InitiatorEngine::new(context, lane, registry, given))
         });
         if engine.is_err() {
@@ -104,20 +104,20 @@ impl Initiator {
     /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
     /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
     pub fn remember(&mut self, root: &Root) -> Result<(), InitiatorError> {
-        let (marks, left) = LoginMarkers::open(root);
-        self.marks = marks;
-        self.ask(move |engine| engine.inherited = left)
+        let (markers, leftover_targets) = LoginMarkers::open(root);
+        self.marks = markers;
+        self.ask(move |engine| engine.inherited = leftover_targets)
     }
 
     fn ask<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut InitiatorEngine) -> T + Send + 'static,
     ) -> Result<T, InitiatorError> {
-        let asked = self.engine.ask(ENGINE_REPLY_TIMEOUT, move |engine| {
+        let result = self.engine.ask(ENGINE_REPLY_TIMEOUT, move |engine| {
             engine.refresh_now();
             job(engine)
         });
-        asked.map_err(unanswered)
+        result.map_err(unanswered)
     }
 
     /// Fails immediately if the host name cannot be resolved, because a session would keep retrying.
@@ -128,7 +128,7 @@ impl Initiator {
         match resolve_with_timeout(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
             // `Busy` says nothing about the name, and the session retries the lookup.
             Ok(_) | Err(LookupError::Busy) => Ok(()),
-            Err(why) => Err(failed(InitiatorErrorKind::HostNotFound, why.to_string())),
+            Err(error) => Err(failed(InitiatorErrorKind::HostNotFound, error.to_string())),
         }
     }
 
@@ -139,12 +139,12 @@ impl Initiator {
         Self::check_host(&connect)?;
         let limit = initial_login_time_limit(&connect) + seconds(connect.limits.logout_timeout);
         let portal = format!("{},{}", connect.host, connect.port);
-        let (answer, answered) = sync_channel(1);
-        self.ask(move |engine| engine.discover(connect, config, answer))?;
-        wait(&answered, limit).unwrap_or_else(|| {
+        let (reply_tx, reply_rx) = sync_channel(1);
+        self.ask(move |engine| engine.discover(connect, config, reply_tx))?;
+        wait(&reply_rx, limit).unwrap_or_else(|| {
             Err(failed(
                 InitiatorErrorKind::PduTimeout,
-                format!("{portal}: the discovery took more than {limit:?}"),
+                format!("discovery at {portal} timed out after {limit:?}"),
             ))
         })
     }
@@ -154,26 +154,27 @@ impl Initiator {
         self.login_as(connect, None)
     }
 
-    /// Like `login`, but as the cluster node incarnation `life`. Once that incarnation is fenced, the target rejects the session
+    /// Like `login`, but as the given incarnation of a cluster node. Once that incarnation is fenced, the target rejects the session
     /// permanently.
     pub fn login_as(
         &self,
         connect: &ConnectParams,
-        life: Option<NodeIncarnation>,
+        incarnation: Option<NodeIncarnation>,
     ) -> Result<Sid, InitiatorError> {
         if connect.target.is_none() {
-            return Err(failed(InitiatorErrorKind::Invalid, "a login needs the name of a target"));
+            return Err(failed(InitiatorErrorKind::Invalid, "a login requires a target name"));
         }
-        let config = SessionConfig { life, ..config::session_config(connect, config::isid(connect))? };
+        let config =
+            SessionConfig { life: incarnation, ..config::session_config(connect, config::isid(connect))? };
         Self::check_host(connect)?;
         let limit = initial_login_time_limit(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
-        let (answer, answered) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         let given = connect.clone();
-        let mut marks = self.marks.hold();
-        marks.put(connect.target.as_deref().unwrap_or_default());
-        let sid = self.ask(move |engine| engine.login(given, config, answer))??;
-        drop(marks);
-        if let Some(result) = wait(&answered, limit) {
+        let mut markers = self.marks.hold();
+        markers.put(connect.target.as_deref().unwrap_or_default());
+        let sid = self.ask(move |engine| engine.login(given, config, reply_tx))??;
+        drop(markers);
+        if let Some(result) = wait(&reply_rx, limit) {
             if result.is_err() {
                 // No session was established, so nothing was written. A leftover marker would cause a needless reset.
                 drop(self.forget(connect.target.clone()));
@@ -181,31 +182,29 @@ impl Initiator {
             return result;
         }
         if self.ask(move |engine| engine.stop_waiting(sid))? {
-            tracing::warn!(
-                "session{sid}: logged in, but its units have not all answered within {SCAN_TIMEOUT:?}"
-            );
+            tracing::warn!(session = sid, timeout = ?SCAN_TIMEOUT, "logged in, but the LUN scan timed out");
             return Ok(sid);
         }
         let (host, port) = (&connect.host, connect.port);
         Err(failed(
             InitiatorErrorKind::TransportTimeout,
-            format!("{host},{port}: not logged in within {limit:?}"),
+            format!("login to {host},{port} timed out after {limit:?}"),
         ))
     }
 
     /// Logs out, whatever the session's state is. Its disks' requests fail if they have no other path.
     pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
-        let (answer, answered) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         let (limit, target) = self.ask(move |engine| {
             let key = engine.session_of(sid)?;
             let connect = &engine.sessions[key as usize].connect;
             let (limit, target) = (seconds(connect.limits.logout_timeout), connect.target.clone());
-            engine.logout(sid, answer).map(|()| (limit, target))
+            engine.logout(sid, reply_tx).map(|()| (limit, target))
         })??;
-        wait(&answered, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
+        wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
             Err(failed(
                 InitiatorErrorKind::Logout,
-                format!("session {sid} did not end within {:?}", limit + ENGINE_REPLY_TIMEOUT),
+                format!("logout of session {sid} timed out after {:?}", limit + ENGINE_REPLY_TIMEOUT),
             ))
         })?;
         self.forget(target)
@@ -214,10 +213,10 @@ impl Initiator {
     /// Removes a target's marker, if the target has no sessions and no stale writes left.
     fn forget(&self, target: Option<String>) -> Result<(), InitiatorError> {
         let Some(target) = target else { return Ok(()) };
-        let mut marks = self.marks.hold();
+        let mut markers = self.marks.hold();
         let name = target.clone();
         if self.ask(move |engine| engine.has_left(&name))? {
-            marks.take(&target);
+            markers.take(&target);
         }
         Ok(())
     }
@@ -230,8 +229,8 @@ impl Initiator {
         let ending = self.ask(move |engine| engine.end_incarnations(&last))?;
         let end = Instant::now() + INCARNATION_END_TIMEOUT;
         let mut all = true;
-        for answered in ending {
-            all &= wait(&answered, end.saturating_duration_since(Instant::now())).is_some();
+        for reply_rx in ending {
+            all &= wait(&reply_rx, end.saturating_duration_since(Instant::now())).is_some();
         }
         Ok(all)
     }
@@ -239,27 +238,27 @@ impl Initiator {
     /// Sends a SCSI command to a session's LUN, alongside its disk's requests, and waits for the response.
     pub fn command(&self, sid: Sid, lun: u32, raw: RawCommand) -> Result<RawResponse, InitiatorError> {
         let limit = raw.limit.min(COMMAND_TIMEOUT_MAX);
-        let (answer, answered) = sync_channel(1);
-        self.ask(move |engine| engine.raw(sid, lun, &raw, answer))??;
+        let (reply_tx, reply_rx) = sync_channel(1);
+        self.ask(move |engine| engine.raw(sid, lun, &raw, reply_tx))??;
         // Allow extra time, because a command that times out is aborted first.
-        wait(&answered, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
+        wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
             Err(failed(
                 InitiatorErrorKind::PduTimeout,
-                format!("session {sid} LUN {lun}: no answer within {limit:?}"),
+                format!("session {sid} LUN {lun}: no response within {limit:?}"),
             ))
         })
     }
 
     /// Rescans a session for new and removed LUNs, and for changed sizes.
     pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
-        let (answer, answered) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         self.ask(move |engine| {
             let key = engine.session_of(sid)?;
-            engine.scan(key, Some(answer));
+            engine.scan(key, Some(reply_tx));
             Ok(())
         })??;
-        wait(&answered, SCAN_TIMEOUT).unwrap_or_else(|| {
-            let message = format!("session {sid}: the units have not all answered within {SCAN_TIMEOUT:?}");
+        wait(&reply_rx, SCAN_TIMEOUT).unwrap_or_else(|| {
+            let message = format!("session {sid}: not all LUNs responded within {SCAN_TIMEOUT:?}");
             Err(failed(InitiatorErrorKind::PduTimeout, message))
         })?;
         // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.
@@ -299,26 +298,29 @@ impl Initiator {
     /// Logs out of all sessions, waiting at most `limit`, and stops the engine.
     pub fn stop(&self, limit: Duration) {
         let end = Instant::now() + limit;
-        let asked = self.ask(|engine| {
+        let result = self.ask(|engine| {
             let mut waiting = Vec::new();
             for (sid, target) in engine.sids() {
-                let (answer, answered) = sync_channel(1);
-                if engine.logout(sid, answer).is_ok() {
-                    waiting.push((sid, target, answered));
+                let (reply_tx, reply_rx) = sync_channel(1);
+                if engine.logout(sid, reply_tx).is_ok() {
+                    waiting.push((sid, target, reply_rx));
                 }
             }
             waiting
         });
-        let waiting = asked.unwrap_or_else(|error| {
-            tracing::warn!("cannot log out of the iSCSI sessions: {error}");
+        let waiting = result.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot log out of the iSCSI sessions");
             Vec::new()
         });
-        for (sid, target, answered) in waiting {
-            match wait(&answered, end.saturating_duration_since(Instant::now())) {
+        for (sid, target, reply_rx) in waiting {
+            match wait(&reply_rx, end.saturating_duration_since(Instant::now())) {
                 // A leftover marker would cause a needless reset of the target's LUNs.
                 Some(_) => drop(self.forget(target)),
                 None => {
-                    tracing::warn!("session{sid}: not logged out in time; the target will notice by itself");
+                    tracing::warn!(
+                        session = sid,
+                        "logout timed out; the target will detect the end of the session on its own"
+                    );
                 }
             }
         }
@@ -327,12 +329,12 @@ impl Initiator {
     }
 }
 
-/// Waits for the result from `answered`. Returns `None` on timeout.
+/// Waits for the result from `reply_rx`. Returns `None` on timeout.
 fn wait<T>(
-    answered: &Receiver<Result<T, InitiatorError>>,
+    reply_rx: &Receiver<Result<T, InitiatorError>>,
     limit: Duration,
 ) -> Option<Result<T, InitiatorError>> {
-    match answered.recv_timeout(limit) {
+    match reply_rx.recv_timeout(limit) {
         Ok(result) => Some(result),
         Err(RecvTimeoutError::Timeout) => None,
         Err(RecvTimeoutError::Disconnected) => Some(Err(unanswered(ReactorCallError::Gone))),

@@ -16,30 +16,40 @@ use crate::api::{InitiatorError, InitiatorErrorKind};
 use crate::event_loop::{InitiatorEngine, with_session};
 
 impl InitiatorEngine {
-    /// Fails if the incarnation `life` has ended and may therefore not log in.
-    pub fn reject_ended_incarnation(&self, life: Option<&NodeIncarnation>) -> Result<(), InitiatorError> {
-        let over = |life: &&NodeIncarnation| self.ended.as_ref().is_some_and(|last| life.is_covered_by(last));
-        match life.filter(over) {
+    /// Fails if `incarnation` has ended and may therefore not log in.
+    pub fn reject_ended_incarnation(
+        &self,
+        incarnation: Option<&NodeIncarnation>,
+    ) -> Result<(), InitiatorError> {
+        let ended = |incarnation: &&NodeIncarnation| {
+            self.ended.as_ref().is_some_and(|last| incarnation.is_covered_by(last))
+        };
+        match incarnation.filter(ended) {
             None => Ok(()),
-            Some(life) => {
-                let message = format!("the life {life} of this node is over: the next one can log in");
+            Some(incarnation) => {
+                let message = format!(
+                    "cannot log in as incarnation {incarnation}, which has ended; this node must log in as its next incarnation"
+                );
                 Err(InitiatorError { kind: InitiatorErrorKind::FatalLogin, message })
             }
         }
     }
 
-    /// Handles a target's rejection of `life` as fenced, by ending all remaining sessions of this start of the node.
-    pub fn fenced(&mut self, life: &NodeIncarnation) {
-        if self.reject_ended_incarnation(Some(life)).is_err() {
+    /// Handles a target's rejection of `incarnation` as fenced, by ending all remaining sessions of this start of the node.
+    pub fn fenced(&mut self, incarnation: &NodeIncarnation) {
+        if self.reject_ended_incarnation(Some(incarnation)).is_err() {
             return;
         }
         let same = |l: &&NodeIncarnation| {
-            (&l.cluster, l.node, l.incarnation) == (&life.cluster, life.node, life.incarnation)
+            (&l.cluster, l.node, l.incarnation)
+                == (&incarnation.cluster, incarnation.node, incarnation.incarnation)
         };
         let all = self.sessions.iter().filter_map(|(_, s)| s.life.as_ref()).filter(same);
-        let last = all.max_by_key(|l| l.epoch).unwrap_or(life).clone();
+        let last = all.max_by_key(|l| l.epoch).unwrap_or(incarnation).clone();
         tracing::error!(
-            "the storage refuses this node: its life {life} was fenced; all of its sessions end, and what uses their disks gets errors"
+            %incarnation,
+            "the storage refuses this node because it was fenced; ending all sessions of this incarnation, so users of their disks \
+             will get I/O errors"
         );
         self.end_incarnations(&last);
         self.feed.push(DiskChange::Fenced { life: last });
@@ -49,16 +59,16 @@ impl InitiatorEngine {
     /// per session, which is notified when that session has ended.
     pub fn end_incarnations(&mut self, last: &NodeIncarnation) -> Vec<Receiver<Result<(), InitiatorError>>> {
         self.ended = Some(last.clone());
-        let over =
+        let ended =
             self.sessions.iter().filter(|(_, s)| s.life.as_ref().is_some_and(|l| l.is_covered_by(last)));
-        let over: Vec<u32> = over.map(|(key, _)| key as u32).collect();
-        over.into_iter().map(|key| self.end_session(key)).collect()
+        let ended: Vec<u32> = ended.map(|(key, _)| key as u32).collect();
+        ended.into_iter().map(|key| self.end_session(key)).collect()
     }
 
     fn end_session(&mut self, key: u32) -> Receiver<Result<(), InitiatorError>> {
-        let (answer, answered) = sync_channel(1);
-        let Some(entry) = self.sessions.get_mut(key as usize) else { return answered };
-        entry.logout.push(answer);
+        let (reply_tx, reply_rx) = sync_channel(1);
+        let Some(entry) = self.sessions.get_mut(key as usize) else { return reply_rx };
+        entry.logout.push(reply_tx);
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
             let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { continue };
@@ -70,6 +80,6 @@ impl InitiatorEngine {
             self.with_path(path, |disk, cx, path| disk.path_failed(cx, path));
         }
         with_session!(self, key, logout);
-        answered
+        reply_rx
     }
 }

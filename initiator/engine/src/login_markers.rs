@@ -44,35 +44,40 @@ impl LoginMarkers {
         let dir = root.join(MARKER_DIR);
         let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
         let read = |path: &Path| match state::read::<LoginMarker>(path) {
-            Ok(mark) => mark.map(|m| m.target),
+            Ok(marker) => marker.map(|m| m.target),
             Err(e) => {
-                tracing::warn!("{e}: the next session to its target is taken for the first");
+                tracing::warn!(
+                    error = %e,
+                    "cannot read a login marker; assuming that its target had no earlier session"
+                );
                 None
             }
         };
-        let left: BTreeSet<String> = files.filter_map(|file| read(&file.path())).collect();
-        (LoginMarkers(Some(Arc::new(MarkerDirectory { dir, there: Mutex::new(left.clone()) }))), left)
+        let leftover: BTreeSet<String> = files.filter_map(|file| read(&file.path())).collect();
+        (LoginMarkers(Some(Arc::new(MarkerDirectory { dir, there: Mutex::new(leftover.clone()) }))), leftover)
     }
 
     pub fn hold(&self) -> MarkersGuard<'_> {
-        let place = self.0.as_deref();
-        MarkersGuard(place.map(|p| (&*p.dir, p.there.lock().unwrap_or_else(PoisonError::into_inner))))
+        let directory = self.0.as_deref();
+        MarkersGuard(directory.map(|p| (&*p.dir, p.there.lock().unwrap_or_else(PoisonError::into_inner))))
     }
 }
 
 impl MarkersGuard<'_> {
     /// Creates the marker for `target`, before a session to it starts.
     pub fn put(&mut self, target: &str) {
-        let Some((dir, there)) = &mut self.0 else { return };
-        if there.contains(target) {
+        let Some((dir, marked)) = &mut self.0 else { return };
+        if marked.contains(target) {
             return;
         }
-        let mark = LoginMarker { target: target.to_owned() };
-        match state::write(&dir.join(file_name(target)), &mark, 0o600) {
-            Ok(()) => drop(there.insert(mark.target)),
+        let marker = LoginMarker { target: target.to_owned() };
+        match state::write(&dir.join(file_name(target)), &marker, 0o600) {
+            Ok(()) => drop(marked.insert(marker.target)),
             Err(e) => {
                 tracing::error!(
-                    "{e}: should this daemon be killed, the next one does not know of its writes"
+                    %target,
+                    error = %e,
+                    "cannot write the login marker; if this daemon is killed, the next one will not know about its pending writes"
                 );
             }
         }
@@ -80,13 +85,15 @@ impl MarkersGuard<'_> {
 
     /// Removes the marker for `target`, which must have no sessions or stale writes left.
     pub fn take(&mut self, target: &str) {
-        let Some((dir, there)) = &mut self.0 else { return };
-        if !there.contains(target) {
+        let Some((dir, marked)) = &mut self.0 else { return };
+        if !marked.contains(target) {
             return;
         }
         match std::fs::remove_file(dir.join(file_name(target))) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => tracing::warn!("{}: {e}", dir.display()),
-            _ => drop(there.remove(target)),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(path = %dir.display(), error = %e, "cannot remove the login marker")
+            }
+            _ => drop(marked.remove(target)),
         }
     }
 }
@@ -104,16 +111,16 @@ mod tests {
     fn login_markers_persist_until_removed() {
         let root = tempfile::tempdir().unwrap();
         let open = || LoginMarkers::open(&Root::new(root.path()));
-        let (marks, left) = open();
-        assert!(left.is_empty());
+        let (markers, leftover) = open();
+        assert!(leftover.is_empty());
         for target in ["iqn.2001-04.com.example:a", "iqn.2001-04.com.example:b/../c"] {
-            marks.hold().put(target);
+            markers.hold().put(target);
         }
-        marks.hold().take("iqn.2001-04.com.example:a");
-        marks.hold().take("iqn.2001-04.com.example:never");
-        let (marks, left) = open();
-        assert_eq!(left.into_iter().collect::<Vec<_>>(), ["iqn.2001-04.com.example:b/../c"]);
-        marks.hold().take("iqn.2001-04.com.example:b/../c");
+        markers.hold().take("iqn.2001-04.com.example:a");
+        markers.hold().take("iqn.2001-04.com.example:never");
+        let (markers, leftover) = open();
+        assert_eq!(leftover.into_iter().collect::<Vec<_>>(), ["iqn.2001-04.com.example:b/../c"]);
+        markers.hold().take("iqn.2001-04.com.example:b/../c");
         assert!(open().1.is_empty());
     }
 }

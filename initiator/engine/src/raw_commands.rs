@@ -58,16 +58,16 @@ impl InitiatorEngine {
         if !self.sessions[session as usize].up {
             return Err(failed(
                 InitiatorErrorKind::Transport,
-                format!("session {sid} is not logged in at the moment"),
+                format!("session {sid} is not currently logged in"),
             ));
         }
         if raw.out.len().max(raw.room) > BYTES_MAX {
-            let message = format!("a command with more than {BYTES_MAX} bytes of data");
+            let message = format!("the command's data exceeds the limit of {BYTES_MAX} bytes");
             return Err(failed(InitiatorErrorKind::Invalid, message));
         }
         if self.commands.iter().filter(|(_, o)| matches!(o, CommandOwner::Raw { .. })).count() >= COMMANDS_MAX
         {
-            let message = format!("there are {COMMANDS_MAX} such commands already");
+            let message = format!("too many raw SCSI commands in flight (limit {COMMANDS_MAX})");
             return Err(failed(InitiatorErrorKind::Other, message));
         }
         let units = &self.sessions[session as usize].units;
@@ -78,7 +78,7 @@ impl InitiatorEngine {
         let pool = self.ring.pool();
         let data = match (raw.out.is_empty(), raw.room) {
             (true, 0) => CommandData::None,
-            (true, room) => CommandData::In(std::iter::once(pool.get(room)).collect()),
+            (true, len) => CommandData::In(std::iter::once(pool.get(len)).collect()),
             (false, _) => CommandData::Out(std::iter::once(block::Buf::copy_of(&raw.out)).collect()),
         };
         let command = Command { lun, cdb: raw.cdb, data, timeout: raw.limit.min(COMMAND_TIMEOUT_MAX) };
@@ -106,10 +106,10 @@ impl InitiatorEngine {
                 Err(failed(InitiatorErrorKind::Transport, "the session was lost".into()))
             }
             CommandOutcome::Aborted => {
-                Err(failed(InitiatorErrorKind::Other, "a reset of the unit ended the command".into()))
+                Err(failed(InitiatorErrorKind::Other, "the command was aborted by a LUN reset".into()))
             }
             CommandOutcome::TimedOut => {
-                Err(failed(InitiatorErrorKind::PduTimeout, "the unit did not answer in time".into()))
+                Err(failed(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time".into()))
             }
         };
         // The caller may have timed out.

@@ -17,7 +17,7 @@ static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LookupError {
     /// Too many lookups are in progress, so the resolver was not asked.
-    #[error("{LOOKUPS_MAX} other names are being looked up")]
+    #[error("too many concurrent host name lookups (limit {LOOKUPS_MAX})")]
     Busy,
     /// The resolver returned an error.
     #[error("cannot resolve host name {host}: {source}")]
@@ -26,7 +26,7 @@ pub(crate) enum LookupError {
     #[error("host name {0} has no address")]
     NoAddress(String),
     /// The resolver timed out.
-    #[error("cannot resolve host name {host}: no answer within {} seconds", limit.as_secs())]
+    #[error("cannot resolve host name {host}: timed out after {} seconds", limit.as_secs())]
     Silent { host: String, limit: Duration },
 }
 
@@ -48,32 +48,34 @@ impl Drop for LookupPermit {
     }
 }
 
-/// Resolves `host`, and passes at least one address or an error to `then`.
-pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(LookupResult) + Send + 'static) {
-    let Some(ticket) = LookupPermit::take() else {
-        then(Err(LookupError::Busy));
+/// Resolves `host`, and passes at least one address or an error to `on_result`.
+pub(crate) fn look_up(host: String, port: u16, on_result: impl FnOnce(LookupResult) + Send + 'static) {
+    let Some(permit) = LookupPermit::take() else {
+        on_result(Err(LookupError::Busy));
         return;
     };
     let body = move || {
         let found = (host.as_str(), port).to_socket_addrs();
-        drop(ticket);
-        then(match found.map(|all| all.take(ADDRESSES_MAX).collect::<Vec<_>>()) {
+        drop(permit);
+        on_result(match found.map(|all| all.take(ADDRESSES_MAX).collect::<Vec<_>>()) {
             Ok(none) if none.is_empty() => Err(LookupError::NoAddress(host)),
             Ok(all) => Ok(all),
             Err(source) => Err(LookupError::Resolver { host, source }),
         });
     };
-    // If the thread cannot start, `then` is dropped, which a waiting caller sees as a disconnected channel.
+    // If the thread cannot start, `on_result` is dropped, which a waiting caller sees as a disconnected channel.
     if let Err(e) = task::detach("host-lookup", body) {
-        tracing::error!("no thread for looking up a host name: {e}");
+        tracing::error!(error = %e, "cannot start a thread for the host name lookup");
     }
 }
 
 /// Resolves `host` synchronously, waiting at most `limit`.
 pub(crate) fn resolve_with_timeout(host: &str, port: u16, limit: Duration) -> LookupResult {
-    let (answer, answered) = sync_channel(1);
-    look_up(host.to_owned(), port, move |found| drop(answer.send(found)));
-    answered.recv_timeout(limit).unwrap_or_else(|_| Err(LookupError::Silent { host: host.to_owned(), limit }))
+    let (result_tx, result_rx) = sync_channel(1);
+    look_up(host.to_owned(), port, move |found| drop(result_tx.send(found)));
+    result_rx
+        .recv_timeout(limit)
+        .unwrap_or_else(|_| Err(LookupError::Silent { host: host.to_owned(), limit }))
 }
 
 #[cfg(test)]
@@ -89,6 +91,10 @@ mod tests {
         assert!(error.to_string().contains("no-such-host.invalid"), "{error}");
         let all: Vec<LookupPermit> = std::iter::from_fn(LookupPermit::take).collect();
         let refused = resolve_with_timeout("localhost", 3260, limit);
-        assert!(matches!(refused, Err(LookupError::Busy)), "{refused:?} beside {} others", all.len());
+        assert!(
+            matches!(refused, Err(LookupError::Busy)),
+            "got {refused:?} with {} other lookups in progress",
+            all.len()
+        );
     }
 }

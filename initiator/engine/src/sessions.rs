@@ -97,12 +97,12 @@ fn error(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError
 impl InitiatorEngine {
     fn add_session(&mut self, sid: Sid, connect: ConnectParams, config: SessionConfig) -> u32 {
         let mut cx = SessionContext { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
-        let life = config.life.clone();
+        let incarnation = config.life.clone();
         let machine = Session::new(&mut cx, config);
         let key = self.sessions.insert(SessionEntry {
             sid,
             connect,
-            life,
+            life: incarnation,
             machine,
             called: true,
             sockets: SmallVec::new(),
@@ -135,12 +135,12 @@ impl InitiatorEngine {
     ) -> Result<Sid, InitiatorError> {
         self.reject_ended_incarnation(config.life.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
-            return Err(error(InitiatorErrorKind::Other, "there are as many sessions as there may be"));
+            return Err(error(InitiatorErrorKind::Other, "the maximum number of sessions has been reached"));
         }
         if let Some((_, same)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
             let (sid, target) = (same.sid, same.target());
             let message = format!(
-                "session {sid} is there already: [iface: {}, target: {target}, portal: {},{}]",
+                "session {sid} already exists: [iface: {}, target: {target}, portal: {},{}]",
                 connect.iface, connect.host, connect.port
             );
             return Err(error(InitiatorErrorKind::SessionExists, message));
@@ -167,7 +167,7 @@ impl InitiatorEngine {
         let found = self.sessions.iter().find(|(_, s)| s.sid == sid && sid != 0);
         found
             .map(|(key, _)| key as u32)
-            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("no session {sid}")))
+            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))
     }
 
     /// Begins a logout.
@@ -212,22 +212,22 @@ impl InitiatorEngine {
         match action {
             SessionAction::Completed { token, completed } => self.completed(key, token, completed),
             SessionAction::Transmit(conn) => {
-                if let Some(place) = self.slot_index_of(key, conn) {
-                    self.transmit.push(place);
+                if let Some(slot) = self.slot_index_of(key, conn) {
+                    self.transmit.push(slot);
                 }
             }
             SessionAction::Resume(conn) => {
-                if let Some(place) = self.slot_index_of(key, conn) {
-                    self.rearm.push(place);
+                if let Some(slot) = self.slot_index_of(key, conn) {
+                    self.rearm.push(slot);
                 }
             }
             SessionAction::Connect { conn, to } => self.connect(key, conn, &to),
             SessionAction::Close(conn) => self.close(key, conn),
             SessionAction::Managed { token, response } => self.managed(token, response),
             SessionAction::Up => self.session_up(key),
-            SessionAction::Down { why } => self.session_down(key, &why),
+            SessionAction::Down { why: reason } => self.session_down(key, &reason),
             SessionAction::ReplacementTimedOut => self.on_replacement_timeout(key),
-            SessionAction::Discovered(answer) => self.discovered(key, answer),
+            SessionAction::Discovered(response) => self.discovered(key, response),
             SessionAction::UnitEvent { lun, sense } => self.unit_event(key, lun, &sense),
             SessionAction::Ended(end) => self.session_ended(key, &end),
         }
@@ -236,7 +236,7 @@ impl InitiatorEngine {
     fn session_up(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if let Some(error) = entry.portal_group_mismatch() {
-            tracing::error!("connection{}:0: {error}", entry.sid);
+            tracing::error!(session = entry.sid, %error, "logging out of the new session");
             entry.refused = Some(error);
             with_session!(self, key, logout);
             return;
@@ -265,9 +265,9 @@ impl InitiatorEngine {
         self.scan(key, None);
     }
 
-    fn session_down(&mut self, key: u32, why: &str) {
+    fn session_down(&mut self, key: u32, reason: &str) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        tracing::warn!("connection{}:0: detected conn error ({why})", entry.sid);
+        tracing::warn!("connection{}:0: detected conn error ({reason})", entry.sid);
         (entry.up, entry.attempts) = (false, 0);
         // The scan's results may be outdated, so its waiters wait for the next scan.
         if let Some(old) = entry.scan.take() {
@@ -294,10 +294,10 @@ impl InitiatorEngine {
         let was_up = self.sessions.get(key as usize).is_some_and(|s| s.was_up);
         // If a session was never admitted and the node has not joined its cluster yet, an earlier start was fenced. The node's
         // next incarnation may still log in.
-        if let SessionEndReason::Failed(LoginFailure::Fenced(life)) = end
-            && (was_up || life.epoch != Epoch(0))
+        if let SessionEndReason::Failed(LoginFailure::Fenced(incarnation)) = end
+            && (was_up || incarnation.epoch != Epoch(0))
         {
-            self.fenced(life);
+            self.fenced(incarnation);
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         for unit in std::mem::take(&mut entry.units) {
@@ -310,8 +310,8 @@ impl InitiatorEngine {
         self.drop_paths(key);
         // Detach the sockets while the session is still in the table.
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        let places = std::mem::take(&mut entry.sockets);
-        self.orphan(places.into_iter().map(|(_, place)| place));
+        let sockets = std::mem::take(&mut entry.sockets);
+        self.orphan(sockets.into_iter().map(|(_, slot)| slot));
         let entry = self.sessions.remove(key as usize);
         if entry.was_up {
             let (sid, c) = (entry.sid, &entry.connect);
@@ -330,11 +330,15 @@ impl InitiatorEngine {
         entry.tell(end);
     }
 
-    fn discovered(&mut self, key: u32, answer: Discovered) {
+    fn discovered(&mut self, key: u32, response: Discovered) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some((_, found)) = &mut entry.discovery else { return };
-        for odd in &answer.left_out {
-            tracing::warn!("{} names what makes no sense, and it is left out: {odd}", entry.connect.host);
+        for odd in &response.left_out {
+            tracing::warn!(
+                portal = %entry.connect.host,
+                error = %odd,
+                "skipping an invalid entry in the discovery response"
+            );
             let odd = Some(odd.to_string());
             found.push(DiscoveredTarget {
                 target: String::new(),
@@ -344,7 +348,7 @@ impl InitiatorEngine {
                 odd,
             });
         }
-        for record in answer.records {
+        for record in response.records {
             let target = record.name.to_string();
             if record.addresses.is_empty() {
                 // RFC 7143 appendix C: the target is at the address that was queried.
@@ -398,9 +402,12 @@ impl InitiatorEngine {
                 self.scanned(key, scanned);
                 Ok(())
             }
-            Err(why) => {
-                tracing::error!("session{sid}: cannot list the units: {why}");
-                Err(error(InitiatorErrorKind::Other, format!("session {sid}: cannot list the units: {why}")))
+            Err(reason) => {
+                tracing::error!(session = sid, error = %reason, "cannot list the LUNs");
+                Err(error(
+                    InitiatorErrorKind::Other,
+                    format!("session {sid}: cannot list the LUNs: {reason}"),
+                ))
             }
         };
         for answer in asked {
@@ -431,7 +438,12 @@ impl InitiatorEngine {
     /// attention, but that may take a long time.
     fn unit_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
         let Some(entry) = self.sessions.get(key as usize) else { return };
-        tracing::info!("session{}: the target says of LUN {lun:#018x}: sense data {sense:02x?}", entry.sid);
+        tracing::info!(
+            session = entry.sid,
+            lun = %format_args!("{lun:#018x}"),
+            sense = %format_args!("{sense:02x?}"),
+            "the target reported an asynchronous SCSI event"
+        );
         let unit = entry.units.iter().find(|u| u.info.lun == lun);
         if let Some(path) = unit.and_then(|u| u.path) {
             let disk = self.paths[path as usize].disk;
@@ -443,7 +455,7 @@ impl InitiatorEngine {
     /// Completes the overdue logins, which succeed even if some LUNs have not responded.
     pub fn complete_overdue_logins(&mut self) {
         for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_by <= self.now) {
-            tracing::warn!("session{}: logged in, but its units have not all answered", entry.sid);
+            tracing::warn!(session = entry.sid, "logged in, but not all LUNs have responded");
             entry.logged_in();
         }
     }
@@ -456,9 +468,9 @@ impl InitiatorEngine {
 
     /// Whether `target` has neither a session nor stale writes that it may still execute.
     pub fn has_left(&self, target: &str) -> bool {
-        let is_it = |other: Option<&str>| other == Some(target);
-        !self.sessions.iter().any(|(_, s)| is_it(s.connect.target.as_deref()))
-            && !self.stale_units.iter().any(|h| is_it(Some(&h.target)))
+        let is_target = |other: Option<&str>| other == Some(target);
+        !self.sessions.iter().any(|(_, s)| is_target(s.connect.target.as_deref()))
+            && !self.stale_units.iter().any(|h| is_target(Some(&h.target)))
             && !self.inherited.contains(target)
     }
 }
@@ -477,14 +489,14 @@ impl SessionEntry {
         let info = self.machine.info();
         let want = u16::try_from(self.connect.group).ok()?;
         let got = info.portal_group.filter(|&got| got != want)?;
-        let here =
+        let is_configured_portal =
             host_text(&info.current.host) == self.connect.host && info.current.port == self.connect.port;
         let message = format!(
-            "portal group tag mismatch, expected {want}, received {got}: discover {},{} again",
+            "portal group tag mismatch, expected {want}, received {got}: repeat the discovery at {},{}",
             self.connect.host, self.connect.port
         );
         // A redirection may lead into another group.
-        (here && !self.was_up).then(|| error(InitiatorErrorKind::FatalLogin, message))
+        (is_configured_portal && !self.was_up).then(|| error(InitiatorErrorKind::FatalLogin, message))
     }
 
     /// Reports the session's end to all waiters.
@@ -511,7 +523,7 @@ impl SessionEntry {
             self.scan.into_iter().flat_map(|s| s.asked).chain(self.rescan_waiters.into_iter().flatten());
         for answer in scans {
             let _ = answer
-                .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} is over", self.sid))));
+                .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} has ended", self.sid))));
         }
     }
 }
@@ -528,7 +540,7 @@ fn to_description(end: &SessionEndReason) -> String {
         SessionEndReason::LoggedOut => "logged out".into(),
         SessionEndReason::LogoutTimedOut => "the target did not confirm the logout".into(),
         SessionEndReason::Failed(failure) => failure.to_string(),
-        SessionEndReason::Dropped => "the target ended the session and forbade to come back".into(),
+        SessionEndReason::Dropped => "the target ended the session and does not allow a new login".into(),
     }
 }
 

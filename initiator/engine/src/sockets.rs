@@ -69,7 +69,7 @@ impl InitiatorEngine {
     pub fn connect(&mut self, session: u32, id: ConnId, to: &TargetAddress) {
         self.socket_serial = self.socket_serial.wrapping_add(1);
         let serial = self.socket_serial;
-        let place = self.sockets.insert(SessionSocket {
+        let slot = self.sockets.insert(SessionSocket {
             serial,
             session,
             orphan: false,
@@ -81,19 +81,19 @@ impl InitiatorEngine {
             sending: false,
         }) as u32;
         if let Some(entry) = self.sessions.get_mut(session as usize) {
-            entry.sockets.push((id, place));
+            entry.sockets.push((id, slot));
             entry.attempts += 1;
             entry.reached = false;
         }
         match &to.host {
-            Host::Ip(ip) => self.found(place, serial, Ok(vec![SocketAddr::new(*ip, to.port)])),
+            Host::Ip(ip) => self.found(slot, serial, Ok(vec![SocketAddr::new(*ip, to.port)])),
             Host::Domain(name) => {
                 let me = self.me.clone();
                 look_up(name.clone(), to.port, move |found| {
                     // If the engine has stopped, there is nothing to connect.
                     let _ = me.tell(move |engine| {
                         engine.refresh_now();
-                        engine.found(place, serial, found);
+                        engine.found(slot, serial, found);
                     });
                 });
             }
@@ -101,8 +101,8 @@ impl InitiatorEngine {
     }
 
     /// Handles the result of a name lookup.
-    fn found(&mut self, place: u32, serial: u32, found: Result<Vec<SocketAddr>, LookupError>) {
-        let Some(socket) = self.sockets.get_mut(place as usize).filter(|s| s.serial == serial) else {
+    fn found(&mut self, slot: u32, serial: u32, found: Result<Vec<SocketAddr>, LookupError>) {
+        let Some(socket) = self.sockets.get_mut(slot as usize).filter(|s| s.serial == serial) else {
             return;
         };
         let Some(entry) = self.sessions.get(socket.session as usize) else { return };
@@ -113,17 +113,17 @@ impl InitiatorEngine {
                 all.reverse();
                 all.rotate_left(entry.attempts.saturating_sub(1) as usize % len.max(1));
                 socket.stage = SocketState::Dialing(all, Mono::NEVER);
-                self.dial(place, "no address");
+                self.dial(slot, "no address");
             }
-            Err(why) => self.report_connect_failure(place, &why.to_string()),
+            Err(reason) => self.report_connect_failure(slot, &reason.to_string()),
         }
     }
 
-    /// Tries the next address. `why` is the reason why the previous one failed.
-    fn dial(&mut self, place: u32, why: &str) {
-        let mut why = why.to_owned();
+    /// Tries the next address. `reason` says why the previous one failed.
+    fn dial(&mut self, slot: u32, reason: &str) {
+        let mut reason = reason.to_owned();
         loop {
-            let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+            let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
             let SocketState::Dialing(left, until) = &mut socket.stage else { return };
             let Some(address) = left.pop() else { break };
             socket.peer = Some(address);
@@ -131,12 +131,15 @@ impl InitiatorEngine {
             let connect = &entry.connect;
             match caller(address, connect.source, connect.device.as_deref()) {
                 Ok(fd) => {
-                    let silence = connect.limits.noop_out_interval + connect.limits.noop_out_timeout;
+                    let unacked_timeout = connect.limits.noop_out_interval + connect.limits.noop_out_timeout;
                     let pinged = connect.limits.noop_out_interval > 0;
-                    let silence =
-                        if pinged { Duration::from_secs(silence.into()) } else { UNACKED_DATA_TIMEOUT };
-                    if let Err(e) = net::set_unacked_timeout(&fd, silence) {
-                        tracing::debug!("{address}: TCP_USER_TIMEOUT: {e}");
+                    let unacked_timeout = if pinged {
+                        Duration::from_secs(unacked_timeout.into())
+                    } else {
+                        UNACKED_DATA_TIMEOUT
+                    };
+                    if let Err(e) = net::set_unacked_timeout(&fd, unacked_timeout) {
+                        tracing::debug!(%address, error = %e, "cannot set TCP_USER_TIMEOUT");
                     }
                     // If more addresses remain, this one gets only a share of the login timeout.
                     let login = Duration::from_secs(connect.limits.login_timeout.max(1).into());
@@ -149,72 +152,73 @@ impl InitiatorEngine {
                     self.socket_serial = self.socket_serial.wrapping_add(1);
                     socket.serial = self.socket_serial;
                     let handle = Handle::new(&self.ring, fd);
-                    self.ring.connect(&handle, token(self.lane, place, socket.serial), address);
+                    self.ring.connect(&handle, token(self.lane, slot, socket.serial), address);
                     socket.handle = Some(handle);
                     return;
                 }
                 Err(e) => {
-                    why = e.to_string();
-                    tracing::warn!("connect to {address} failed ({why})");
+                    reason = e.to_string();
+                    tracing::warn!("connect to {address} failed ({reason})");
                 }
             }
         }
-        self.report_connect_failure(place, &why);
+        self.report_connect_failure(slot, &reason);
     }
 
     /// Cancels the connection attempts that have timed out, and tries their next address.
     pub fn expire_connect_attempts(&mut self) {
-        let mut late = Vec::new();
-        for (place, socket) in &self.sockets {
+        let mut expired = Vec::new();
+        for (slot, socket) in &self.sockets {
             match socket.stage {
-                SocketState::Dialing(_, until) if until <= self.now => late.push(place as u32),
+                SocketState::Dialing(_, until) if until <= self.now => expired.push(slot as u32),
                 SocketState::Dialing(_, until) => self.due = self.due.min(until),
                 _ => {}
             }
         }
-        for place in late {
-            if let Some(handle) = self.sockets.get_mut(place as usize).and_then(|s| s.handle.take()) {
+        for slot in expired {
+            if let Some(handle) = self.sockets.get_mut(slot as usize).and_then(|s| s.handle.take()) {
                 self.ring.cancel(&handle);
             }
-            self.dial(place, "no answer in time");
+            self.dial(slot, "connection timed out");
         }
     }
 
-    fn report_connect_failure(&mut self, place: u32, why: &str) {
-        let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+    fn report_connect_failure(&mut self, slot: u32, reason: &str) {
+        let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.stage = SocketState::Closed;
         let (session, id) = (socket.session, socket.id);
-        with_session!(self, session, connect_failed, id, why);
+        with_session!(self, session, connect_failed, id, reason);
     }
 
     pub fn socket_event(&mut self, event: Event) {
         let Some(token) = event.token() else { return };
-        let place = (token & ((1 << SLOT_BITS) - 1)) as u32;
+        let slot = (token & ((1 << SLOT_BITS) - 1)) as u32;
         let serial = (token >> SLOT_BITS) as u32;
         // An abandoned attempt may still complete.
-        if self.sockets.get(place as usize).is_none_or(|s| s.serial != serial) {
+        if self.sockets.get(slot as usize).is_none_or(|s| s.serial != serial) {
             return;
         }
         match event {
-            Event::Connected { result, .. } => self.connected(place, result),
-            Event::Received { batch, result, .. } => self.received(place, batch, result),
-            Event::Sent { batch, result, .. } => self.sent(place, batch, result),
+            Event::Connected { result, .. } => self.connected(slot, result),
+            Event::Received { batch, result, .. } => self.received(slot, batch, result),
+            Event::Sent { batch, result, .. } => self.sent(slot, batch, result),
             // An initiator accepts no connections and polls no files.
             Event::Accepted { .. } | Event::Ready { .. } | Event::Woken => {}
         }
     }
 
-    fn connected(&mut self, place: u32, result: io::Result<()>) {
-        let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+    fn connected(&mut self, slot: u32, result: io::Result<()>) {
+        let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         if !matches!(socket.stage, SocketState::Dialing(..)) {
             return;
         }
         if let Err(e) = result {
-            let is_told = |attempts: u32| attempts.is_power_of_two() || attempts > FAST_RECONNECT_ATTEMPTS;
-            if let Some(entry) = self.sessions.get(socket.session as usize).filter(|s| is_told(s.attempts)) {
+            let should_log = |attempts: u32| attempts.is_power_of_two() || attempts > FAST_RECONNECT_ATTEMPTS;
+            if let Some(entry) = self.sessions.get(socket.session as usize).filter(|s| should_log(s.attempts))
+            {
                 tracing::warn!("connect to {} failed ({e})", entry.machine.info().current);
             }
-            self.dial(place, &e.to_string());
+            self.dial(slot, &e.to_string());
             return;
         }
         socket.stage = SocketState::Open;
@@ -223,114 +227,115 @@ impl InitiatorEngine {
             entry.reached = true;
         }
         with_session!(self, session, connected, id);
-        self.rearm.push(place);
+        self.rearm.push(slot);
     }
 
     /// Closes a connection that the session no longer needs.
     pub fn close(&mut self, session: u32, id: ConnId) {
-        let Some(place) = self.slot_index_of(session, id) else { return };
-        let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+        let Some(slot) = self.slot_index_of(session, id) else { return };
+        let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.cut(&self.ring);
         socket.stage = SocketState::Closed;
-        self.forget(place);
+        self.forget(slot);
     }
 
     /// Drops a closed socket, once it has no operation in flight.
-    fn forget(&mut self, place: u32) {
-        let over = |s: &SessionSocket| matches!(s.stage, SocketState::Closed) && !s.receiving && !s.sending;
-        if self.sockets.get(place as usize).is_some_and(over) {
-            let socket = self.sockets.remove(place as usize);
+    fn forget(&mut self, slot: u32) {
+        let is_finished =
+            |s: &SessionSocket| matches!(s.stage, SocketState::Closed) && !s.receiving && !s.sending;
+        if self.sockets.get(slot as usize).is_some_and(is_finished) {
+            let socket = self.sockets.remove(slot as usize);
             if let Some(entry) = self.sessions.get_mut(socket.session as usize).filter(|_| !socket.orphan) {
-                entry.sockets.retain(|&mut (_, p)| p != place);
+                entry.sockets.retain(|&mut (_, p)| p != slot);
             }
         }
     }
 
     /// Closes the sockets of an ended session. The results of their remaining operations are discarded.
-    pub fn orphan(&mut self, places: impl Iterator<Item = u32>) {
-        for place in places {
-            if let Some(socket) = self.sockets.get_mut(place as usize) {
+    pub fn orphan(&mut self, slots: impl Iterator<Item = u32>) {
+        for slot in slots {
+            if let Some(socket) = self.sockets.get_mut(slot as usize) {
                 socket.orphan = true;
                 if !matches!(socket.stage, SocketState::Closed) {
                     socket.cut(&self.ring);
                     socket.stage = SocketState::Closed;
                 }
-                self.forget(place);
+                self.forget(slot);
             }
         }
     }
 
     pub fn slot_index_of(&self, session: u32, id: ConnId) -> Option<u32> {
         let entry = self.sessions.get(session as usize)?;
-        entry.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, place)| place)
+        entry.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
 
-    fn received(&mut self, place: u32, batch: RxBatch, result: io::Result<usize>) {
-        let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+    fn received(&mut self, slot: u32, batch: RxBatch, result: io::Result<usize>) {
+        let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.receiving = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
         let open = matches!(socket.stage, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
-                let why = e.to_string();
-                with_session!(self, session, conn_failed, id, &why);
+                let reason = e.to_string();
+                with_session!(self, session, conn_failed, id, &reason);
             }
             with_session!(self, session, rx_done, id, batch, result.unwrap_or(0));
         }
         if open {
-            self.rearm.push(place);
+            self.rearm.push(slot);
         }
-        self.forget(place);
+        self.forget(slot);
     }
 
-    fn sent(&mut self, place: u32, batch: TxBatch, result: io::Result<usize>) {
-        let Some(socket) = self.sockets.get_mut(place as usize) else { return };
+    fn sent(&mut self, slot: u32, batch: TxBatch, result: io::Result<usize>) {
+        let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.sending = false;
         let (session, id, orphan) = (socket.session, socket.id, socket.orphan);
         let open = matches!(socket.stage, SocketState::Open);
         if !orphan {
             if let (Err(e), true) = (&result, open) {
-                let why = e.to_string();
-                with_session!(self, session, conn_failed, id, &why);
+                let reason = e.to_string();
+                with_session!(self, session, conn_failed, id, &reason);
             }
             with_session!(self, session, tx_done, id, batch, result.unwrap_or(0));
         }
-        self.forget(place);
+        self.forget(slot);
     }
 
     /// Starts receives and sends pending data. Returns false if there was nothing to do.
     pub fn arm_and_send(&mut self) -> bool {
         let any = !self.transmit.is_empty() || !self.rearm.is_empty();
-        while let Some(place) = self.transmit.pop() {
-            self.send_ready(place);
+        while let Some(slot) = self.transmit.pop() {
+            self.send_ready(slot);
         }
-        while let Some(place) = self.rearm.pop() {
-            self.arm(place);
+        while let Some(slot) = self.rearm.pop() {
+            self.arm(slot);
         }
         any
     }
 
-    fn open_socket(&self, place: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
-        let socket = self.sockets.get(place as usize).filter(|s| matches!(s.stage, SocketState::Open))?;
+    fn open_socket(&self, slot: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
+        let socket = self.sockets.get(slot as usize).filter(|s| matches!(s.stage, SocketState::Open))?;
         let handle = Rc::clone(socket.handle.as_ref()?);
-        Some((socket.session, socket.id, token(self.lane, place, socket.serial), handle))
+        Some((socket.session, socket.id, token(self.lane, slot, socket.serial), handle))
     }
 
-    fn arm(&mut self, place: u32) {
-        let Some((session, id, token, handle)) = self.open_socket(place) else { return };
+    fn arm(&mut self, slot: u32) {
+        let Some((session, id, token, handle)) = self.open_socket(slot) else { return };
         let Some(batch) = with_session!(self, session, take_rx, id).flatten() else { return };
         self.ring.receive(&handle, token, batch);
-        if let Some(socket) = self.sockets.get_mut(place as usize) {
+        if let Some(socket) = self.sockets.get_mut(slot as usize) {
             socket.receiving = true;
         }
     }
 
-    fn send_ready(&mut self, place: u32) {
-        let Some((session, id, token, handle)) = self.open_socket(place) else { return };
+    fn send_ready(&mut self, slot: u32) {
+        let Some((session, id, token, handle)) = self.open_socket(slot) else { return };
         let batch = with_session!(self, session, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX).flatten();
         let Some(batch) = batch else { return };
         self.ring.send(&handle, token, batch);
-        if let Some(socket) = self.sockets.get_mut(place as usize) {
+        if let Some(socket) = self.sockets.get_mut(slot as usize) {
             socket.sending = true;
         }
     }
@@ -338,19 +343,21 @@ impl InitiatorEngine {
     /// Returns a session's source address.
     pub fn local_address(&self, session: u32) -> Option<IpAddr> {
         let entry = self.sessions.get(session as usize)?;
-        let &(_, place) = entry.sockets.first()?;
-        let handle = self.sockets.get(place as usize)?.handle.as_ref()?;
+        let &(_, slot) = entry.sockets.first()?;
+        let handle = self.sockets.get(slot as usize)?.handle.as_ref()?;
         net::local(&**handle).ok().map(|a| a.ip())
     }
 }
 
-fn token(lane: u8, place: u32, serial: u32) -> u64 {
-    ReactorContext::token(lane, u64::from(serial) << SLOT_BITS | u64::from(place))
+fn token(lane: u8, slot: u32, serial: u32) -> u64 {
+    ReactorContext::token(lane, u64::from(serial) << SLOT_BITS | u64::from(slot))
 }
 
 fn caller(to: SocketAddr, source: Option<IpAddr>, device: Option<&str>) -> io::Result<std::os::fd::OwnedFd> {
     if let Some(source) = source.filter(|s| s.is_ipv4() != to.is_ipv4()) {
-        return Err(io::Error::other(format!("the iface's address {source} is of another family")));
+        return Err(io::Error::other(format!(
+            "the iface's address {source} and the portal are in different address families"
+        )));
     }
     net::caller(to, source.map(|ip| SocketAddr::new(ip, 0)), device)
 }

@@ -132,7 +132,7 @@ impl AutoLogin {
         tried
             .map(|w| {
                 let (c, target) = (&w.desired.login.connect, w.desired.target());
-                let last_error = w.last_error.as_deref().unwrap_or("no reason is known");
+                let last_error = w.last_error.as_deref().unwrap_or("reason unknown");
                 format!(
                     "no session to {target} at {}:{} after {} attempts: {last_error}",
                     c.host, c.port, w.attempts
@@ -191,7 +191,7 @@ impl AutoLogin {
         };
         let waiting = &mut list.waiting[at];
         if waiting.last_error.as_ref() != Some(&error.message) {
-            tracing::warn!("start-up: no session to {} yet, trying on: {error}", waiting.desired.target());
+            tracing::warn!(target = %waiting.desired.target(), %error, "automatic login failed; retrying");
         }
         waiting.last_error = Some(error.message);
         waiting.attempts += 1;

@@ -23,12 +23,12 @@ pub const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 
 /// How to enable the initiator.
 pub fn configuration_advice() -> String {
-    format!("name it in {INITIATOR_NAME_FILE} (InitiatorName=..., `iscsi-iname` makes one)")
+    format!("set InitiatorName=... in {INITIATOR_NAME_FILE} (`iscsi-iname` generates a name)")
 }
 
 /// The initiator has not been started.
 #[derive(Debug, thiserror::Error)]
-#[error("the initiator does not run here: {}, and send plinthd SIGHUP", configuration_advice())]
+#[error("the initiator is not running on this host: {}, then send SIGHUP to plinthd", configuration_advice())]
 pub struct NotRunning;
 
 /// The running initiator, if there is one.
@@ -42,7 +42,7 @@ pub struct RunningInitiator {
 impl RunningInitiator {
     /// Starts the engine and the workers for automatic logins. Call it only while the initiator is not running.
     pub fn start(&self, node: NodeResources) -> anyhow::Result<()> {
-        let sessions = SessionManager::start(node).context("the initiator cannot be started")?;
+        let sessions = SessionManager::start(node).context("cannot start the initiator")?;
         let manager = Arc::clone(&sessions);
         let auto_login = AutoLogin::start(move |desired| manager.login_at_start(desired))?;
         let is_first = self.parts.set((sessions, auto_login)).is_ok();
@@ -146,7 +146,7 @@ impl RunningInitiator {
         let mut problems = Vec::new();
         let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
         let records = initiator_adm::startup::wanted(root, &persisted).unwrap_or_else(|e| {
-            problems.push(format!("start-up: the records cannot be read: {e}"));
+            problems.push(format!("automatic login: cannot read the node records: {e}"));
             Vec::new()
         });
         let mut desired = Vec::new();
@@ -159,7 +159,7 @@ impl RunningInitiator {
                         RecordSessionKey::of(&login.connect).is_some_and(|key| persisted.contains(&key));
                     DesiredSession { login, leading: leading && !existed }
                 })),
-                Err(e) => problems.push(format!("start-up: {}: {e}", record.record)),
+                Err(e) => problems.push(format!("automatic login: {}: {e}", record.record)),
             }
         }
         let unknown = initiator_adm::startup::unknown_settings(root);
@@ -174,7 +174,7 @@ impl RunningInitiator {
         let Some(sessions) = self.sessions() else { return Default::default() };
         let log = |error: &InitiatorError| {
             if !sessions.is_stopping() {
-                tracing::warn!("cannot query the initiator's status: {error}");
+                tracing::warn!(%error, "cannot query the initiator's status");
             }
         };
         let engine = sessions.engine();

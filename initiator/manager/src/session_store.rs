@@ -23,7 +23,9 @@ impl Stored for PersistedSessions {
 
 /// The list could not be persisted.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}: after a restart of plinthd, sessions are made as their records say")]
+#[error(
+    "cannot save the session list: {0}; after plinthd restarts, the records' startup settings determine which sessions are created"
+)]
 struct WriteError(StateError);
 
 /// The list, and whether the file is up to date.
@@ -44,7 +46,8 @@ impl SessionStore {
         let file = root.join(SESSIONS_FILE);
         let list = state::read(&file).unwrap_or_else(|e| {
             tracing::error!(
-                "{e}: sessions of the daemon before this one are made again by `iscsiadm --login` alone"
+                error = %e,
+                "cannot read the previous daemon's session list; restore its sessions with `iscsiadm --login`"
             );
             None
         });

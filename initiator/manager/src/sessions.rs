@@ -75,7 +75,7 @@ pub enum EndIncarnationError {
     #[error("{0}")]
     Attachment(AttachmentFailure),
     /// A session has not ended in time.
-    #[error("an iSCSI session of its last life has not ended")]
+    #[error("an iSCSI session of this node's previous incarnation has not ended")]
     SessionRemains,
 }
 
@@ -87,7 +87,7 @@ impl SessionManager {
         let membership = Arc::clone(&services);
         let mut initiator = Initiator::start(&reactor, registry, move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
-            DiskChange::Fenced { life } => membership.report_fenced(&life),
+            DiskChange::Fenced { life: incarnation } => membership.report_fenced(&incarnation),
             change => enqueue(&sender, change),
         })?;
         initiator.remember(&root).map_err(std::io::Error::other)?;
@@ -164,19 +164,19 @@ impl SessionManager {
             Some(Ok(None)) => {
                 self.store.remove(&desired.login.connect);
                 tracing::warn!(
-                    "start-up: the record of the session to {} is gone",
-                    target.as_deref().unwrap_or("?")
+                    target = %target.as_deref().unwrap_or("?"),
+                    "canceling the automatic login: its node record no longer exists"
                 );
                 return Ok(());
             }
             Some(Ok(Some(login))) => login,
-            Some(Err(fault)) => {
-                return Err(InitiatorError { kind: InitiatorErrorKind::Other, message: fault.message });
+            Some(Err(error)) => {
+                return Err(InitiatorError { kind: InitiatorErrorKind::Other, message: error.message });
             }
             None => desired.login.clone(),
         };
         for problem in self.login(&login)?.problems {
-            tracing::error!("start-up: {problem}");
+            tracing::error!(error = %problem, "automatic login succeeded, but a disk could not be attached");
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl SessionManager {
         let policy = self.policy_of(sid);
         for disk in self.disks_of(sid)?.iter().filter(|d| !policy.attached.contains(&d.device)) {
             if let Some(Err(e)) = self.offer_and_attach(&disk.device, sid, policy.attach) {
-                tracing::error!("{} is not attached: {e}", disk.device);
+                tracing::error!(device = %disk.device, error = %e, "cannot attach the disk");
             }
         }
         Ok(())
@@ -259,16 +259,22 @@ impl SessionManager {
     /// forced.
     fn detach_for_logout(&self, a: &Attachment, is_responsive: bool, force: bool) -> Result<(), DetachError> {
         if !is_responsive {
-            tracing::warn!("detaching by force: {} does not answer", a.name);
+            tracing::warn!(device = %a.name, "the disk is not responding; forcing the detach");
         } else {
             match self.attachments.detach(&a.name, false) {
                 Ok(()) => return Ok(()),
                 Err(e @ DetachError::InUse(_)) if !force => return Err(e),
-                Err(e) => tracing::warn!("detaching by force: {e}"),
+                Err(e) => {
+                    tracing::warn!(
+                        device = %a.name,
+                        error = %e,
+                        "cannot detach the disk normally; forcing the detach"
+                    )
+                }
             }
         }
         if let Err(e) = self.attachments.detach(&a.name, true) {
-            tracing::error!("{} stays: {e}", a.path.display());
+            tracing::error!(path = %a.path.display(), error = %e, "cannot detach the block device");
         }
         Ok(())
     }
@@ -276,11 +282,11 @@ impl SessionManager {
     fn check_disks_unused(&self, disks: &[DiskView]) -> Result<(), InitiatorError> {
         for device in disks.iter().map(|d| &d.device) {
             let user = self.services.user_of(device);
-            let by = self.attachments.in_use(device).or_else(|| user.map(|u| format!("is used by {u}")));
-            if let Some(by) = by {
+            let usage = self.attachments.in_use(device).or_else(|| user.map(|u| format!("is used by {u}")));
+            if let Some(usage) = usage {
                 return Err(InitiatorError {
                     kind: InitiatorErrorKind::Busy,
-                    message: format!("{device} {by}"),
+                    message: format!("{device} {usage}"),
                 });
             }
         }
@@ -314,7 +320,7 @@ impl SessionManager {
         match change {
             DiskChange::Came { device, sid } => {
                 if let Some(Err(e)) = self.offer(&device, sid) {
-                    tracing::error!("{device} is not attached: {e}");
+                    tracing::error!(%device, error = %e, "cannot attach the disk");
                 }
             }
             // A failure is logged, and keeps the node from reporting that it has released everything.
@@ -337,7 +343,7 @@ impl SessionManager {
             && let Err(e) = self.attachments.detach(device, true)
             && !matches!(e, DetachError::NotAttached(_))
         {
-            tracing::error!("{device} is gone: {e}");
+            tracing::error!(%device, error = %e, "cannot detach the removed disk");
         }
         // This reports the user of a disk that is still attached, and clears any recorded attach failure.
         self.attachments.disk_removed(device);
@@ -353,9 +359,9 @@ impl SessionManager {
 /// Describes the sessions and paths that have failed.
 pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
     let lost = sessions.iter().filter(|s| !s.is_logged_in()).map(|s| {
-        let target = s.connect.target.as_deref().unwrap_or("a discovery");
-        let why = s.why.as_deref().unwrap_or("no reason is known");
-        format!("session {} to {target} is {}: {why}", s.sid, s.session_state)
+        let target = s.connect.target.as_deref().unwrap_or("a discovery portal");
+        let reason = s.why.as_deref().unwrap_or("reason unknown");
+        format!("session {} to {target} is {}: {reason}", s.sid, s.session_state)
     });
     let paths = disks.iter().filter_map(|d| {
         let failed: Vec<&str> =
@@ -369,7 +375,7 @@ pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
 
 fn enqueue(sender: &SyncSender<DiskChange>, change: DiskChange) {
     if let Err(e) = sender.try_send(change) {
-        tracing::error!("news of a disk are lost: {e}");
+        tracing::error!(error = %e, "dropped a disk event");
     }
 }
 

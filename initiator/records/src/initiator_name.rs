@@ -21,7 +21,8 @@ impl InitiatorName {
         for line in lines(text, "") {
             let line = line?;
             let value = || {
-                BoundedString::new(line.value).map_err(|e| line.error(format!("{} is to be {e}", line.key)))
+                BoundedString::new(line.value)
+                    .map_err(|e| line.error(format!("invalid value for {}: expected {e}", line.key)))
             };
             match line.key {
                 "InitiatorName" if names.name.is_empty() => names.name = value()?,

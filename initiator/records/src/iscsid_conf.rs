@@ -74,7 +74,7 @@ fn unknown(key: &str) -> String {
     let (node, discovery) = (NodeRecord::default(), DiscoveryRecord::default());
     let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
     match base::nearest(key, own.chain(IGNORED_KEYS.iter().copied())) {
-        Some(meant) => format!("there is no setting {key}; is {meant} meant?"),
-        None => format!("there is no setting {key}: the line has no effect"),
+        Some(suggestion) => format!("unknown setting {key}; did you mean {suggestion}?"),
+        None => format!("unknown setting {key}; the line is ignored"),
     }
 }

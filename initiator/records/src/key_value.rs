@@ -35,30 +35,37 @@ impl KeyValueLine<'_> {
     }
 }
 
-/// Returns the lines of `text` that set a value, skipping empty lines and comments. A comment that starts with `own` is parsed
-/// like a normal line. A leading byte-order mark, as written by Windows editors, is ignored.
-pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<KeyValueLine<'a>, LineError>> {
+/// Returns the lines of `text` that set a value, skipping empty lines and comments. A comment that starts with
+/// `extension_prefix` is parsed like a normal line. A leading byte-order mark, as written by Windows editors, is ignored.
+pub fn lines<'a>(
+    text: &'a str,
+    extension_prefix: &'a str,
+) -> impl Iterator<Item = Result<KeyValueLine<'a>, LineError>> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.lines().enumerate().filter_map(move |(index, line)| {
         let number = index + 1;
         let line = line.trim();
-        let said = match line.strip_prefix('#') {
-            Some(comment) if own.is_empty() || !comment.trim_start().starts_with(own) => return None,
+        let content = match line.strip_prefix('#') {
+            Some(comment)
+                if extension_prefix.is_empty() || !comment.trim_start().starts_with(extension_prefix) =>
+            {
+                return None;
+            }
             Some(comment) => comment.trim_start(),
             None if line.is_empty() => return None,
             None => line,
         };
-        match split(said) {
+        match split(content) {
             // Templates write an empty value for a setting that they lack, so the default applies.
             Ok((_, "")) => None,
             Ok((key, value)) => Some(Ok(KeyValueLine { number, key, value })),
             Err(what) => {
                 // The rest of such a line is a secret.
-                let public = said.split_inclusive("password").next().unwrap_or(said);
-                let begins: String = public.chars().take(40).collect();
+                let public = content.split_inclusive("password").next().unwrap_or(content);
+                let excerpt: String = public.chars().take(40).collect();
                 Some(Err(LineError {
                     line: number,
-                    what: format!("{begins:?} {what}; `key = value` is right"),
+                    what: format!("{excerpt:?} {what}; expected `key = value`"),
                 }))
             }
         }
@@ -72,9 +79,9 @@ enum MalformedLine {
     TooLong,
     #[error("has no `=`")]
     NoEqualsSign,
-    #[error("has no key of one word")]
+    #[error("has an empty key or whitespace in its key")]
     InvalidKey,
-    #[error("has a key of more than 127 or a value of more than 255 bytes")]
+    #[error("has a key longer than 127 bytes or a value longer than 255 bytes")]
     FieldTooLong,
 }
 
@@ -104,7 +111,7 @@ mod tests {
         let good: Vec<_> = read.iter().flatten().map(|l| (l.number, l.key, l.value)).collect();
         assert_eq!(good, [(3, "a.b", "c d = e"), (4, "x", "1"), (5, "own.key", "2")]);
         let bad: Vec<_> = read.iter().filter_map(|l| l.as_ref().err()).map(|e| e.line).collect();
-        assert_eq!(bad, [6, 7, 9], "a key without a value says nothing");
+        assert_eq!(bad, [6, 7, 9], "a key without a value is skipped");
         let marked: Vec<_> =
             lines("\u{feff}k = v\r\nl=w\r\n", "").flatten().map(|l| (l.key, l.value)).collect();
         assert_eq!(marked, [("k", "v"), ("l", "w")]);

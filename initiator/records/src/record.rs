@@ -36,7 +36,7 @@ pub enum SetError {
     #[error("Cannot modify {0}. It is used to look up the record and cannot be changed.")]
     Fixed(String),
     /// The value is invalid for this key.
-    #[error("unknown value format '{value}' for parameter name '{key}': {why} is right")]
+    #[error("unknown value format '{value}' for parameter name '{key}': expected {why}")]
     Value {
         /// The key.
         key: String,
@@ -152,18 +152,18 @@ pub trait Record: Default {
         match self.value_mut(key).filter(|_| has) {
             None => Err(SetError::Unknown(key.to_owned())),
             Some((KeyAttribute::Fixed, _)) => Err(SetError::Fixed(key.to_owned())),
-            Some((attribute, place)) => place.set(value).map_err(|why| SetError::Value {
+            Some((attribute, field)) => field.set(value).map_err(|expected| SetError::Value {
                 key: key.to_owned(),
                 value: if attribute == KeyAttribute::Secret { "********" } else { value }.to_owned(),
-                why,
+                why: expected,
             }),
         }
     }
 }
 
-pub(crate) fn wrong(key: &str, value: &str, why: &ValueError) -> String {
+pub(crate) fn wrong(key: &str, value: &str, expected: &ValueError) -> String {
     if key.contains("password") {
-        return format!("invalid value for {key}: expected {why}");
+        return format!("invalid value for {key}: expected {expected}");
     }
-    format!("{key} cannot be {value:?}: {why} is right")
+    format!("invalid value {value:?} for {key}: expected {expected}")
 }

@@ -31,10 +31,10 @@ impl<const MAX: usize> BoundedString<MAX> {
     pub fn new(text: &str) -> Result<Self, ValueError> {
         let text = text.trim();
         if text.len() > MAX {
-            return wanted(format!("at most {MAX} bytes, not {}", text.len()));
+            return wanted(format!("at most {MAX} bytes, got {}", text.len()));
         }
         if text.chars().any(char::is_control) {
-            return wanted("a text without control characters");
+            return wanted("text without control characters");
         }
         Ok(BoundedString(text.to_owned()))
     }
@@ -263,10 +263,10 @@ impl RecordValue for ChapAlgorithms {
         for word in text.split([',', ' ']).filter(|w| !w.is_empty()) {
             let one = Algorithm::from_name(word).ok_or_else(|| {
                 let names = Algorithm::valid_names();
-                ValueError(format!("a list by commas of {names}; {word:?} is none of them"))
+                ValueError(format!("a comma-separated list of {names}, got {word:?}"))
             })?;
             if list.contains(&one) {
-                return wanted(format!("each algorithm once; {word} stands there twice"));
+                return wanted(format!("each algorithm only once, but {word} is listed twice"));
             }
             list.push(one);
         }

@@ -194,10 +194,10 @@ pub fn persistent_reserve_out(action: ReserveAction) -> Cdb {
 
 /// Builds the PERSISTENT RESERVE OUT parameter list from this initiator's key, the service action key, and whether registrations
 /// persist through a power loss.
-pub fn reserve_list(own: u64, about: u64, aptpl: bool) -> [u8; RESERVE_LIST_BYTES] {
+pub fn reserve_list(key: u64, service_action_key: u64, aptpl: bool) -> [u8; RESERVE_LIST_BYTES] {
     let mut l = [0; RESERVE_LIST_BYTES];
-    l[..8].copy_from_slice(&own.to_be_bytes());
-    l[8..16].copy_from_slice(&about.to_be_bytes());
+    l[..8].copy_from_slice(&key.to_be_bytes());
+    l[8..16].copy_from_slice(&service_action_key.to_be_bytes());
     l[20] = u8::from(aptpl);
     l
 }

@@ -198,7 +198,7 @@ mod tests {
         let mut b = vec![0, 0, 0, 9, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0];
         assert_eq!(keys(&b), Some((vec![1, 256], 24)));
         b[7] = 24;
-        assert_eq!(keys(&b), Some((vec![1, 256], 32)), "one did not fit");
+        assert_eq!(keys(&b), Some((vec![1, 256], 32)), "the key list is truncated");
         assert_eq!(keys(&b[..7]), None);
         b[21] = 0x05;
         assert_eq!(reservation(&b), Some(Some(Reservation { key: 1, kind: 5 })));

@@ -117,7 +117,7 @@ impl fmt::Display for Sense {
         if let Some(i) = self.information {
             write!(f, " at {i}")?;
         }
-        if self.deferred { f.write_str(" (of an earlier command)") } else { Ok(()) }
+        if self.deferred { f.write_str(" (deferred error from an earlier command)") } else { Ok(()) }
     }
 }
 

@@ -207,19 +207,19 @@ pub enum LoginFailure {
     #[error("the connection was lost during the login")]
     Lost,
     /// The login timed out.
-    #[error("the login was not finished in time")]
+    #[error("the login timed out")]
     TimedOut,
     /// The target rejected the login.
     #[error("the target refused the login: {} ({:#06x})", .0.text(), .0.code())]
     Refused(LoginStatus),
     /// The target permanently rejected the login, because the declared incarnation of the cluster node was fenced.
-    #[error("the storage refuses this node: its life {0} was fenced")]
+    #[error("the storage refuses this node: its incarnation {0} was fenced")]
     Fenced(NodeIncarnation),
     /// The authentication failed on this side.
-    #[error("authentication: {0}")]
+    #[error("authentication failed: {0}")]
     Auth(AuthError),
     /// The target violated the protocol.
-    #[error("the target broke the protocol: {0}")]
+    #[error("the target violated the protocol: {0}")]
     Protocol(String),
 }
 

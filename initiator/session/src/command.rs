@@ -92,12 +92,12 @@ impl Session {
     #[inline]
     pub(crate) fn settle(&mut self, itt: Tag, outcome: CommandOutcome) {
         let Some(task) = self.tasks.live(itt) else { return };
-        let (conn, home) = (task.conn, task.lent == 0);
+        let (conn, has_all_buffers) = (task.conn, task.lent == 0);
         task.outcome = Some(outcome);
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) {
             c.tasks = c.tasks.saturating_sub(1);
         }
-        if home {
+        if has_all_buffers {
             self.finish(itt);
         }
     }
@@ -128,24 +128,24 @@ impl Session {
     /// Validates a Data-In header, and returns the destination for its data.
     #[inline]
     pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<SegmentSink, DropReason> {
-        let sort_in_lvm2_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
+        let is_in_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "Data-In")?;
         if task.direction != Direction::In {
-            return Err("Data-In for a command that reads nothing".into());
+            return Err("Data-In for a command that reads no data".into());
         }
         if p.data_sn != task.data_sn {
-            return Err(format!("Data-In {} where {} was due", p.data_sn.0, task.data_sn.0).into());
+            return Err(format!("Data-In with DataSN {}, expected {}", p.data_sn.0, task.data_sn.0).into());
         }
         if p.offset.checked_add(p.data_len).is_none_or(|end| end > task.total) {
             return Err(format!(
-                "Data-In of {} bytes at {} in a transfer of {}",
+                "Data-In of {} bytes at offset {} exceeds the transfer length of {}",
                 p.data_len, p.offset, task.total
             )
             .into());
         }
-        if sort_in_lvm2_order && p.offset != task.contiguous_end && p.data_len > 0 {
-            return Err(format!("Data-In at {} where {} was due", p.offset, task.contiguous_end).into());
+        if is_in_order && p.offset != task.contiguous_end && p.data_len > 0 {
+            return Err(format!("Data-In at offset {}, expected {}", p.offset, task.contiguous_end).into());
         }
         task.data_sn = task.data_sn.next();
         Ok(SegmentSink::Task { itt: p.itt, at: p.offset })
@@ -157,7 +157,7 @@ impl Session {
         self.stats.datain_pdus += 1;
         let Some(task) = self.tasks.live(p.itt) else { return Ok(()) };
         if p.data_len > 0 && !task.record_data_in_range(p.offset, p.offset + p.data_len) {
-            return Err("Data-In that overlaps, or that comes in too many pieces".into());
+            return Err("Data-In overlaps earlier data, or has too many out-of-order pieces".into());
         }
         let received = task.contiguous_end;
         if let Some(status) = p.status {
@@ -193,34 +193,36 @@ impl Session {
     pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), DropReason> {
         self.stats.r2t_pdus += 1;
         let (max_burst, max_r2ts) = (self.params.max_burst_len, self.params.max_outstanding_r2t);
-        let sort_in_lvm2_order = self.params.data_sequence_in_order;
+        let is_in_order = self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "an R2T")?;
         if task.direction != Direction::Out {
-            return Err("an R2T for a command that writes nothing".into());
+            return Err("an R2T for a command that writes no data".into());
         }
         if p.r2t_sn != task.data_sn {
-            return Err(format!("R2T {} where {} was due", p.r2t_sn.0, task.data_sn.0).into());
+            return Err(format!("an R2T with R2TSN {}, expected {}", p.r2t_sn.0, task.data_sn.0).into());
         }
         let end = p.offset.checked_add(p.desired_len).filter(|&end| end <= task.total);
         let Some(end) = end.filter(|_| p.desired_len <= max_burst) else {
             return Err(format!(
-                "an R2T for {} bytes at {} in a transfer of {} with bursts of at most {max_burst}",
+                "an R2T for {} bytes at offset {} exceeds the transfer length of {} or the MaxBurstLength of {max_burst}",
                 p.desired_len, p.offset, task.total
             )
             .into());
         };
-        if sort_in_lvm2_order && p.offset < task.contiguous_end {
-            return Err(
-                format!("an R2T for offset {} after one up to {}", p.offset, task.contiguous_end).into()
-            );
+        if is_in_order && p.offset < task.contiguous_end {
+            return Err(format!(
+                "an R2T for offset {}, but data up to offset {} was already requested or sent",
+                p.offset, task.contiguous_end
+            )
+            .into());
         }
         if task.r2ts >= max_r2ts {
-            return Err(format!("more than the {max_r2ts} outstanding R2Ts that were agreed").into());
+            return Err(format!("more outstanding R2Ts than the negotiated limit of {max_r2ts}").into());
         }
         task.r2ts += 1;
         task.data_sn = task.data_sn.next();
-        task.contiguous_end = if sort_in_lvm2_order { end } else { task.contiguous_end };
+        task.contiguous_end = if is_in_order { end } else { task.contiguous_end };
         let burst = Burst { itt: p.itt, ttt: p.ttt, lun: p.lun, at: p.offset, end, data_sn: 0 };
         self.conns[index].tx.push_burst(burst);
         self.announce(conn);
@@ -231,11 +233,15 @@ impl Session {
 /// The sense data in a SCSI Response's data segment (RFC 7143 11.4.7.2).
 fn sense_of(data: &[u8]) -> Result<&[u8], DropReason> {
     let Some((len, rest)) = data.split_first_chunk::<2>() else {
-        return if data.is_empty() { Ok(data) } else { Err("a SCSI Response with one byte of data".into()) };
+        return if data.is_empty() {
+            Ok(data)
+        } else {
+            Err("a SCSI Response with a one-byte data segment".into())
+        };
     };
     let len = usize::from(u16::from_be_bytes(*len));
     match rest.get(..len) {
         Some(sense) => Ok(&sense[..len.min(SENSE_BYTES_MAX)]),
-        None => Err(format!("{len} bytes of sense data in a data segment of {}", data.len()).into()),
+        None => Err(format!("{len} bytes of sense data in a data segment of {} bytes", data.len()).into()),
     }
 }

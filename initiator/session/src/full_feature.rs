@@ -68,7 +68,7 @@ impl Session {
                 self.advance_stat_sn(index, p.sn.stat_sn)?;
                 return self.logged_out(cx, p);
             }
-            ResponsePdu::Login(_) => return Err("a Login Response after the end of the login".into()),
+            ResponsePdu::Login(_) => return Err("a Login Response after the login had finished".into()),
             ResponsePdu::DataIn(_) => return Ok(()),
         };
         self.update_cmd_window(sn)
@@ -80,7 +80,7 @@ impl Session {
     pub(crate) fn advance_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), DropReason> {
         let conn = &mut self.conns[index];
         if stat_sn != conn.exp_stat_sn {
-            return Err(format!("StatSN {} where {} was due", stat_sn.0, conn.exp_stat_sn.0).into());
+            return Err(format!("received StatSN {}, expected {}", stat_sn.0, conn.exp_stat_sn.0).into());
         }
         conn.exp_stat_sn = stat_sn.next();
         Ok(())
@@ -91,7 +91,7 @@ impl Session {
     pub(crate) fn update_cmd_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
             return Err(
-                format!("ExpCmdSN {} where the next command is {}", sn.exp_cmd_sn.0, self.cmd_sn.0).into()
+                format!("ExpCmdSN {} is ahead of the next CmdSN {}", sn.exp_cmd_sn.0, self.cmd_sn.0).into()
             );
         }
         if sn.max_cmd_sn.next().precedes(sn.exp_cmd_sn) {
@@ -110,7 +110,7 @@ impl Session {
             self.advance_stat_sn(index, p.sn.stat_sn)?;
             let conn = &mut self.conns[index];
             if TagUse::of(p.itt) != Some(TagUse::Ping) {
-                return Err("a NOP-In that answers nothing".into());
+                return Err("a NOP-In that matches no request".into());
             }
             if conn.ping.is_some_and(|ping| ping.itt == p.itt) {
                 conn.ping = None;
@@ -120,7 +120,7 @@ impl Session {
             let conn = &mut self.conns[index];
             conn.tx.answers += 1;
             if conn.tx.answers > PING_REPLIES_MAX {
-                return Err("pings without end, whose answers the target does not read".into());
+                return Err("the target keeps sending pings without reading the replies".into());
             }
             let id = conn.id;
             self.nop_out(id, Tag::RESERVED, p.ttt, p.lun);
@@ -159,7 +159,7 @@ impl Session {
     ) -> Result<(), DropReason> {
         self.stats.rjt_pdus += 1;
         let Some(bhs) = data.first_chunk::<48>() else {
-            return Err("a Reject without the header that is rejected".into());
+            return Err("a Reject without the header of the rejected PDU".into());
         };
         let itt = Tag(u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]]));
         let opcode = Opcode::of(bhs[0]);
@@ -212,7 +212,9 @@ impl Session {
             AsyncEvent::ConnectionDrop | AsyncEvent::SessionDrop => {
                 self.is_ended_by_target = true;
                 self.wait_until = cx.now + seconds(p.parameter2).min(TIME2WAIT_MAX);
-                return Err("the target drops the connection (asynchronous message)".into());
+                return Err(
+                    "the target announced that it is dropping the connection (asynchronous message)".into()
+                );
             }
             AsyncEvent::NegotiationRequest => self.renegotiate(cx, index),
             AsyncEvent::TasksTerminated if self.params.task_reporting == TaskReporting::FastAbort => {
@@ -223,7 +225,7 @@ impl Session {
                 self.nop_out(conn, Tag::RESERVED, Tag::RESERVED, 0);
             }
             AsyncEvent::TasksTerminated => {
-                return Err("tasks were terminated as with FastAbort, which was not agreed".into());
+                return Err("the target reported FastAbort task termination, which was not negotiated".into());
             }
             AsyncEvent::Vendor | AsyncEvent::Other(_) => {}
         }

@@ -2,9 +2,9 @@
 //! session with all of its connections, or one discovery session.
 //!
 //! ```text
-//!   submit ─▶ command ─▶ tx ─▶ bytes       bytes ─▶ rx ─┬▶ login ─▶ recover   (up, lost, recovered, ended)
+//!   submit ─▶ command ─▶ tx ─▶ bytes       bytes ─▶ rx ─┬▶ login ─▶ recovery  (up, lost, recovered, ended)
 //!                ▲                                      ├▶ command            (Data-In, R2T, SCSI Response)
-//!                └──────── timers: manage (aborts) ◀────┴▶ full, manage, text (everything else)
+//!                └──────── timers: tmf (aborts) ◀───────┴▶ full_feature, tmf, text (everything else)
 //! ```
 //!
 //! Buffers are moved out for an operation, and returned on its completion. The batches from [`Session::take_rx`] and

@@ -56,8 +56,8 @@ pub(crate) enum LoginStep {
     Moved(TargetAddress, bool),
 }
 
-fn protocol(why: impl std::fmt::Display) -> LoginFailure {
-    LoginFailure::Protocol(why.to_string())
+fn protocol(reason: impl std::fmt::Display) -> LoginFailure {
+    LoginFailure::Protocol(reason.to_string())
 }
 
 impl LoginState {
@@ -91,9 +91,9 @@ impl LoginState {
             }
             SessionPurpose::Discovery => (SessionType::Discovery, "Discovery"),
         };
-        let life = config.life.clone().filter(|_| session_type == SessionType::Normal);
-        if let Some(life) = &life {
-            out.pair(INCARNATION_KEY, life);
+        let incarnation = config.life.clone().filter(|_| session_type == SessionType::Normal);
+        if let Some(incarnation) = &incarnation {
+            out.pair(INCARNATION_KEY, incarnation);
         }
         negotiator.set_session_type(session_type);
         // RFC 7143 13.21: only the leading connection sends this key. The kernel's target enforces that.
@@ -116,7 +116,7 @@ impl LoginState {
             exchanges: 0,
             itt,
             tsih: join.map_or(0, |(_, tsih)| tsih),
-            life,
+            life: incarnation,
         })
     }
 
@@ -158,7 +158,7 @@ impl LoginState {
         data: &[u8],
     ) -> Result<LoginStep, LoginFailure> {
         if p.itt != self.itt {
-            return Err(protocol(format!("a Login Response for task {:#010x}", p.itt.0)));
+            return Err(protocol(format!("a Login Response for unknown task {:#010x}", p.itt.0)));
         }
         match p.status.class() {
             0 => {}
@@ -167,23 +167,23 @@ impl LoginState {
         }
         self.exchanges += 1;
         if self.exchanges > LOGIN_EXCHANGES_MAX {
-            return Err(protocol(format!("a login of more than {LOGIN_EXCHANGES_MAX} exchanges")));
+            return Err(protocol(format!("the login took more than {LOGIN_EXCHANGES_MAX} exchanges")));
         }
         if p.stage != self.stage || p.transit.is_some_and(|next| self.asked != Some(next)) {
             return Err(protocol(format!(
-                "a Login Response from stage {:?} to {:?}, where {:?} to {:?} was asked for",
+                "a Login Response moves from stage {:?} to {:?}, but the request was from {:?} to {:?}",
                 p.stage, p.transit, self.stage, self.asked
             )));
         }
         if p.version_active != VERSION {
-            return Err(protocol(format!("version {} in a Login Response", p.version_active)));
+            return Err(protocol(format!("unsupported version {} in a Login Response", p.version_active)));
         }
         let text = self.incoming.push(data, p.continues, DuplicateKeyPolicy::Refused).map_err(protocol)?;
         if !self.outgoing.is_done() {
             // The target is waiting for the rest of a long text.
             return match text {
                 Some(text) if text.is_empty() && p.transit.is_none() => Ok(LoginStep::Send),
-                _ => Err(protocol("an answer to text that is not complete")),
+                _ => Err(protocol("a reply arrived before the request's text was complete")),
             };
         }
         let Some(text) = text else { return Ok(LoginStep::Send) };
@@ -192,9 +192,7 @@ impl LoginState {
         if let Some(next) = p.transit {
             // Any further keys from the target are unknown here. They can no longer be answered, and need no answer.
             if !self.authenticated || !self.negotiator.is_settled() {
-                return Err(protocol(
-                    "a stage ended before everything that was proposed in it had an answer",
-                ));
+                return Err(protocol("a login stage ended before all proposed keys were answered"));
             }
             if next == LoginStage::FullFeature {
                 self.tsih = p.tsih;
@@ -216,8 +214,8 @@ impl LoginState {
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
         let fenced = text.is_ok_and(|text| text.get(INCARNATION_KEY) == Some(INCARNATION_FENCED));
         match &self.life {
-            Some(life) if fenced && status == LoginStatus::AuthorizationFailure => {
-                LoginFailure::Fenced(life.clone())
+            Some(incarnation) if fenced && status == LoginStatus::AuthorizationFailure => {
+                LoginFailure::Fenced(incarnation.clone())
             }
             _ => LoginFailure::Refused(status),
         }
@@ -234,7 +232,7 @@ impl LoginState {
             return if received.security.is_empty() {
                 Ok(())
             } else {
-                Err(protocol("authentication keys after the authentication"))
+                Err(protocol("authentication keys arrived after authentication had finished"))
             };
         }
         let progress = self.auth.step(&received.security, cx.entropy, out).map_err(LoginFailure::Auth)?;
@@ -253,8 +251,8 @@ fn moved(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
     let Some(address) = text.get(Key::TargetAddress.name()) else {
         return Err(protocol("a redirection without a TargetAddress"));
     };
-    let address =
-        TargetAddress::parse(address).map_err(|e| protocol(format!("TargetAddress={address}: {e}")))?;
+    let address = TargetAddress::parse(address)
+        .map_err(|e| protocol(format!("invalid TargetAddress={address}: {e}")))?;
     match status {
         LoginStatus::MovedTemporarily => Ok(LoginStep::Moved(address, false)),
         LoginStatus::MovedPermanently => Ok(LoginStep::Moved(address, true)),
@@ -310,7 +308,11 @@ impl Session {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         let Some(login) = &mut c.login else { return };
         let ResponsePdu::Login(p) = pdu else {
-            self.login_failed(cx, conn, protocol(format!("{:?} during the login", pdu.opcode())));
+            self.login_failed(
+                cx,
+                conn,
+                protocol(format!("unexpected {:?} PDU during the login", pdu.opcode())),
+            );
             return;
         };
         c.exp_stat_sn = p.sn.stat_sn.next();
@@ -320,14 +322,14 @@ impl Session {
             Ok(LoginStep::Done) => {
                 let negotiator = login.negotiator();
                 let declared = negotiator.declared();
-                let agreed = LoginResult {
+                let negotiated = LoginResult {
                     session: negotiator.session().clone(),
                     connection: negotiator.connection().clone(),
                     tsih: login.tsih,
                     target_alias: declared.target_alias.clone(),
                     portal_group: declared.target_portal_group_tag,
                 };
-                self.logged_in(cx, conn, agreed, p.sn);
+                self.logged_in(cx, conn, negotiated, p.sn);
             }
             Err(failure) => self.login_failed(cx, conn, failure),
         }

@@ -34,15 +34,15 @@ const HEALTHY_UPTIME: Duration = Duration::from_millis(500);
 const FAST_RECONNECT_PERIOD: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Reports that a connection attempt failed, with the system's error message `why`.
-    pub fn connect_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, why: &str) {
+    /// Reports that a connection attempt failed, with the system's error message `reason`.
+    pub fn connect_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, reason: &str) {
         let portal = self.current.to_string();
-        self.login_failed(cx, conn, LoginFailure::Connect { portal, why: why.to_owned() });
+        self.login_failed(cx, conn, LoginFailure::Connect { portal, why: reason.to_owned() });
     }
 
     /// Reports that the socket failed. [`SessionAction::Close`] follows.
-    pub fn conn_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, why: &str) {
-        self.conn_lost(cx, conn, why, LoginFailure::Lost);
+    pub fn conn_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, reason: &str) {
+        self.conn_lost(cx, conn, reason, LoginFailure::Lost);
     }
 
     /// Closes a connection.
@@ -69,22 +69,22 @@ impl Session {
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
-        agreed: LoginResult,
+        negotiated: LoginResult,
         sn: TargetSequenceNumbers,
     ) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         c.phase = ConnectionPhase::Full;
         c.login = None;
-        c.format = PduFormat::of(&agreed.connection, &agreed.session);
-        c.params = agreed.connection;
+        c.format = PduFormat::of(&negotiated.connection, &negotiated.session);
+        c.params = negotiated.connection;
         if !c.leading {
             self.join(cx);
             return;
         }
-        self.params = agreed.session;
-        self.tsih = agreed.tsih;
-        self.target_alias = agreed.target_alias;
-        self.portal_group = agreed.portal_group;
+        self.params = negotiated.session;
+        self.tsih = negotiated.tsih;
+        self.target_alias = negotiated.target_alias;
+        self.portal_group = negotiated.portal_group;
         self.max_cmd_sn = sn.max_cmd_sn;
         self.stage = SessionPhase::Up;
         self.redirects = 0;
@@ -106,9 +106,9 @@ impl Session {
     /// Opens the session's next connection, if another one is allowed.
     pub(crate) fn join(&mut self, cx: &mut SessionContext<'_>) {
         self.add_connection_at = Mono::NEVER;
-        let there = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
+        let open_count = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
         if self.stage == SessionPhase::Up
-            && there < usize::from(self.connection_limit)
+            && open_count < usize::from(self.connection_limit)
             && self.requested_logout_deadline.is_none()
         {
             self.open(cx, false);
@@ -124,14 +124,14 @@ impl Session {
         permanent: bool,
     ) {
         if !self.conns.iter().any(|c| c.id == conn && c.leading) {
-            let why = format!("another connection of the session was sent to {to}");
-            self.login_failed(cx, conn, LoginFailure::Protocol(why));
+            let reason = format!("an additional connection of the session was redirected to {to}");
+            self.login_failed(cx, conn, LoginFailure::Protocol(reason));
             return;
         }
         self.redirects += 1;
         if self.redirects > REDIRECTS_MAX {
-            let why = format!("more than {REDIRECTS_MAX} redirections in a row, the last one to {to}");
-            self.login_failed(cx, conn, LoginFailure::Protocol(why));
+            let reason = format!("more than {REDIRECTS_MAX} consecutive redirections, the last one to {to}");
+            self.login_failed(cx, conn, LoginFailure::Protocol(reason));
             return;
         }
         self.close(conn);
@@ -166,14 +166,14 @@ impl Session {
             self.open(cx, true);
             return;
         }
-        let again = match &failure {
+        let is_retryable = match &failure {
             LoginFailure::Connect { .. } | LoginFailure::Lost | LoginFailure::TimedOut => true,
             LoginFailure::Refused(status) => status.class() == 3,
             LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
         };
         if !leading {
             // The session continues with its existing connections.
-            if again {
+            if is_retryable {
                 self.add_connection_at = cx.now + self.config.timeouts.retry.1;
             } else {
                 self.connection_limit =
@@ -182,16 +182,16 @@ impl Session {
             return;
         }
         self.attempts += 1;
-        let gone = failure == LoginFailure::Refused(LoginStatus::TargetRemoved);
+        let is_target_removed = failure == LoginFailure::Refused(LoginStatus::TargetRemoved);
         self.why = Some(failure.to_string());
-        if self.was_up && gone {
+        if self.was_up && is_target_removed {
             let end = if self.is_ended_by_target {
                 SessionEndReason::Dropped
             } else {
                 SessionEndReason::Failed(failure)
             };
             self.finish_all(end);
-        } else if !self.was_up && (!again || self.attempts >= self.config.initial_attempts) {
+        } else if !self.was_up && (!is_retryable || self.attempts >= self.config.initial_attempts) {
             self.finish_all(SessionEndReason::Failed(failure));
         } else {
             self.pause(cx);
@@ -240,7 +240,7 @@ impl Session {
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
-        why: &str,
+        reason: &str,
         in_login: LoginFailure,
     ) {
         let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
@@ -254,12 +254,12 @@ impl Session {
             SessionPhase::LoggingOut if self.is_local_logout => {
                 self.finish_all(SessionEndReason::LogoutTimedOut);
             }
-            _ => self.session_lost(cx, why.to_owned()),
+            _ => self.session_lost(cx, reason.to_owned()),
         }
     }
 
     /// Handles the loss of the session, and starts its recovery.
-    pub(crate) fn session_lost(&mut self, cx: &mut SessionContext<'_>, why: String) {
+    pub(crate) fn session_lost(&mut self, cx: &mut SessionContext<'_>, reason: String) {
         if self.is_discovery() {
             self.discovery_lost(cx, LoginFailure::Lost);
             return;
@@ -270,8 +270,8 @@ impl Session {
             self.lost_at = Some(cx.now);
         }
         self.close_all();
-        self.actions.push_back(SessionAction::Down { why: why.clone() });
-        self.why = Some(why);
+        self.actions.push_back(SessionAction::Down { why: reason.clone() });
+        self.why = Some(reason);
         self.drop_commands();
         self.replacement_at = cx.now + self.config.timeouts.replacement;
         self.pause(cx);
@@ -375,16 +375,16 @@ impl Session {
     ) -> Result<(), DropReason> {
         self.stats.logout_rsp_pdus += 1;
         if self.stage != SessionPhase::LoggingOut || TagUse::of(p.itt) != Some(TagUse::Logout) {
-            return Err("a Logout Response that answers nothing".into());
+            return Err("a Logout Response that matches no request".into());
         }
         if p.response != LogoutResponse::Success {
-            return Err(format!("the target did not log out: {:?}", p.response).into());
+            return Err(format!("the target rejected the logout: {:?}", p.response).into());
         }
         if self.is_local_logout {
             self.finish_all(SessionEndReason::LoggedOut);
         } else {
             self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);
-            self.session_lost(cx, "logged out, as the target asked".into());
+            self.session_lost(cx, "logged out at the target's request".into());
         }
         Ok(())
     }

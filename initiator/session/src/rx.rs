@@ -70,9 +70,9 @@ impl Session {
         if let (RxStage::Data, SegmentSink::Task { itt, at }) = (rx.stage, rx.sink)
             && rx.left >= DIRECT_MIN
             && let Some(task) = self.tasks.live(itt)
-            && let Some((buf, room)) = task.lend_rx_buffer(at, rx.left, DIRECT_MIN)
+            && let Some((buf, lent_id)) = task.lend_rx_buffer(at, rx.left, DIRECT_MIN)
         {
-            rx.direct = Some((itt, room));
+            rx.direct = Some((itt, lent_id));
             direct = Some(buf);
         }
         rx.out = true;
@@ -88,7 +88,7 @@ impl Session {
         }
         c.rx.out = false;
         let mut staged = n;
-        let alone = batch.direct.is_none();
+        let is_staging_only = batch.direct.is_none();
         if let Some(buf) = batch.direct {
             staged -= self.direct_done(conn, buf, n);
         }
@@ -97,22 +97,22 @@ impl Session {
             self.reap();
             return;
         }
-        c.rx.staging.give_back(batch.staging, staged, alone);
+        c.rx.staging.give_back(batch.staging, staged, is_staging_only);
         if n == 0 {
             self.conn_lost(cx, conn, "the target closed the connection", LoginFailure::Lost);
             return;
         }
         c.last_rx = cx.now;
         self.stats.rx_bytes += n as u64;
-        if let Err(why) = self.pump(cx, conn) {
-            self.conn_lost(cx, conn, &why, LoginFailure::Protocol(why.clone().into_owned()));
+        if let Err(reason) = self.pump(cx, conn) {
+            self.conn_lost(cx, conn, &reason, LoginFailure::Protocol(reason.clone().into_owned()));
         }
     }
 
     /// Returns a command's buffer after a receive of `n` bytes. The result is how many of them went into that buffer.
     fn direct_done(&mut self, conn: ConnId, buf: Buf, n: usize) -> usize {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return 0 };
-        let Some((itt, room)) = c.rx.direct.take() else { return 0 };
+        let Some((itt, lent_id)) = c.rx.direct.take() else { return 0 };
         let rx = &mut c.rx;
         let got = n.min(buf.len());
         if c.params.data_digest == DigestKind::Crc32c {
@@ -123,7 +123,7 @@ impl Session {
             *at += got as u32;
         }
         if let Some(task) = self.tasks.get_mut(itt) {
-            task.return_rx_buffer(buf, room);
+            task.return_rx_buffer(buf, lent_id);
             if task.lent == 0 && task.outcome.is_some() {
                 self.finish(itt);
             }
@@ -168,9 +168,10 @@ impl Session {
         let max = if full { conn.params.max_recv_len } else { RECV_LEN_DEFAULT };
         if frame.data_len > max {
             let len = frame.data_len;
-            return Err(
-                format!("a data segment of {len} bytes, where MaxRecvDataSegmentLength is {max}").into()
-            );
+            return Err(format!(
+                "a data segment of {len} bytes exceeds the MaxRecvDataSegmentLength of {max}"
+            )
+            .into());
         }
         rx.staging.consume(BHS_LEN + digest);
         rx.left = frame.data_len;

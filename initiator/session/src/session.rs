@@ -175,9 +175,9 @@ impl Session {
             .fast_reconnect_elapsed(cx.now)
             .filter(|_| leading)
             .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
-        let by = cx.now + brief.map_or(login, |brief| brief.min(login));
+        let deadline = cx.now + brief.map_or(login, |brief| brief.min(login));
         self.is_brief = brief.is_some();
-        self.conns.push(Conn::new(id, self.next_cid, leading, by));
+        self.conns.push(Conn::new(id, self.next_cid, leading, deadline));
         self.actions.push_back(SessionAction::Connect { conn: id, to: self.current.clone() });
     }
 

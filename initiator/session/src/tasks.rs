@@ -155,8 +155,8 @@ impl Task {
     #[inline]
     pub fn store(&mut self, mut at: u32, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let Some((slot, offset, room)) = self.locate(at) else { return };
-            let n = room.min(bytes.len());
+            let Some((slot, offset, available)) = self.locate(at) else { return };
+            let n = available.min(bytes.len());
             if let Some(to) = self.bufs[slot].get_mut(offset..offset + n) {
                 to.copy_from_slice(&bytes[..n]);
             }
@@ -165,26 +165,26 @@ impl Task {
         }
     }
 
-    /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `worth` bytes. Also
+    /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `min_len` bytes. Also
     /// returns the buffer's slot and original view.
-    pub fn lend_rx_buffer(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, LentBufferId)> {
-        let (slot, offset, room) = self.locate(at)?;
-        let n = room.min(left as usize);
-        if n < worth as usize {
+    pub fn lend_rx_buffer(&mut self, at: u32, left: u32, min_len: u32) -> Option<(Buf, LentBufferId)> {
+        let (slot, offset, available) = self.locate(at)?;
+        let n = available.min(left as usize);
+        if n < min_len as usize {
             return None;
         }
         let mut buf = std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0));
-        let room = LentBufferId { slot, view: (buf.view().start, buf.view().end) };
+        let lent_id = LentBufferId { slot, view: (buf.view().start, buf.view().end) };
         buf.narrow(offset..offset + n);
         self.lent += 1;
-        Some((buf, room))
+        Some((buf, lent_id))
     }
 
     /// Takes back a buffer that [`Task::lend_rx_buffer`] lent.
-    pub fn return_rx_buffer(&mut self, mut buf: Buf, room: LentBufferId) {
+    pub fn return_rx_buffer(&mut self, mut buf: Buf, lent_id: LentBufferId) {
         buf.widen();
-        buf.narrow(room.view.0..room.view.1);
-        self.bufs[room.slot] = buf;
+        buf.narrow(lent_id.view.0..lent_id.view.1);
+        self.bufs[lent_id.slot] = buf;
         self.lent -= 1;
     }
 
@@ -197,12 +197,12 @@ impl Task {
         moved: impl FnOnce(Buf, usize) -> u32,
     ) -> Option<(u32, usize, usize)> {
         let (slot, offset, left) = self.locate(at)?;
-        let place = &mut self.places[slot];
-        if place.lent == 0 {
-            place.lent = 1 + moved(std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0)), slot);
+        let buffer_slot = &mut self.places[slot];
+        if buffer_slot.lent == 0 {
+            buffer_slot.lent = 1 + moved(std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0)), slot);
             self.lent += 1;
         }
-        Some((place.lent - 1, offset, left))
+        Some((buffer_slot.lent - 1, offset, left))
     }
 
     /// Takes back a buffer that [`Task::lend_data`] moved.
@@ -223,11 +223,11 @@ impl Task {
             }
             return self.ahead.is_empty() || self.ahead.iter().all(|p| p.0 > self.contiguous_end);
         }
-        let apart = from > self.contiguous_end && self.ahead.iter().all(|p| to <= p.0 || p.1 <= from);
+        let is_disjoint = from > self.contiguous_end && self.ahead.iter().all(|p| to <= p.0 || p.1 <= from);
         if from < to {
             self.ahead.push((from, to));
         }
-        apart && self.ahead.len() <= PIECES_MAX
+        is_disjoint && self.ahead.len() <= PIECES_MAX
     }
 }
 

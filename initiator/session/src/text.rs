@@ -88,11 +88,11 @@ impl Session {
         self.stats.text_rsp_pdus += 1;
         let conn = self.conns[index].id;
         let Some(exchange) = self.exchange.as_mut().filter(|e| e.itt == p.itt && e.conn == conn) else {
-            return Err("a Text Response that answers nothing".into());
+            return Err("a Text Response that matches no request".into());
         };
         exchange.responses += 1;
         if exchange.responses > RESPONSES_MAX {
-            return Err("a text without end".into());
+            return Err("a text reply is split into too many Text Responses".into());
         }
         // Targets from the RFC 3720 era send each piece of a long reply like a complete one, without the C bit.
         let repeats =
@@ -108,8 +108,8 @@ impl Session {
     }
 
     fn discovered(&mut self, cx: &mut SessionContext<'_>, text: &Text) -> Result<(), DropReason> {
-        if let Some(answer) = text.get(Key::SendTargets.name()) {
-            return Err(format!("the target answers SendTargets={answer}").into());
+        if let Some(value) = text.get(Key::SendTargets.name()) {
+            return Err(format!("the target replied with SendTargets={value}").into());
         }
         self.actions.push_back(SessionAction::Discovered(parse_records(text)));
         self.is_local_logout = true;

@@ -55,7 +55,7 @@ impl Session {
                 self.finish_all(SessionEndReason::LogoutTimedOut);
                 return;
             }
-            self.session_lost(cx, "the logout that the target asked for was not answered in time".into());
+            self.session_lost(cx, "the logout that the target requested timed out".into());
         }
         if self.replacement_at <= cx.now {
             self.replacement_at = Mono::NEVER;
@@ -69,20 +69,22 @@ impl Session {
         if self.add_connection_at <= cx.now {
             self.join(cx);
         }
-        if self.stage == SessionPhase::Up && self.requested_logout_deadline.is_some_and(|by| by <= cx.now) {
+        if self.stage == SessionPhase::Up
+            && self.requested_logout_deadline.is_some_and(|deadline| deadline <= cx.now)
+        {
             self.leave(cx);
         }
         if self.exchange.as_ref().is_some_and(|e| e.by <= cx.now) {
             if self.is_discovery() {
                 self.discovery_lost(cx, LoginFailure::TimedOut);
             } else {
-                self.session_lost(cx, "a text request was not answered in time".into());
+                self.session_lost(cx, "a text request timed out".into());
             }
         }
         if self.tmf.is_some_and(|e| e.by <= cx.now)
-            && let Err(why) = self.on_tmf_timeout(cx)
+            && let Err(reason) = self.on_tmf_timeout(cx)
         {
-            self.session_lost(cx, why.into_owned());
+            self.session_lost(cx, reason.into_owned());
         }
         if self.check_at <= cx.now {
             self.check_command_timeouts(cx);
@@ -100,8 +102,8 @@ impl Session {
                 self.login_failed(cx, id, LoginFailure::TimedOut);
             }
             (ConnectionPhase::Full, Some(_)) => {
-                let why = format!("no answer to a ping for {:?}", self.config.timeouts.ping);
-                self.conn_lost(cx, id, &why, LoginFailure::TimedOut);
+                let reason = format!("no reply to a ping (NOP-Out) within {:?}", self.config.timeouts.ping);
+                self.conn_lost(cx, id, &reason, LoginFailure::TimedOut);
             }
             (ConnectionPhase::Full, None) => {
                 let itt = TagUse::Ping.tag(self.next_job());

@@ -51,13 +51,13 @@ impl Session {
     /// Runs a task management function on a LUN or on the target. Functions that refer to a single task are not available to the
     /// caller, and complete as not supported.
     pub fn manage(&mut self, cx: &mut SessionContext<'_>, token: u64, function: TmfFunction, lun: u64) {
-        let answer = |response| SessionAction::Managed { token, response };
+        let completion = |response| SessionAction::Managed { token, response };
         if self.stage != SessionPhase::Up {
-            self.actions.push_back(answer(None));
+            self.actions.push_back(completion(None));
             return;
         }
         if matches!(function, TmfFunction::AbortTask | TmfFunction::TaskReassign | TmfFunction::QueryTask) {
-            self.actions.push_back(answer(Some(TmfResponse::NotSupported)));
+            self.actions.push_back(completion(Some(TmfResponse::NotSupported)));
             return;
         }
         self.tmfs.push_back(QueuedTmf { function, lun, origin: TmfOrigin::Caller(token) });
@@ -144,7 +144,7 @@ impl Session {
         response: TmfResponse,
     ) -> Result<(), DropReason> {
         if TagUse::of(itt) != Some(TagUse::Manage) {
-            return Err("a Task Management Response that answers nothing".into());
+            return Err("a Task Management Response that matches no request".into());
         }
         // Ignore a late response to a function that has timed out.
         let Some(tmf) = self.tmf.take_if(|e| e.itt == itt) else { return Ok(()) };
@@ -156,7 +156,7 @@ impl Session {
                 self.actions.push_back(SessionAction::Managed { token, response: Some(response) });
             }
             TmfOrigin::Late(late) => {
-                let gone = match tmf.what.function {
+                let is_terminated = match tmf.what.function {
                     TmfFunction::AbortTask => {
                         matches!(response, TmfResponse::Complete | TmfResponse::NoTask)
                     }
@@ -165,9 +165,9 @@ impl Session {
                     }
                     _ => response == TmfResponse::Complete,
                 };
-                if gone && tmf.what.function == TmfFunction::AbortTask {
+                if is_terminated && tmf.what.function == TmfFunction::AbortTask {
                     self.settle(late, CommandOutcome::TimedOut);
-                } else if gone {
+                } else if is_terminated {
                     self.ended_by(cx, &tmf);
                 } else {
                     return self.escalate(cx, tmf.what);
@@ -189,7 +189,7 @@ impl Session {
                     self.next_tmf(cx);
                     return Ok(());
                 }
-                Err(format!("{:?} was not answered in time", tmf.what.function).into())
+                Err(format!("task management function {:?} timed out", tmf.what.function).into())
             }
             TmfOrigin::Late(_) => self.escalate(cx, tmf.what),
         }
@@ -207,7 +207,7 @@ impl Session {
         let function = match what.function {
             TmfFunction::AbortTask => TmfFunction::LogicalUnitReset,
             TmfFunction::LogicalUnitReset => TmfFunction::TargetWarmReset,
-            _ => return Err("a command took too long, and neither an abort nor a reset ended it".into()),
+            _ => return Err("a command timed out, and neither an abort nor a reset terminated it".into()),
         };
         self.run(cx, QueuedTmf { function, ..what });
         Ok(())
@@ -227,11 +227,11 @@ impl Session {
 
     /// Completes the commands before `cmd_sn`, on one LUN or on all, which were terminated without a response.
     pub(crate) fn end_tasks(&mut self, cx: &SessionContext<'_>, lun: Option<u64>, cmd_sn: Serial) {
-        let concerned = self.tasks.iter().filter(|(_, t)| {
+        let affected = self.tasks.iter().filter(|(_, t)| {
             t.outcome.is_none() && lun.is_none_or(|lun| lun == t.lun) && t.cmd_sn.precedes(cmd_sn)
         });
-        let over: Vec<_> = concerned.map(|(itt, t)| (itt, t.deadline <= cx.now)).collect();
-        for (itt, late) in over {
+        let terminated: Vec<_> = affected.map(|(itt, t)| (itt, t.deadline <= cx.now)).collect();
+        for (itt, late) in terminated {
             self.settle(itt, if late { CommandOutcome::TimedOut } else { CommandOutcome::Aborted });
         }
     }

@@ -191,9 +191,9 @@ impl Tx {
             TxItem::Unasked(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
             TxItem::Pdu { mut bhs, data } => {
                 if bhs[0] & 0x3f == Opcode::NopOut as u8 {
-                    let answer = bhs[16..20] == [0xff; 4];
-                    self.ping |= !answer;
-                    self.answers = self.answers.saturating_sub(u32::from(answer));
+                    let is_ping_reply = bhs[16..20] == [0xff; 4];
+                    self.ping |= !is_ping_reply;
+                    self.answers = self.answers.saturating_sub(u32::from(is_ping_reply));
                 }
                 bhs[28..32].copy_from_slice(&exp_stat_sn.0.to_be_bytes());
                 set_data_len(&mut bhs, data.len() as u32);
@@ -260,9 +260,9 @@ impl Tx {
         // If the command was answered before all of its data was sent, the rest is not needed.
         let task = tasks.live(burst.itt)?;
         let len = (burst.end - burst.at).min(format.max_segment);
-        let over = burst.at + len == burst.end;
+        let is_final = burst.at + len == burst.end;
         let pdu = DataOut {
-            final_: over,
+            final_: is_final,
             lun: burst.lun,
             itt: burst.itt,
             ttt: burst.ttt,
@@ -276,10 +276,10 @@ impl Tx {
         batch.put_header(&bhs, format.header_digest);
         self.put_task_data(batch, burst.itt, task, burst.at, len, format.data_digest);
         self.data_outs += 1;
-        if over && !burst.ttt.is_reserved() {
+        if is_final && !burst.ttt.is_reserved() {
             task.r2ts = task.r2ts.saturating_sub(1);
         }
-        (!over).then_some(Burst { at: burst.at + len, data_sn: burst.data_sn.wrapping_add(1), ..burst })
+        (!is_final).then_some(Burst { at: burst.at + len, data_sn: burst.data_sn.wrapping_add(1), ..burst })
     }
 
     /// Appends a data segment from the command's own buffers.
@@ -299,12 +299,12 @@ impl Tx {
         let (end, mut crc) = (at + len, Crc32c::new());
         while at < end {
             let (bufs, lent) = (&mut batch.bufs, &mut self.lent);
-            let place = task.lend_data(at, |buf, slot| {
+            let location = task.lend_data(at, |buf, slot| {
                 bufs.push(buf);
                 lent.push(LentBuffer { itt, slot });
                 bufs.len() as u32 - 1
             });
-            let Some((index, offset, left)) = place else { break };
+            let Some((index, offset, left)) = location else { break };
             let n = left.min((end - at) as usize);
             if digest {
                 crc.update(&batch.bufs[index as usize][offset..offset + n]);

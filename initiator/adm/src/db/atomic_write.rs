@@ -42,8 +42,8 @@ impl StagedFiles {
     pub fn put(&mut self, path: &Path, text: &str) -> io::Result<()> {
         let parent = path.parent().unwrap_or(&self.staging);
         // The records' directory may be on a separate file system.
-        let near = std::fs::metadata(parent)?.dev() == std::fs::metadata(&self.staging)?.dev();
-        let staging = if near { &self.staging } else { parent };
+        let is_same_fs = std::fs::metadata(parent)?.dev() == std::fs::metadata(&self.staging)?.dev();
+        let staging = if is_same_fs { &self.staging } else { parent };
         let new = staging.join(format!("{TEMP_FILE_PREFIX}-{}", self.count));
         if self.count == 0 && new.exists() {
             sweep(staging)?;
@@ -60,7 +60,7 @@ impl StagedFiles {
     /// Unstages the file for `path`.
     pub fn forget(&mut self, path: &Path) -> io::Result<()> {
         match self.files.iter().position(|(_, at)| at == path) {
-            Some(place) => gone(std::fs::remove_file(self.files.remove(place).0)),
+            Some(index) => gone(std::fs::remove_file(self.files.remove(index).0)),
             None => Ok(()),
         }
     }
@@ -120,7 +120,7 @@ fn sync<'a>(
     all: impl ExactSizeIterator<Item = &'a Path>,
     staging: &Path,
 ) -> Result<(), (PathBuf, io::Error)> {
-    let many = all.len() > INDIVIDUAL_SYNCS_MAX;
+    let use_syncfs = all.len() > INDIVIDUAL_SYNCS_MAX;
     let mut devices = BTreeSet::new();
     for path in all {
         let file = match File::open(path) {
@@ -128,12 +128,12 @@ fn sync<'a>(
             opened => opened.map_err(|e| (path.to_owned(), e))?,
         };
         let done = match file.metadata() {
-            Ok(of) if many && !devices.insert(of.dev()) => Ok(()),
-            Ok(_) if many => rustix::fs::syncfs(&file).map_err(io::Error::from),
+            Ok(metadata) if use_syncfs && !devices.insert(metadata.dev()) => Ok(()),
+            Ok(_) if use_syncfs => rustix::fs::syncfs(&file).map_err(io::Error::from),
             Ok(_) => file.sync_all(),
             Err(e) => Err(e),
         };
-        done.map_err(|e| (if many { staging } else { path }.to_owned(), e))?;
+        done.map_err(|e| (if use_syncfs { staging } else { path }.to_owned(), e))?;
     }
     Ok(())
 }
@@ -191,21 +191,21 @@ mod tests {
         // A directory with that name makes the rename fail, just as a full disk would make the write fail.
         std::fs::create_dir(dir.join("taken")).unwrap();
         assert_eq!(put(&dir.join("taken"), "x").settle().unwrap_err().0, dir.join("taken"));
-        let mut many = StagedFiles::new(root.path());
-        (0..40).for_each(|n| many.put(&dir.join(n.to_string()), "text").unwrap());
-        many.link("/nowhere".into(), dir.join("link"));
-        drop(std::mem::replace(&mut many, StagedFiles::new(root.path())));
+        let mut staged = StagedFiles::new(root.path());
+        (0..40).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
+        staged.link("/nowhere".into(), dir.join("link"));
+        drop(std::mem::replace(&mut staged, StagedFiles::new(root.path())));
         (0..40).for_each(|n| {
             std::fs::write(root.path().join(format!("{TEMP_FILE_PREFIX}-{n}")), "killed").unwrap();
         });
-        (0..20).for_each(|n| many.put(&dir.join(n.to_string()), "text").unwrap());
-        many.link("/nowhere".into(), dir.join("link"));
-        many.settle().unwrap();
+        (0..20).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
+        staged.link("/nowhere".into(), dir.join("link"));
+        staged.settle().unwrap();
         assert!(holds(&dir.join("19"), "text") && dir.join("link").is_symlink());
         assert_eq!(
             std::fs::read_dir(root.path()).unwrap().count(),
             1,
-            "nothing is left over, of a killed command neither"
+            "no temporary files remain, including those of a killed command"
         );
     }
 }

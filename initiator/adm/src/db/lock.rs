@@ -85,9 +85,9 @@ impl DatabaseLock {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = file.map_err(system(&path))?;
-        let began = Instant::now();
+        let started = Instant::now();
         let wait_on = |path: PathBuf| {
-            if began.elapsed() > wait {
+            if started.elapsed() > wait {
                 return Err(LockError::TimedOut { path });
             }
             std::thread::sleep(LOCK_RETRY_DELAY);
@@ -126,9 +126,9 @@ impl Drop for DatabaseLock {
 
 /// Returns the link's age, using the ctime that creating a link updates.
 fn age(link: &Path) -> Duration {
-    let Ok(of) = std::fs::symlink_metadata(link) else { return Duration::ZERO };
+    let Ok(metadata) = std::fs::symlink_metadata(link) else { return Duration::ZERO };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    now.saturating_sub(Duration::from_secs(of.ctime().try_into().unwrap_or(0)))
+    now.saturating_sub(Duration::from_secs(metadata.ctime().try_into().unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -142,7 +142,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let take = |stale| DatabaseLock::acquire_with_timeout(dir.path(), dir.path(), SHORT, stale);
         let held = take(STALE_LINK_AGE).unwrap();
-        assert!(matches!(take(Duration::ZERO), Err(LockError::TimedOut { .. })), "a living holder keeps it");
+        assert!(
+            matches!(take(Duration::ZERO), Err(LockError::TimedOut { .. })),
+            "a live holder keeps the lock"
+        );
         drop(held);
         assert!(!dir.path().join("lock.write").exists());
         // Create the link that a killed process would leave behind, or that a stock tool would hold.

@@ -60,7 +60,7 @@ pub enum DbError {
     },
     /// A name is not valid as a file name.
     #[error(
-        "{0:?} cannot name a record: a name has 1 to 255 bytes, begins with no dot, and has neither `/` nor `,` nor blanks"
+        "invalid record name {0:?}: it must be 1 to 255 bytes long, must not start with a dot, and must not contain `/`, `,` or whitespace"
     )]
     Name(String),
 }
@@ -140,7 +140,7 @@ impl Database {
             return Ok(names);
         }
         let name = crate::iname::new_name(crate::iname::PREFIX)
-            .map_err(DbError::system("make a name for", &path))?;
+            .map_err(DbError::system("generate an initiator name for", &path))?;
         let line = |line: &str| match line.trim_start().starts_with("GenerateName") {
             true => format!("InitiatorName={name}\n"),
             false => format!("{line}\n"),
@@ -189,11 +189,12 @@ fn read(path: &Path) -> Result<Option<String>, DbError> {
     let done = opened.and_then(|f| f.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     done.map_err(DbError::system("read", path))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        let source = io::Error::new(io::ErrorKind::FileTooLarge, "a record has less than a mebibyte");
+        let source = io::Error::new(io::ErrorKind::FileTooLarge, "the file exceeds the size limit of 1 MiB");
         return Err(DbError::system("read", path)(source));
     }
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        let source = io::Error::new(io::ErrorKind::InvalidData, "it is UTF-16; save it as UTF-8");
+        let source =
+            io::Error::new(io::ErrorKind::InvalidData, "the file is encoded as UTF-16; save it as UTF-8");
         return Err(DbError::system("read", path)(source));
     }
     let text = String::from_utf8_lossy(&bytes).into_owned();

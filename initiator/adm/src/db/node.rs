@@ -79,13 +79,13 @@ impl Database {
     /// Loads all node records, or those of one target. A broken record does not affect the others.
     pub fn nodes(&self, target: Option<&str>) -> Result<NodeRecords, DbError> {
         let mut nodes = NodeRecords::default();
-        let top = self.dir.join("nodes");
+        let nodes_dir = self.dir.join("nodes");
         let targets = match target {
-            None => names(&top)?,
+            None => names(&nodes_dir)?,
             Some(one) => part(one).map(|one| vec![one.to_owned()]).unwrap_or_default(),
         };
         for target in targets {
-            let target = top.join(target);
+            let target = nodes_dir.join(target);
             for portal in names(&target)? {
                 let portal = target.join(portal);
                 if portal.is_dir() {
@@ -102,27 +102,31 @@ impl Database {
 
     /// Returns a target's name as its records spell it. Records preserve case, but names are compared case-insensitively.
     pub fn spelled(&self, target: &str) -> String {
-        let top = self.dir.join("nodes");
-        if part(target).is_ok_and(|name| top.join(name).is_dir()) {
+        let nodes_dir = self.dir.join("nodes");
+        if part(target).is_ok_and(|name| nodes_dir.join(name).is_dir()) {
             return target.to_owned();
         }
         let wanted = IscsiName::parse(target);
-        let is_it = |name: &String| wanted.is_ok() && IscsiName::parse(name) == wanted;
-        names(&top).ok().and_then(|all| all.into_iter().find(is_it)).unwrap_or_else(|| target.to_owned())
+        let is_match = |name: &String| wanted.is_ok() && IscsiName::parse(name) == wanted;
+        names(&nodes_dir)
+            .ok()
+            .and_then(|all| all.into_iter().find(is_match))
+            .unwrap_or_else(|| target.to_owned())
     }
 
-    /// Returns the records that a discovery found, except those that `keep` accepts. They are located through the links next to
+    /// Returns the records that a discovery found, except those that `is_retained` accepts. They are located through the links next to
     /// the discovery record.
     pub fn nodes_discovered_by(
         &self,
         method: Method,
         address: &str,
         port: i32,
-        keep: &dyn Fn(&RecordLink<'_>) -> bool,
+        is_retained: &dyn Fn(&RecordLink<'_>) -> bool,
     ) -> Result<Vec<StoredNode>, DbError> {
         let links = names(&self.discovery_path(method, address, port)?)?;
         let mut found = Vec::new();
-        for link in links.iter().filter_map(|name| RecordLink::parse(name)).filter(|link| !keep(link)) {
+        for link in links.iter().filter_map(|name| RecordLink::parse(name)).filter(|link| !is_retained(link))
+        {
             let portal = format!("{},{},{}", link.address, link.port, link.group);
             let path = self.dir.join("nodes").join(link.target).join(portal).join(link.iface);
             // Skip broken records, which are removed separately, and dangling links, which are harmless.
@@ -193,8 +197,8 @@ impl Database {
         let link = format!("{},{},{}", broken.target, broken.portal, broken.iface);
         for kind in ["send_targets", "isns", "static", "fw"] {
             let kind = self.dir.join(kind);
-            let below = names(&kind)?.into_iter().map(|name| kind.join(name)).filter(|p| p.is_dir());
-            for dir in below.chain([kind.clone()]) {
+            let subdirs = names(&kind)?.into_iter().map(|name| kind.join(name)).filter(|p| p.is_dir());
+            for dir in subdirs.chain([kind.clone()]) {
                 let link = dir.join(&link);
                 if link.is_symlink() {
                     lock.touch(&dir);
@@ -213,16 +217,16 @@ impl Database {
 
     fn remove_file(&self, lock: &DatabaseLock, path: &Path) -> Result<(), DbError> {
         std::fs::remove_file(path).map_err(DbError::system("remove", path))?;
-        let top = self.dir.join("nodes");
+        let nodes_dir = self.dir.join("nodes");
         let mut dir = path.parent();
-        while let Some(empty) = dir.filter(|d| *d != top && d.starts_with(&top)) {
+        while let Some(empty) = dir.filter(|d| *d != nodes_dir && d.starts_with(&nodes_dir)) {
             match std::fs::remove_dir(empty) {
                 Ok(()) => dir = empty.parent(),
                 Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => break,
                 Err(e) => return Err(DbError::system("remove", empty)(e)),
             }
         }
-        lock.touch(dir.unwrap_or(&top));
+        lock.touch(dir.unwrap_or(&nodes_dir));
         Ok(())
     }
 
@@ -304,7 +308,7 @@ fn read_node(path: &Path) -> Result<StoredNode, DbError> {
     let line = |source| DbError::Line { path: path.to_owned(), source };
     let node = NodeRecord::parse(&text).map_err(line)?;
     if node.name.is_empty() || node.conn.address.is_empty() {
-        let what = "the record ends without node.name and node.conn[0].address".to_owned();
+        let what = "incomplete record: node.name and node.conn[0].address are required".to_owned();
         return Err(line(LineError { line: text.lines().count(), what }));
     }
     Ok(stored(node, false))
@@ -333,12 +337,12 @@ pub fn drop_untagged_duplicates(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
     if untagged.is_empty() {
         return tagged;
     }
-    let place = |n: &NodeRecord| {
+    let session_key = |n: &NodeRecord| {
         (n.name.to_string(), n.conn.address.to_string(), n.conn.port, n.iface.name.to_string())
     };
-    let known: HashSet<_> = tagged.iter().map(place).collect();
-    let alone = untagged.into_iter().filter(|n| !known.contains(&place(n)));
-    let mut all: Vec<NodeRecord> = alone.chain(tagged).collect();
+    let known: HashSet<_> = tagged.iter().map(session_key).collect();
+    let unique = untagged.into_iter().filter(|n| !known.contains(&session_key(n)));
+    let mut all: Vec<NodeRecord> = unique.chain(tagged).collect();
     all.sort_by(|a, b| (&a.name, &a.conn.address, a.conn.port).cmp(&(&b.name, &b.conn.address, b.conn.port)));
     all
 }

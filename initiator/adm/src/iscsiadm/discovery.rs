@@ -129,13 +129,13 @@ impl Iscsiadm<'_, '_> {
     }
 
     fn new_record(&mut self, method: Method, host: &str, port: i32) -> Result<DiscoveryRecord, AdmError> {
-        let begin = match method {
+        let defaults = match method {
             Method::SendTargets => self.config()?.discovery,
             Method::Isns => IscsidConf::isns(),
         };
-        let address =
-            BoundedString::new(host).map_err(|e| AdmError::invalid(format!("{host:?}: {e} is right")))?;
-        Ok(DiscoveryRecord { method, address, port, ..begin })
+        let address = BoundedString::new(host)
+            .map_err(|e| AdmError::invalid(format!("invalid portal address {host:?}: expected {e}")))?;
+        Ok(DiscoveryRecord { method, address, port, ..defaults })
     }
 
     fn show_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
@@ -166,12 +166,13 @@ impl Iscsiadm<'_, '_> {
     fn delete_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
         let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
-        let its = self.db.nodes_discovered_by(record.method, &record.address, record.port, &|_| false)?;
-        if let Some(used) = its.iter().find(|s| busy.has(&s.node)) {
+        let discovered =
+            self.db.nodes_discovered_by(record.method, &record.address, record.port, &|_| false)?;
+        if let Some(used) = discovered.iter().find(|s| busy.has(&s.node)) {
             self.in_use(&used.node);
             return self.stop(AdmExitCode::SessionExists, "Unable to delete record!");
         }
-        for stored in &its {
+        for stored in &discovered {
             self.db.remove_node(&lock, stored)?;
         }
         self.db.remove_discovery(&lock, record.method, &record.address, record.port)?;
@@ -211,37 +212,38 @@ impl Iscsiadm<'_, '_> {
         if records.is_empty() { Err(EarlyExit::Said(AdmExitCode::NothingFound)) } else { Ok(()) }
     }
 
-    /// Queries the portal, and updates the node records from its reply. With `keep`, writes the discovery record first.
-    fn discover(&mut self, record: &DiscoveryRecord, keep: bool) -> AdmResult {
+    /// Queries the portal, and updates the node records from its reply. With `save_record`, writes the discovery record first.
+    fn discover(&mut self, record: &DiscoveryRecord, save_record: bool) -> AdmResult {
         let ifaces = self.discovery_ifaces()?;
         let op = match self.options.op {
             OperationSet::NONE => OperationSet::ALL_OF_A_DISCOVERY,
             op => op,
         };
-        if keep && !op.has(OperationSet::NONPERSISTENT) {
+        if save_record && !op.has(OperationSet::NONPERSISTENT) {
             let lock = self.db.lock()?;
             self.db.put_discovery(&lock, record)?;
             self.db.settle(lock)?;
         }
         let names = self.initiator()?;
-        let begin = self.config()?.node;
+        let defaults = self.config()?.node;
         let mut found: Vec<NodeRecord> = Vec::new();
         for iface in &ifaces {
             let connect = session_params::discovery(record, iface, &names)?;
             match request::<Discover>(&self.t.root, &connect, login_reply_timeout(&connect)) {
-                Ok(all) => found
-                    .extend(all.iter().filter_map(|f| self.discovered_node_record(&begin, record, iface, f))),
-                Err(fault) => {
-                    if fault.code == AdmExitCode::NoDaemon {
+                Ok(all) => found.extend(
+                    all.iter().filter_map(|f| self.discovered_node_record(&defaults, record, iface, f)),
+                ),
+                Err(error) => {
+                    if error.code == AdmExitCode::NoDaemon {
                         self.error("can not connect to iSCSI daemon (111)!");
                     }
-                    self.error(&fault.message);
+                    self.error(&error.message);
                     // The portal may still be reachable through another interface.
-                    let goes_on =
-                        matches!(fault.code, AdmExitCode::Transport | AdmExitCode::TransportTimeout);
-                    if !goes_on || ifaces.len() == 1 {
-                        let text = format!("Could not perform SendTargets discovery: {}", fault.code.text());
-                        return self.stop(fault.code, &text);
+                    let can_try_next =
+                        matches!(error.code, AdmExitCode::Transport | AdmExitCode::TransportTimeout);
+                    if !can_try_next || ifaces.len() == 1 {
+                        let text = format!("Could not perform SendTargets discovery: {}", error.code.text());
+                        return self.stop(error.code, &text);
                     }
                 }
             }
@@ -249,9 +251,9 @@ impl Iscsiadm<'_, '_> {
         if found.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No portals found");
         }
-        let kept = if op.has(OperationSet::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
+        let saved = if op.has(OperationSet::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
         self.show_discovered(&found)?;
-        kept?;
+        saved?;
         if self.options.login {
             return self.login_nodes(&found, false).map_err(EarlyExit::Said);
         }
@@ -296,16 +298,19 @@ impl Iscsiadm<'_, '_> {
     /// Builds the node record for a discovered target. The names come from the target, so an invalid one is reported and skipped.
     fn discovered_node_record(
         &mut self,
-        begin: &NodeRecord,
+        defaults: &NodeRecord,
         from: &DiscoveryRecord,
         iface: &IfaceRecord,
         found: &DiscoveredTarget,
     ) -> Option<NodeRecord> {
         if let Some(odd) = &found.odd {
-            self.error(&format!("{}:{} names what is left out: {odd}", from.address, from.port));
+            self.error(&format!(
+                "skipping an invalid entry in the discovery response from {}:{}: {odd}",
+                from.address, from.port
+            ));
             return None;
         }
-        let mut node = begin.clone();
+        let mut node = defaults.clone();
         let named = super::node::target_name(&found.target).and_then(|name| {
             node.name = name;
             node.conn.address =
@@ -313,10 +318,10 @@ impl Iscsiadm<'_, '_> {
             (node.conn.port, node.tpgt) = (i32::from(found.port), i32::from(found.group));
             Ok(self.db.check_node(&node)?)
         });
-        if let Err(fault) = named {
+        if let Err(error) = named {
             let text = format!(
-                "{}:{} names a target {:?} at {:?}, which is left out: {}",
-                from.address, from.port, found.target, found.host, fault.message
+                "discovery at {}:{}: skipping target {:?} at {:?}: {}",
+                from.address, from.port, found.target, found.host, error.message
             );
             self.error(&text);
             return None;
@@ -332,11 +337,13 @@ impl Iscsiadm<'_, '_> {
         let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         if op.has(OperationSet::DELETE) {
-            let place =
+            let record_key =
                 |l: &RecordLink<'_>| (l.target.to_owned(), l.address.to_owned(), l.port, l.iface.to_owned());
-            let there: HashSet<_> = found.iter().map(|node| place(&RecordLink::of(node))).collect();
-            let stays = |link: &RecordLink<'_>| there.contains(&place(link));
-            for stored in &self.db.nodes_discovered_by(from.method, &from.address, from.port, &stays)? {
+            let listed: HashSet<_> = found.iter().map(|node| record_key(&RecordLink::of(node))).collect();
+            let is_still_listed = |link: &RecordLink<'_>| listed.contains(&record_key(link));
+            for stored in
+                &self.db.nodes_discovered_by(from.method, &from.address, from.port, &is_still_listed)?
+            {
                 if busy.has(&stored.node) {
                     self.in_use(&stored.node);
                 } else {
@@ -346,10 +353,11 @@ impl Iscsiadm<'_, '_> {
         }
         let mut first = Ok(());
         for node in found.iter().filter(|_| op.has(OperationSet::NEW) || op.has(OperationSet::UPDATE)) {
-            let put = self.db.has_node(node).and_then(|there| match there && !op.has(OperationSet::UPDATE) {
-                true => Ok(()),
-                false => self.db.put_node(&lock, node),
-            });
+            let put =
+                self.db.has_node(node).and_then(|exists| match exists && !op.has(OperationSet::UPDATE) {
+                    true => Ok(()),
+                    false => self.db.put_node(&lock, node),
+                });
             if let Err(e) = put {
                 first = first.and(self.report_save_failure(node, e));
             }
@@ -408,20 +416,20 @@ fn discovery_tree(records: &[DiscoveryRecord], nodes: &[&NodeRecord]) -> (String
         ("FIRMWARE", None, Origin::Firmware),
     ];
     for (title, method, origin) in parts {
-        let mut part = String::new();
+        let mut section = String::new();
         for record in records.iter().filter(|r| Some(r.method) == method) {
-            let its: Vec<&NodeRecord> =
+            let discovered: Vec<&NodeRecord> =
                 nodes.iter().copied().filter(|n| was_discovered_by(n, record)).collect();
-            let tree = tree::discovered(&its);
-            part.push_str(&format!("DiscoveryAddress: {},{}\n{tree}", record.address, record.port));
+            let tree = tree::discovered(&discovered);
+            section.push_str(&format!("DiscoveryAddress: {},{}\n{tree}", record.address, record.port));
         }
         if method.is_none() {
-            let its: Vec<&NodeRecord> =
+            let discovered: Vec<&NodeRecord> =
                 nodes.iter().copied().filter(|n| n.discovery_type == origin).collect();
-            part = tree::discovered(&its);
+            section = tree::discovered(&discovered);
         }
-        any |= !part.is_empty();
-        text.push_str(&format!("{title}:\n{}", if part.is_empty() { NONE } else { &part }));
+        any |= !section.is_empty();
+        text.push_str(&format!("{title}:\n{}", if section.is_empty() { NONE } else { &section }));
     }
     (text, any)
 }

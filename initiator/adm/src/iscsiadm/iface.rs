@@ -22,7 +22,8 @@ impl Iscsiadm<'_, '_> {
             if name.is_none() {
                 return self.stop(AdmExitCode::Invalid, "Ping requires iface.");
             }
-            let text = "Ping is done by adapters with an iSCSI engine, which Plinth has not; ping(8) does it";
+            let text =
+                "Ping requires an iSCSI offload adapter, which Plinth does not support; use ping(8) instead";
             return self.stop(AdmExitCode::Invalid, text);
         }
         match self.options.op {
@@ -46,16 +47,20 @@ impl Iscsiadm<'_, '_> {
             },
             OperationSet::APPLY | OperationSet::APPLY_ALL => self.stop(
                 AdmExitCode::Invalid,
-                "Nothing to configure: the machine's own network settings are used, no adapter's",
+                "Nothing to configure: Plinth uses the host's network settings, not an adapter's",
             ),
             _ => self.stop(AdmExitCode::Invalid, "Invalid operation for iface mode"),
         }
     }
 
     fn require_iface(&self, name: &str) -> Result<IfaceRecord, AdmError> {
-        let fault =
-            || AdmError::new(AdmExitCode::Database, format!("There is no iface {name}; -o new makes one"));
-        self.db.iface(name)?.ok_or_else(fault)
+        let not_found = || {
+            AdmError::new(
+                AdmExitCode::Database,
+                format!("iface {name} does not exist; create it with -o new"),
+            )
+        };
+        self.db.iface(name)?.ok_or_else(not_found)
     }
 
     fn show_ifaces(&mut self, name: Option<&str>) -> AdmResult {
@@ -115,8 +120,8 @@ impl Iscsiadm<'_, '_> {
         if self.sessions()?.iter().any(|s| bound.matches_session(s)) {
             return self.stop(AdmExitCode::SessionExists, &format!("Could not create new interface {name}."));
         }
-        let name_text =
-            BoundedString::new(name).map_err(|e| AdmError::invalid(format!("{name:?}: {e} is right")))?;
+        let name_text = BoundedString::new(name)
+            .map_err(|e| AdmError::invalid(format!("invalid iface name {name:?}: expected {e}")))?;
         let mut iface = IfaceRecord::named(name_text);
         self.change_iface(&mut iface)?;
         let lock = self.db.lock()?;
@@ -129,10 +134,10 @@ impl Iscsiadm<'_, '_> {
 
     /// Applies all changes from the command line to `iface`, or reports the first invalid one.
     fn change_iface(&mut self, iface: &mut IfaceRecord) -> AdmResult {
-        let mut wrong = None;
+        let mut problem = None;
         for (key, value) in &self.options.params {
             let given = |text: &str| !text.is_empty() && text != "default";
-            wrong = match key.as_str() {
+            problem = match key.as_str() {
                 "iface.iscsi_ifacename" => Some(
                     "Can not update iface.iscsi_ifacename. Delete it, and then create a new one.".to_owned(),
                 ),
@@ -143,15 +148,15 @@ impl Iscsiadm<'_, '_> {
                     Some(rebind_error_message("net_ifacename", "hwaddress"))
                 }
                 "iface.transport_name" if value != TRANSPORT => {
-                    Some(format!("Cannot modify {key}: Plinth has software iSCSI, {TRANSPORT}, alone"))
+                    Some(format!("Cannot modify {key}: Plinth supports only software iSCSI ({TRANSPORT})"))
                 }
                 _ => iface.change(key, value).err().map(|e| e.to_string()),
             };
-            if wrong.is_some() {
+            if problem.is_some() {
                 break;
             }
         }
-        match wrong {
+        match problem {
             None => Ok(()),
             Some(text) => {
                 self.error(&text);
@@ -191,7 +196,7 @@ impl Iscsiadm<'_, '_> {
     }
 
     fn delete_iface(&mut self, name: &str) -> AdmResult {
-        let wrong = match self.db.iface(name)? {
+        let problem = match self.db.iface(name)? {
             // Check this before deleting the interface's nodes. open-iscsi checks only afterwards.
             Some(_) if BUILT_IN.contains(&name) => {
                 format!("iface {name} is a special interface and cannot be deleted.")
@@ -199,8 +204,8 @@ impl Iscsiadm<'_, '_> {
             None => format!("Could not read iface info for {name}."),
             Some(_) => String::new(),
         };
-        if !wrong.is_empty() {
-            self.error(&wrong);
+        if !problem.is_empty() {
+            self.error(&problem);
             let text = format!("Could not delete iface {name}: invalid parameter");
             return self.stop(AdmExitCode::Invalid, &text);
         }
@@ -225,14 +230,14 @@ fn rebind_error_message(from: &str, to: &str) -> String {
 
 /// Formats an interface as one line.
 fn flat(iface: &IfaceRecord) -> String {
-    let word = |text: &str| if text.is_empty() { "<empty>".to_owned() } else { text.to_owned() };
+    let or_empty = |text: &str| if text.is_empty() { "<empty>".to_owned() } else { text.to_owned() };
     format!(
         "{} {},{},{},{},{}\n",
-        word(&iface.name),
-        word(&iface.transport),
-        word(&iface.hwaddress),
-        word(&iface.ipaddress),
-        word(&iface.device),
-        word(&iface.initiator)
+        or_empty(&iface.name),
+        or_empty(&iface.transport),
+        or_empty(&iface.hwaddress),
+        or_empty(&iface.ipaddress),
+        or_empty(&iface.device),
+        or_empty(&iface.initiator)
     )
 }

@@ -37,13 +37,13 @@ impl Iscsiadm<'_, '_> {
         let nodes = self.nodes(pattern.target.as_deref())?;
         let broken = self.report_broken_records(&nodes, pattern);
         self.warn_empty_records(&nodes, pattern);
-        let meant: Vec<NodeRecord> =
+        let matching: Vec<NodeRecord> =
             drop_untagged_duplicates(nodes.good).into_iter().filter(|n| pattern.matches_node(n)).collect();
-        if meant.is_empty() {
+        if matching.is_empty() {
             broken?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
-        match self.login_nodes(&meant, more) {
+        match self.login_nodes(&matching, more) {
             Ok(()) => broken,
             Err(code) => self.stop(code, "Could not log into all portals"),
         }
@@ -57,10 +57,10 @@ impl Iscsiadm<'_, '_> {
         };
         let nodes = self.nodes(None)?;
         let broken = self.report_broken_records(&nodes, &RecordFilter::default());
-        let asked = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
+        let is_selected = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
         let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) = drop_untagged_duplicates(nodes.good)
             .into_iter()
-            .filter(asked)
+            .filter(is_selected)
             .partition(|n| n.leading_login.on());
         if leading.is_empty() && all.is_empty() {
             broken?;
@@ -99,16 +99,16 @@ impl Iscsiadm<'_, '_> {
     /// Creates the missing sessions of `nodes`. Returns the code of the first failure.
     pub(super) fn login_nodes(&mut self, nodes: &[NodeRecord], more: bool) -> Result<(), AdmExitCode> {
         let known = self.sessions().and_then(|sessions| Ok((sessions, self.initiator()?)));
-        let (sessions, names) = known.map_err(|fault| self.told(&fault))?;
+        let (sessions, names) = known.map_err(|error| self.told(&error))?;
         let mut first = Ok(());
         let mut jobs = Vec::new();
         for node in nodes {
             match missing(node, &sessions, more) {
                 Ok(qualifiers) => {
-                    let several = if more || node.session.nr_sessions > 1 { " (multiple)" } else { "" };
+                    let suffix = if more || node.session.nr_sessions > 1 { " (multiple)" } else { "" };
                     for qualifier in qualifiers {
                         let job = LoginJob::new(node, &names, qualifier);
-                        self.info(&format!("Logging in to {}{several}", job.words));
+                        self.info(&format!("Logging in to {}{suffix}", job.words));
                         jobs.push(job);
                     }
                 }
@@ -121,28 +121,28 @@ impl Iscsiadm<'_, '_> {
         first.and(self.run(&jobs))
     }
 
-    fn told(&mut self, fault: &AdmError) -> AdmExitCode {
-        self.error(&fault.message);
-        fault.code
+    fn told(&mut self, error: &AdmError) -> AdmExitCode {
+        self.error(&error.message);
+        error.code
     }
 
     /// Requests all sessions from the daemon, and reports the results in order.
     fn run(&mut self, jobs: &[LoginJob]) -> Result<(), AdmExitCode> {
         let (root, wait) = (self.t.root.clone(), self.options.wait);
         let mut first = Ok(());
-        run_concurrently(jobs, &|job: &LoginJob| job.run(&root, wait), |job, end| match end {
+        run_concurrently(jobs, &|job: &LoginJob| job.run(&root, wait), |job, result| match result {
             Ok(None) => {}
             Ok(Some(done)) => {
                 self.info(&format!("Login to {} successful.", job.words));
                 done.problems.iter().for_each(|problem| self.error(problem));
             }
-            Err(fault) => {
-                if fault.code == AdmExitCode::NoDaemon {
+            Err(error) => {
+                if error.code == AdmExitCode::NoDaemon {
                     self.error("can not connect to iSCSI daemon (111)!");
                 }
                 self.error(&format!("Could not login to {}.", job.words));
-                self.report(&fault);
-                first = first.and(Err(fault.code));
+                self.report(&error);
+                first = first.and(Err(error.code));
             }
         });
         first
@@ -165,9 +165,9 @@ impl LoginJob {
         let login = self.login.as_ref().map_err(AdmError::clone)?;
         let limit = if wait { login_reply_timeout(&login.connect) } else { NO_WAIT };
         match request::<Login>(root, login, limit) {
-            Err(fault) if !wait && fault.code == AdmExitCode::NoDaemon => Err(fault),
+            Err(error) if !wait && error.code == AdmExitCode::NoDaemon => Err(error),
             _ if !wait => Ok(None),
-            answer => answer.map(Some),
+            reply => reply.map(Some),
         }
     }
 }
@@ -175,19 +175,19 @@ impl LoginJob {
 /// Returns the qualifiers of a record's missing sessions, or an error if none is missing.
 fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> anyhow::Result<Vec<u16>> {
     let own = RecordFilter::of(node);
-    let there: Vec<u16> =
+    let existing: Vec<u16> =
         sessions.iter().filter(|s| own.matches_session(s)).map(|s| s.connect.qualifier).collect();
     let wanted = usize::try_from(node.session.nr_sessions).unwrap_or(0);
-    if !more && there.len() >= wanted {
+    if !more && existing.len() >= wanted {
         let s = if wanted == 1 { "" } else { "s" };
         anyhow::bail!(
             "{}: {wanted} session{s} requested, but {} already present.",
             node.iface.name,
-            there.len()
+            existing.len()
         );
     }
-    let count = if more { 1 } else { wanted - there.len() };
-    Ok((0..u16::MAX).filter(|q| !there.contains(q)).take(count).collect())
+    let count = if more { 1 } else { wanted - existing.len() };
+    Ok((0..u16::MAX).filter(|q| !existing.contains(q)).take(count).collect())
 }
 
 /// Parses the argument of `--loginall`. `Some(None)` means all records.

@@ -52,9 +52,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match done {
         Ok(()) => AdmExitCode::Done as i32,
         Err(EarlyExit::Said(code)) => code as i32,
-        Err(EarlyExit::Fault(fault)) => {
-            adm.error(&fault.message);
-            fault.code as i32
+        Err(EarlyExit::Fault(error)) => {
+            adm.error(&error.message);
+            error.code as i32
         }
     }
 }
@@ -69,8 +69,8 @@ enum EarlyExit {
 }
 
 impl<F: Into<AdmError>> From<F> for EarlyExit {
-    fn from(fault: F) -> EarlyExit {
-        EarlyExit::Fault(fault.into())
+    fn from(error: F) -> EarlyExit {
+        EarlyExit::Fault(error.into())
     }
 }
 
@@ -99,10 +99,10 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Prints `initiator reported error`, followed by any details from the daemon or the database.
-    fn report(&mut self, fault: &AdmError) {
-        self.error(&format!("initiator reported error ({} - {})", fault.code as i32, fault.code.text()));
-        if !fault.message.is_empty() {
-            self.error(&fault.message);
+    fn report(&mut self, error: &AdmError) {
+        self.error(&format!("initiator reported error ({} - {})", error.code as i32, error.code.text()));
+        if !error.message.is_empty() {
+            self.error(&error.message);
         }
     }
 
@@ -117,8 +117,8 @@ impl Iscsiadm<'_, '_> {
                 sessions.sort_by_key(|s| s.sid);
                 Ok(sessions)
             }
-            Err(fault) if fault.code == AdmExitCode::NoDaemon => Ok(Vec::new()),
-            Err(fault) => Err(fault),
+            Err(error) if error.code == AdmExitCode::NoDaemon => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
 
@@ -141,7 +141,7 @@ impl Iscsiadm<'_, '_> {
             None => self.stop(AdmExitCode::NothingFound, "No iSCSI hosts."),
             Some("chap" | "flashnode" | "stats") => self.stop(
                 AdmExitCode::NoTransport,
-                "Could not match host to transport: Plinth has software iSCSI alone, and no adapters",
+                "Could not match host to transport: Plinth supports only software iSCSI, not offload adapters",
             ),
             Some(_) => self.stop(AdmExitCode::Invalid, "Invalid Sub Mode"),
         }

@@ -69,21 +69,21 @@ pub(super) struct RecordsInUse(HashSet<(String, String, i32, String)>);
 
 impl RecordsInUse {
     pub fn of(sessions: &[SessionView]) -> RecordsInUse {
-        let place = |s: &SessionView| {
+        let record_key = |s: &SessionView| {
             let c = &s.connect;
             (c.target.clone().unwrap_or_default(), c.host.clone(), i32::from(c.port), c.iface.clone())
         };
-        RecordsInUse(sessions.iter().map(place).collect())
+        RecordsInUse(sessions.iter().map(record_key).collect())
     }
 
     pub fn has(&self, node: &NodeRecord) -> bool {
-        let place = (
+        let record_key = (
             node.name.to_string(),
             node.conn.address.to_string(),
             node.conn.port,
             node.iface.name.to_string(),
         );
-        self.0.contains(&place)
+        self.0.contains(&record_key)
     }
 }
 
@@ -233,7 +233,7 @@ impl Iscsiadm<'_, '_> {
         for stored in nodes.good.iter().filter(|s| s.empty && pattern.matches_node(&s.node)) {
             let path = stored.path.display();
             self.error(&format!(
-                "{path}: the record is empty: settings are as by default; -o new makes it anew"
+                "{path}: the record is empty, so default settings apply; recreate it with -o new"
             ));
         }
     }
@@ -265,16 +265,16 @@ impl Iscsiadm<'_, '_> {
         let nodes = self.nodes(pattern.target.as_deref())?;
         self.warn_empty_records(&nodes, pattern);
         let show = ShowOptions { secrets: self.options.secrets };
-        let meant: Vec<&NodeRecord> =
+        let matching: Vec<&NodeRecord> =
             nodes.good.iter().map(|s| &s.node).filter(|n| pattern.matches_node(n)).collect();
-        if meant.is_empty() {
+        if matching.is_empty() {
             self.report_broken_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         if self.options.json {
-            self.json(&meant.iter().map(|n| whole(*n, show)).collect::<Vec<_>>())?;
+            self.json(&matching.iter().map(|n| whole(*n, show)).collect::<Vec<_>>())?;
         } else {
-            let text: String = meant.iter().map(|n| n.show(show)).collect();
+            let text: String = matching.iter().map(|n| n.show(show)).collect();
             self.t.print(&text);
         }
         self.report_broken_records(&nodes, pattern)
@@ -288,15 +288,19 @@ impl Iscsiadm<'_, '_> {
         let group = portal.as_ref().map(|p| p.group);
         let target = self.options.target.clone();
         // Do not warn about unknown settings, because os-brick treats any output on standard error as a failure.
-        let begin = self.db.config()?.node;
+        let defaults = self.db.config()?.node;
         let lock = self.db.lock()?;
         let mut wanted: Vec<(String, String, i32, i32)> = Vec::new();
         if let (Some(target), Some(portal), Some(port), Some(group)) = (&target, &portal, port, group) {
             wanted.push((target.clone(), portal.host.clone(), port, group));
         } else if target.is_some() || portal.is_some() {
-            let meant = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
-            for StoredNode { node, .. } in
-                self.db.nodes(meant.target.as_deref())?.good.iter().filter(|s| meant.matches_node(&s.node))
+            let pattern = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
+            for StoredNode { node, .. } in self
+                .db
+                .nodes(pattern.target.as_deref())?
+                .good
+                .iter()
+                .filter(|s| pattern.matches_node(&s.node))
             {
                 let one = (node.name.to_string(), node.conn.address.to_string(), node.conn.port, node.tpgt);
                 if !wanted.contains(&one) {
@@ -310,10 +314,10 @@ impl Iscsiadm<'_, '_> {
         }
         let mut added = String::new();
         for (target, host, port, group) in wanted {
-            let mut node = begin.clone();
+            let mut node = defaults.clone();
             node.name = target_name(&target)?;
             node.conn.address = BoundedString::new(&host)
-                .map_err(|e| AdmError::invalid(format!("{host:?}: {e} is right")))?;
+                .map_err(|e| AdmError::invalid(format!("invalid portal address {host:?}: expected {e}")))?;
             (node.conn.port, node.tpgt, node.iface) = (port, group, iface.clone());
             node.discovery_type = Origin::Static;
             self.db.put_node(&lock, &node)?;
@@ -346,22 +350,23 @@ impl Iscsiadm<'_, '_> {
                     return self.stop(AdmExitCode::SessionExists, text);
                 }
                 if value != TRANSPORT {
-                    let text = format!("Cannot modify {key}: Plinth has software iSCSI, {TRANSPORT}, alone");
+                    let text =
+                        format!("Cannot modify {key}: Plinth supports only software iSCSI ({TRANSPORT})");
                     return self.stop(AdmExitCode::Invalid, &text);
                 }
             }
         }
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
-        let mut meant: Vec<StoredNode> =
+        let mut matching: Vec<StoredNode> =
             nodes.good.iter().filter(|s| pattern.matches_node(&s.node)).cloned().collect();
-        if meant.is_empty() {
+        if matching.is_empty() {
             self.report_broken_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         // Validate every change on every record first, so that an invalid change modifies nothing.
         for (key, value) in &params {
-            for stored in &mut meant {
+            for stored in &mut matching {
                 if let Err(e) = stored.node.change(key, value) {
                     self.error(&e.to_string());
                     let text = "Could not execute operation on all records: invalid parameter";
@@ -369,7 +374,7 @@ impl Iscsiadm<'_, '_> {
                 }
             }
         }
-        for stored in &meant {
+        for stored in &matching {
             self.db.update_node(&lock, stored)?;
         }
         self.db.settle(lock)?;
@@ -397,18 +402,18 @@ impl Iscsiadm<'_, '_> {
             self.db.remove_broken(&lock, broken)?;
             deleted = DeleteOutcome::All;
         }
-        let mut kept = false;
+        let mut any_in_use = false;
         for stored in nodes.good.iter().filter(|s| pattern.matches_node(&s.node)) {
             if busy.has(&stored.node) {
                 self.in_use(&stored.node);
-                kept = true;
+                any_in_use = true;
             } else {
                 self.db.remove_node(&lock, stored)?;
                 deleted = DeleteOutcome::All;
             }
         }
         self.db.settle(lock)?;
-        Ok(if kept { DeleteOutcome::NotThoseInUse } else { deleted })
+        Ok(if any_in_use { DeleteOutcome::NotThoseInUse } else { deleted })
     }
 
     pub(super) fn in_use(&mut self, node: &NodeRecord) {
@@ -423,9 +428,9 @@ impl Iscsiadm<'_, '_> {
 
 /// Validates the target name of a new record.
 pub(super) fn target_name(name: &str) -> Result<BoundedString<223>, AdmError> {
-    let bad = |why: String| AdmError::invalid(format!("Invalid target name '{name}': {why}"));
+    let bad = |reason: String| AdmError::invalid(format!("Invalid target name '{name}': {reason}"));
     iscsi::name::IscsiName::parse(name).map_err(|e| bad(e.to_string()))?;
-    BoundedString::new(name).map_err(|e| bad(format!("{e} is right")))
+    BoundedString::new(name).map_err(|e| bad(format!("expected {e}")))
 }
 
 /// Formats a record as one line, with `group` as its portal group tag.

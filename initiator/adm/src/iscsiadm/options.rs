@@ -249,7 +249,7 @@ impl IscsiadmOptions {
             },
             'P' => self.level = number(&argument),
             'T' if argument.is_empty() => {
-                return Err(invalid(t, "--targetname is empty; without it every target is meant"));
+                return Err(invalid(t, "--targetname must not be empty; omit it to select all targets"));
             }
             'T' => self.target = Some(argument),
             'p' => {
@@ -351,8 +351,8 @@ fn reject_killiscsid(priority: i32, t: &mut Terminal<'_>) -> AdmExitCode {
         return AdmExitCode::Done;
     }
     t.complain(
-        "iscsiadm: Could not stop iscsid: sessions are in plinthd, with everything else of this node. Log out of them \
-         (iscsiadm -m session -u), or stop plinthd by its supervisor or with SIGTERM\n",
+        "iscsiadm: Could not stop iscsid: the sessions run in plinthd, along with all other services of this node. Log out of them \
+         (iscsiadm -m session -u), or stop plinthd through its supervisor or with SIGTERM\n",
     );
     AdmExitCode::Invalid
 }

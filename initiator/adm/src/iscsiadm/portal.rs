@@ -17,14 +17,14 @@ impl PortalArgument {
     /// Parses `text`.
     pub fn parse(text: &str) -> anyhow::Result<PortalArgument> {
         let bad = |what: &str| {
-            Err(anyhow::anyhow!("Invalid portal '{text}': {what}; <ipaddr>[:<ipport>][,<tpgt>] is right"))
+            Err(anyhow::anyhow!("Invalid portal '{text}': {what}; expected <ipaddr>[:<ipport>][,<tpgt>]"))
         };
         let (portal, group) = match text.split_once(',') {
             None => (text, GROUP_UNKNOWN),
             Some((portal, group)) => match group.parse::<u16>() {
                 Ok(group) => (portal, i32::from(group)),
                 Err(_) if group == "-1" => (portal, GROUP_UNKNOWN),
-                Err(_) => return bad("the portal group tag is no number up to 65535"),
+                Err(_) => return bad("the portal group tag must be a number from 0 to 65535"),
             },
         };
         let (host, port) = match portal.strip_prefix('[') {
@@ -40,12 +40,12 @@ impl PortalArgument {
             },
         };
         if host.is_empty() || host.contains(|c: char| c == '/' || c.is_whitespace() || c.is_control()) {
-            return bad("there is no address");
+            return bad("the address is missing or invalid");
         }
         let port = match port.map(str::parse::<u16>) {
             None => None,
             Some(Ok(port)) if port != 0 => Some(i32::from(port)),
-            Some(_) => return bad("the port is no number from 1 to 65535"),
+            Some(_) => return bad("the port must be a number from 1 to 65535"),
         };
         Ok(PortalArgument { host: host.to_owned(), port, group })
     }

@@ -34,15 +34,15 @@ const NEGOTIATED_KEYS: [&str; 9] = [
 
 impl Iscsiadm<'_, '_> {
     pub(super) fn session(&mut self) -> AdmResult {
-        let acts = self.options.logout || self.options.rescan || self.options.stats;
+        let has_action = self.options.logout || self.options.rescan || self.options.stats;
         if let Some(sid) = self.options.sid {
-            return self.one_session(sid, acts);
+            return self.one_session(sid, has_action);
         }
         if self.options.op == OperationSet::NEW {
             let text = "session mode: Operation 'new' only allowed with specific session IDs";
             return self.stop(AdmExitCode::Invalid, text);
         }
-        if acts {
+        if has_action {
             return self.node_op(&RecordFilter::default(), None);
         }
         let sessions = self.sessions()?;
@@ -53,12 +53,12 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Handles `--sid`, which selects either the session or the record that it was created from.
-    fn one_session(&mut self, sid: u32, acts: bool) -> AdmResult {
+    fn one_session(&mut self, sid: u32, has_action: bool) -> AdmResult {
         let Some(session) = self.sessions()?.into_iter().find(|s| s.sid == sid) else {
             return self.stop(AdmExitCode::Sysfs, &format!("Could not get session info for sid {sid}"));
         };
         let op = self.options.op;
-        if acts {
+        if has_action {
             let only = |s: &SessionView| s.sid == sid;
             return match () {
                 () if self.options.rescan => self.rescan(&only),
@@ -111,9 +111,9 @@ impl Iscsiadm<'_, '_> {
         let disks = if level == 3 { self.disks()? } else { HashMap::new() };
         // The daemon does not reveal secrets, so read them from the records.
         let records = if self.options.secrets { self.nodes(None)?.good } else { Vec::new() };
-        let mut before: Option<&SessionView> = None;
+        let mut previous: Option<&SessionView> = None;
         for session in sessions {
-            head(&mut text, session, before);
+            head(&mut text, session, previous);
             interface(&mut text, session);
             state(&mut text, session);
             if level >= 2 {
@@ -126,7 +126,7 @@ impl Iscsiadm<'_, '_> {
             if level == 3 {
                 devices(&mut text, session, &disks);
             }
-            before = Some(session);
+            previous = Some(session);
         }
         Ok(text)
     }
@@ -142,13 +142,13 @@ fn flat(s: &SessionView) -> String {
 }
 
 /// Prints the target and the portal, unless they are the same as for the previous session.
-fn head(text: &mut String, session: &SessionView, before: Option<&SessionView>) {
-    let before = before.filter(|b| target(b) == target(session));
-    if before.is_none() {
+fn head(text: &mut String, session: &SessionView, previous: Option<&SessionView>) {
+    let previous = previous.filter(|b| target(b) == target(session));
+    if previous.is_none() {
         text.push_str(&format!("Target: {} (non-flash)\n", target(session)));
     }
     let at = |s: &SessionView| (s.current_host.clone(), s.current_port);
-    if before.is_some_and(|b| at(b) == at(session)) {
+    if previous.is_some_and(|b| at(b) == at(session)) {
         text.push('\n');
         return;
     }
@@ -161,9 +161,9 @@ fn head(text: &mut String, session: &SessionView, before: Option<&SessionView>) 
 }
 
 /// Prints a heading between two lines of asterisks.
-fn heading(text: &mut String, words: &str, stars: usize) {
+fn heading(text: &mut String, title: &str, stars: usize) {
     let stars = "*".repeat(stars);
-    text.push_str(&format!("\t\t{stars}\n\t\t{words}:\n\t\t{stars}\n"));
+    text.push_str(&format!("\t\t{stars}\n\t\t{title}:\n\t\t{stars}\n"));
 }
 
 fn line(text: &mut String, name: &str, value: &str) {

@@ -29,20 +29,21 @@ fn words(session: &SessionView) -> String {
 impl Iscsiadm<'_, '_> {
     /// `--logoutall`. Sessions with `onboot` startup are kept, because the system may be running from their disks.
     pub(super) fn logout_all(&mut self, when: &str) -> AdmResult {
-        let Some(asked) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
+        let Some(selected) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
             self.error(&format!("Invalid logoutall option {when}."));
             return Err(EarlyExit::Said(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
-        let goes = |n: &NodeRecord| n.startup != Startup::OnBoot && asked.is_none_or(|s| n.starts(s));
-        let meant: Vec<RecordFilter> =
-            nodes.good.iter().map(|s| &s.node).filter(|n| goes(n)).map(RecordFilter::of).collect();
-        self.logout_matching(&|s| meant.iter().any(|p| p.matches_session(s)))
+        let should_log_out =
+            |n: &NodeRecord| n.startup != Startup::OnBoot && selected.is_none_or(|s| n.starts(s));
+        let patterns: Vec<RecordFilter> =
+            nodes.good.iter().map(|s| &s.node).filter(|n| should_log_out(n)).map(RecordFilter::of).collect();
+        self.logout_matching(&|s| patterns.iter().any(|p| p.matches_session(s)))
     }
 
     /// `--logout`. Sessions are logged out sequentially, because several may share the same disks.
-    pub(super) fn logout_matching(&mut self, meant: SessionFilter<'_>) -> AdmResult {
-        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| meant(s)).collect();
+    pub(super) fn logout_matching(&mut self, filter: SessionFilter<'_>) -> AdmResult {
+        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| filter(s)).collect();
         if sessions.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No matching sessions found");
         }
@@ -57,10 +58,10 @@ impl Iscsiadm<'_, '_> {
             let limit = logout_reply_timeout(&session.connect);
             match request::<Logout>(&self.t.root, &body, limit) {
                 Ok(_) => self.info(&format!("Logout of {} successful.", words(session))),
-                Err(fault) => {
+                Err(error) => {
                     self.error(&format!("Could not logout of {}.", words(session)));
-                    self.report(&fault);
-                    first = first.and(Err(fault.code));
+                    self.report(&error);
+                    first = first.and(Err(error.code));
                 }
             }
         }
@@ -72,8 +73,8 @@ impl Iscsiadm<'_, '_> {
 
     /// `--rescan`. Sessions are rescanned concurrently, so that an unresponsive target does not delay finding the LUNs of other
     /// targets.
-    pub(super) fn rescan(&mut self, meant: SessionFilter<'_>) -> AdmResult {
-        let mut sessions = self.meant(meant)?;
+    pub(super) fn rescan(&mut self, filter: SessionFilter<'_>) -> AdmResult {
+        let mut sessions = self.meant(filter)?;
         for session in &sessions {
             self.info(&format!("Rescanning session {}", words(session)));
         }
@@ -85,10 +86,10 @@ impl Iscsiadm<'_, '_> {
         };
         let mut first = None;
         run_concurrently(&sessions, &rescan_one, |session, done| {
-            if let Err(fault) = done {
+            if let Err(error) = done {
                 self.error(&format!("Could not rescan session sid {}.", session.sid));
-                self.error(&fault.message);
-                first.get_or_insert(fault.code);
+                self.error(&error.message);
+                first.get_or_insert(error.code);
             }
         });
         match first {
@@ -100,8 +101,8 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// `--stats`.
-    pub(super) fn stats(&mut self, meant: SessionFilter<'_>) -> AdmResult {
-        let sessions = self.meant(meant)?;
+    pub(super) fn stats(&mut self, filter: SessionFilter<'_>) -> AdmResult {
+        let sessions = self.meant(filter)?;
         if self.options.json {
             let all = sessions.iter().map(|s| {
                 let counters = s.stats.iter().map(|(name, count)| (name.clone(), Value::from(*count)));
@@ -116,8 +117,8 @@ impl Iscsiadm<'_, '_> {
         Ok(())
     }
 
-    fn meant(&mut self, meant: SessionFilter<'_>) -> Result<Vec<SessionView>, EarlyExit> {
-        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| meant(s)).collect();
+    fn meant(&mut self, filter: SessionFilter<'_>) -> Result<Vec<SessionView>, EarlyExit> {
+        let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| filter(s)).collect();
         if sessions.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No session found.");
         }

@@ -31,10 +31,10 @@ pub fn discovered(records: &[&NodeRecord]) -> String {
             text.push_str(&format!("Target: {}\n", node.name));
             (target, portal) = (Some(&node.name), None);
         }
-        let its = shown(&node.conn.address, node.conn.port);
-        if portal.as_ref() != Some(&its) {
-            text.push_str(&format!("\tPortal: {its},{}\n", node.tpgt));
-            portal = Some(its);
+        let node_portal = shown(&node.conn.address, node.conn.port);
+        if portal.as_ref() != Some(&node_portal) {
+            text.push_str(&format!("\tPortal: {node_portal},{}\n", node.tpgt));
+            portal = Some(node_portal);
         }
         text.push_str(&format!("\t\tIface Name: {}\n", node.iface.name));
     }

@@ -38,33 +38,33 @@ impl Disk {
         let block = self.info.geometry.logical_block_bytes;
         let Some(job) = self.jobs.get_mut(key).filter(|j| j.serial == serial) else { return };
         job.serial = 0;
-        let mut verdict = judge(&completed.outcome, job.means, job.piece_span().start, job.piece, block);
+        let mut disposition = judge(&completed.outcome, job.means, job.piece_span().start, job.piece, block);
         if !std::mem::take(&mut job.aborted) {
             self.out -= 1;
-        } else if verdict == Disposition::Done {
+        } else if disposition == Disposition::Done {
             // Anything that the command did happened before the replay, so it must be repeated.
-            verdict = Disposition::Attention(0);
+            disposition = Disposition::Attention(0);
         }
         if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
             path.ended(cx.now, job.piece);
-            if verdict == Disposition::Done {
+            if disposition == Disposition::Done {
                 path.record_success(cx.now.since(job.sent), job.queued, self.config.queue_depth);
             } else {
                 path.failed += 1;
             }
         }
-        if verdict == Disposition::Done && job.means == CommandKind::Status {
+        if disposition == Disposition::Done && job.means == CommandKind::Status {
             job.map(&completed.received(), u64::from(block));
         }
         let reserved = std::mem::take(&mut job.reserved);
         let failed_flush =
-            (job.means == CommandKind::Sync && verdict != Disposition::Done).then_some(job.turn);
+            (job.means == CommandKind::Sync && disposition != Disposition::Done).then_some(job.turn);
         self.kept.release(reserved);
-        if verdict == Disposition::Done {
+        if disposition == Disposition::Done {
             self.keep(cx, key, &completed.bufs);
         }
         self.jobs[key].give_back(completed.bufs);
-        self.settle(cx, key, verdict);
+        self.settle(cx, key, disposition);
         if let Some(turn) = failed_flush {
             self.retry_overtaking_flushes(turn);
         }
@@ -131,8 +131,8 @@ impl Disk {
     }
 
     fn fail(&mut self, key: usize, error: IoError) {
-        let drops = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
-        if self.jobs[key].means == CommandKind::Sync && drops {
+        let may_drop_data = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
+        if self.jobs[key].means == CommandKind::Sync && may_drop_data {
             // The LUN may have dropped the data that it could not write, and report success next time.
             if self.config.shared {
                 self.discard_retained_writes();
@@ -148,10 +148,10 @@ impl Disk {
         self.finish(key, Err(error));
     }
 
-    fn settle(&mut self, cx: &mut DiskContext<'_>, key: usize, verdict: Disposition) {
+    fn settle(&mut self, cx: &mut DiskContext<'_>, key: usize, disposition: Disposition) {
         let job = &self.jobs[key];
         let (path, means, turn) = (job.path, job.means, job.turn);
-        match verdict {
+        match disposition {
             Disposition::Done => self.piece_done(cx.now, key),
             Disposition::Lost { sent } => {
                 self.on_command_lost(cx, key, sent);
@@ -182,23 +182,23 @@ impl Disk {
                 self.put_off(cx, key);
             }
             Disposition::Reserved(e) | Disposition::Absent(e) => {
-                let rest = if matches!(verdict, Disposition::Absent(_)) {
+                let delay = if matches!(disposition, Disposition::Absent(_)) {
                     NO_MEDIUM_RETRY_DELAY
                 } else {
                     CONFLICT_RETRY_DELAY
                 };
                 // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
                 // return.
-                let is_not_in_cluster = matches!(verdict, Disposition::Absent(_));
-                let comes_back =
-                    |p: &DiskPath| is_not_in_cluster && matches!(p.link, PathState::Asking | PathState::Down);
-                let leads = |p: &DiskPath| (p.is_usable() || comes_back(p)) && p.shut <= cx.now;
-                let others = self.paths.iter().any(|p| p.id != path && leads(p));
+                let is_absent = matches!(disposition, Disposition::Absent(_));
+                let may_recover =
+                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Asking | PathState::Down);
+                let is_alternative = |p: &DiskPath| (p.is_usable() || may_recover(p)) && p.shut <= cx.now;
+                let others = self.paths.iter().any(|p| p.id != path && is_alternative(p));
                 match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
                     // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
                     Some(p) => {
-                        p.pause = p.pause.max(cx.now + rest);
-                        p.shut = cx.now + rest;
+                        p.pause = p.pause.max(cx.now + delay);
+                        p.shut = cx.now + delay;
                         self.retry(key, ATTENTION_RETRY_COST, e);
                     }
                     None => self.fail(key, e),

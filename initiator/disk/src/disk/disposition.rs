@@ -92,9 +92,10 @@ fn whole(means: CommandKind, piece: u64, received: u32) -> Disposition {
 fn explain(sense: &Sense, means: CommandKind, offset: u64, piece: u64, block: u32) -> Disposition {
     // INFORMATION is the first block that failed. A value outside the command's range is ignored.
     let failed = sense.information.and_then(|lba| lba.checked_mul(u64::from(block)));
-    let place =
+    let error_offset =
         failed.filter(|at| (offset..offset.saturating_add(piece.max(1))).contains(at)).unwrap_or(offset);
-    let at = |kind| if means == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, place) };
+    let at =
+        |kind| if means == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, error_offset) };
     if sense.deferred && !matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError) {
         return Disposition::Deferred;
     }

@@ -224,18 +224,18 @@ impl RequestJob {
             return std::mem::take(&mut self.request.bufs);
         }
         let (from, to) = (self.done, self.done + self.piece);
-        let mut out = Bufs::new();
+        let mut piece_bufs = Bufs::new();
         let mut end = 0;
-        for (i, place) in self.request.bufs.iter_mut().enumerate() {
+        for (i, slot) in self.request.bufs.iter_mut().enumerate() {
             let start = end;
-            end += place.len() as u64;
+            end += slot.len() as u64;
             if end <= from {
                 continue;
             }
             if start >= to {
                 break;
             }
-            let mut b = std::mem::replace(place, Buf::zeroed(0));
+            let mut b = std::mem::replace(slot, Buf::zeroed(0));
             let view = b.view();
             match &mut self.cut.views {
                 Some(views) => views.1 = view,
@@ -245,9 +245,9 @@ impl RequestJob {
                 }
             }
             b.narrow(from.saturating_sub(start) as usize..(to.min(end) - start) as usize);
-            out.push(b);
+            piece_bufs.push(b);
         }
-        out
+        piece_bufs
     }
 
     /// Returns a command's buffers to the request, and restores their views.
@@ -270,18 +270,18 @@ impl RequestJob {
             };
             b.widen();
             b.narrow(view);
-            if let Some(place) = self.request.bufs.get_mut(self.cut.at + i) {
-                *place = b;
+            if let Some(slot) = self.request.bufs.get_mut(self.cut.at + i) {
+                *slot = b;
             }
         }
     }
 
     /// Records the extents from a GET LBA STATUS response, and how much of the request they cover.
-    pub(super) fn map(&mut self, answer: &[u8], block: u64) {
+    pub(super) fn map(&mut self, response: &[u8], block: u64) {
         let end = self.request.offset + self.request.len;
         let from = self.request.offset + self.done;
         let mut at = from;
-        for s in parameter_data::block_statuses(answer) {
+        for s in parameter_data::block_statuses(response) {
             let start = s.lba.saturating_mul(block);
             let stop = start.saturating_add(u64::from(s.blocks) * block).min(end);
             // Trust the descriptors only while they are in order and without gaps.

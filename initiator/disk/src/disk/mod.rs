@@ -333,8 +333,8 @@ impl Disk {
         let since = *self.starved.get_or_insert(cx.now);
         let kind = self.unreachable().or_else(|| {
             // A lost session has its own timeout, which the engine manages.
-            let comes_back = self.paths.iter().any(|p| p.link == PathState::Down);
-            (!comes_back && cx.now.since(since.max(self.reached)) >= NOT_READY_TIMEOUT)
+            let may_recover = self.paths.iter().any(|p| p.link == PathState::Down);
+            (!may_recover && cx.now.since(since.max(self.reached)) >= NOT_READY_TIMEOUT)
                 .then_some(IoErrorKind::TimedOut)
         });
         if let Some(kind) = kind {
@@ -346,13 +346,14 @@ impl Disk {
     /// now, so no old data may be written to it.
     fn give_up(&mut self, kind: IoErrorKind) {
         self.discard_retained_writes();
-        let mut told = false;
+        let mut is_loss_reported = false;
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.held)) {
-            told |= self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;
+            is_loss_reported |=
+                self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;
             self.finish(key, Err(kind.into()));
         }
         // If a user's flush has just failed, the loss has been reported.
-        self.doubt &= !told;
+        self.doubt &= !is_loss_reported;
         self.starved = None;
     }
 

@@ -197,13 +197,13 @@ pub(super) fn choose(
     let n = paths.len();
     *turn = (*turn + 1) % n;
     let around = (0..n).map(|i| (*turn + i) % n);
-    let mut able = around.filter(|&i| {
+    let mut candidates = around.filter(|&i| {
         let p = &paths[i];
         p.is_usable() && p.access == best && p.has_room(now)
     });
     match selector {
-        PathSelector::RoundRobin => able.next().inspect(|&i| *turn = i),
-        PathSelector::ServiceTime => able.min_by_key(|&i| paths[i].service(bytes)),
+        PathSelector::RoundRobin => candidates.next().inspect(|&i| *turn = i),
+        PathSelector::ServiceTime => candidates.min_by_key(|&i| paths[i].service(bytes)),
     }
 }
 
@@ -252,11 +252,14 @@ mod tests {
         }
         path.ended(now, 0);
         path.is_full(now);
-        assert!(!path.has_room(now), "nine are what it takes");
+        assert!(!path.has_room(now), "the queue depth is reduced to nine");
         (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.record_success(Duration::from_micros(1), 0, 32));
-        assert!(path.has_room(now), "one more is tried");
+        assert!(path.has_room(now), "the queue depth has grown by one");
         (0..9).for_each(|_| path.ended(now, 0));
         path.is_full(now);
-        assert!(!path.has_room(now) && path.pause > now, "others fill it");
+        assert!(
+            !path.has_room(now) && path.pause > now,
+            "the path pauses if other initiators fill the queue"
+        );
     }
 }

@@ -27,9 +27,9 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABSENT_POLL: Duration = Duration::from_secs(5);
 impl DiskPath {
     /// Schedules a probe of the LUN on this path.
-    pub(super) fn wants(&mut self, at: Mono, ask: ProbeNeeded) {
+    pub(super) fn wants(&mut self, at: Mono, needed: ProbeNeeded) {
         self.probe_due_at = if self.ask == ProbeNeeded::Nothing { at } else { self.probe_due_at.min(at) };
-        self.ask = self.ask.max(ask);
+        self.ask = self.ask.max(needed);
     }
 
     fn start(&mut self, probe: LunProbe, turn: u64) {
@@ -217,7 +217,7 @@ impl Disk {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
         let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
-        let (came_back, turn) = (p.link == PathState::Asking, p.probe_start_seq);
+        let (was_recovering, turn) = (p.link == PathState::Asking, p.probe_start_seq);
         let mut rescan = probe.seen().luns;
         let mut found = None;
         if probe.is_whole() {
@@ -251,7 +251,7 @@ impl Disk {
             self.on_reset_reported();
             self.aborted_by_reset(id, turn);
         }
-        if came_back && up && holds(SafetyRule::LossByLogin) {
+        if was_recovering && up && holds(SafetyRule::LossByLogin) {
             self.cache_lost();
         }
         self.fail_if_no_path();

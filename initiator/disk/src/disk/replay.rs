@@ -76,8 +76,8 @@ impl Disk {
         for (_, job) in &mut self.jobs {
             // A shared disk must still wait for its writes, because the data of a write in flight is not available for the
             // comparison.
-            let looked_for = self.config.shared && job.number != 0;
-            if job.serial != 0 && !job.aborted && job.path == path && job.turn < turn && !looked_for {
+            let must_wait = self.config.shared && job.number != 0;
+            if job.serial != 0 && !job.aborted && job.path == path && job.turn < turn && !must_wait {
                 job.aborted = true;
                 self.out -= 1;
             }
@@ -102,11 +102,11 @@ impl Disk {
     pub(super) fn fill_replay(&mut self, pool: &Pool) -> bool {
         while self.replays.len() + self.out < REPLAYS_MAX {
             let Some(part) = self.parts.pop() else {
-                let over = self.replays.is_empty() && self.out == 0;
-                if over {
+                let is_finished = self.replays.is_empty() && self.out == 0;
+                if is_finished {
                     self.mode = RecoveryPhase::Serving;
                 }
-                return over;
+                return is_finished;
             };
             let Some(entry) = self.kept.get(part.entry) else { continue };
             let ByteSpan { start, end } = part.span;
@@ -174,11 +174,12 @@ impl Disk {
         };
         found.chunks(block).enumerate().all(|(i, b)| {
             let at = start + (i * block) as u64;
-            let kept = match self.kept.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
-                Some(data) => data == b,
-                None => is_zero(b),
-            };
-            kept || newer(at, b)
+            let matches_retained =
+                match self.kept.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
+                    Some(data) => data == b,
+                    None => is_zero(b),
+                };
+            matches_retained || newer(at, b)
         })
     }
 

@@ -237,8 +237,8 @@ impl RetainedWriteLog {
             let mut at = start;
             // Find the ranges that overlap or touch the span, starting before or within it.
             let first = newer.range(..=start).next_back().filter(|r| *r.1 >= start).map_or(start, |r| *r.0);
-            let met: Vec<(u64, u64)> = newer.range(first..=end).map(|r| (*r.0, *r.1)).collect();
-            for (from, to) in met {
+            let touching: Vec<(u64, u64)> = newer.range(first..=end).map(|r| (*r.0, *r.1)).collect();
+            for (from, to) in touching {
                 if from > at {
                     parts.push(RetainedExtent {
                         entry,
@@ -270,16 +270,16 @@ mod tests {
     fn newest_parts_cover_each_block_with_its_latest_write() {
         for seed in 0..500 {
             let mut random = SeededRandom::new(seed);
-            let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+            let (pool, mut log) = (Pool::default(), RetainedWriteLog::default());
             let mut last = [0u64; 40];
             for _ in 0..1 + random.below(12) {
                 let start = random.below(39);
                 let end = (start + 1 + random.below(10)).min(40);
-                kept.push(&pool, 0, ByteSpan { start, end }, Op::WriteZeroes { unmap: false }, &[]);
-                last[start as usize..end as usize].fill(kept.newest());
+                log.push(&pool, 0, ByteSpan { start, end }, Op::WriteZeroes { unmap: false }, &[]);
+                last[start as usize..end as usize].fill(log.newest());
             }
             let mut found = [0u64; 40];
-            for p in kept.newest_parts() {
+            for p in log.newest_parts() {
                 for b in &mut found[p.span.start as usize..p.span.end as usize] {
                     assert_eq!(std::mem::replace(b, p.entry), 0, "parts overlap");
                 }
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn write_data_is_retained_until_flushed() {
         let mut random = SeededRandom::new(1);
-        let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+        let (pool, mut log) = (Pool::default(), RetainedWriteLog::default());
         let mut all = VecDeque::new();
         let (mut at, mut chunks) = (0, 0);
         for n in 0..600u64 {
@@ -302,46 +302,46 @@ mod tests {
                 b
             });
             let len = bufs.iter().map(|b| b.len() as u64).sum::<u64>();
-            kept.push(&pool, n, ByteSpan { start: at, end: at + len }, Op::Write { fua: false }, &bufs);
-            all.push_back((kept.newest(), bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat()));
+            log.push(&pool, n, ByteSpan { start: at, end: at + len }, Op::Write { fua: false }, &bufs);
+            all.push_back((log.newest(), bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat()));
             at += len;
             if random.below(20) == 0 {
                 let (until, _) = all[random.below(all.len() as u64) as usize];
-                kept.flushed(until);
+                log.flushed(until);
                 all.retain(|a| a.0 > until);
             }
-            chunks = chunks.max(kept.chunks.len() + kept.spare.len());
+            chunks = chunks.max(log.chunks.len() + log.spare.len());
         }
         let mut found = Vec::new();
-        for count in kept.oldest()..=kept.newest() {
-            let e = kept.get(count).unwrap();
-            found.extend_from_slice(kept.data(e, &e.span).unwrap());
+        for count in log.oldest()..=log.newest() {
+            let e = log.get(count).unwrap();
+            found.extend_from_slice(log.data(e, &e.span).unwrap());
         }
         let want: Vec<u8> = all.iter().flat_map(|a| a.1.iter().copied()).collect();
         assert!(found == want && !want.is_empty());
-        assert_eq!(kept.bytes, found.len() + kept.entries.len() * ENTRY_BYTES);
+        assert_eq!(log.bytes, found.len() + log.entries.len() * ENTRY_BYTES);
         assert!(chunks > 4);
-        kept.clear();
-        (0..200).for_each(|_| kept.clear());
-        assert!(kept.bytes == 0 && kept.chunks.len() + kept.spare.len() <= 1);
+        log.clear();
+        (0..200).for_each(|_| log.clear());
+        assert!(log.bytes == 0 && log.chunks.len() + log.spare.len() <= 1);
     }
 
     #[test]
     fn retained_write_memory_is_bounded() {
-        let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
+        let (pool, mut log) = (Pool::default(), RetainedWriteLog::default());
         let (op, buf) = (Op::Write { fua: false }, [Buf::zeroed(5120)]);
-        while kept.reserve(&pool, cost(op, 5120)) {
-            kept.release(cost(op, 5120));
-            kept.push(&pool, 1, ByteSpan { start: 0, end: 5120 }, op, &buf);
+        while log.reserve(&pool, cost(op, 5120)) {
+            log.release(cost(op, 5120));
+            log.push(&pool, 1, ByteSpan { start: 0, end: 5120 }, op, &buf);
         }
-        assert!(kept.bytes <= RETAINED_BYTES_MAX && kept.bytes > RETAINED_BYTES_MAX - 20_000);
-        assert!(kept.is_half_full(&pool));
-        kept.flushed(kept.newest() - 1);
-        assert!(!kept.is_half_full(&pool));
+        assert!(log.bytes <= RETAINED_BYTES_MAX && log.bytes > RETAINED_BYTES_MAX - 20_000);
+        assert!(log.is_half_full(&pool));
+        log.flushed(log.newest() - 1);
+        assert!(!log.is_half_full(&pool));
         // Even if others are using the memory, one write of the maximum size still fits.
         let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);
-        kept.clear();
-        assert!(kept.reserve(&pool, cost(op, 4 << 20)) && !kept.reserve(&pool, cost(op, 4 << 20)));
+        log.clear();
+        assert!(log.reserve(&pool, cost(op, 4 << 20)) && !log.reserve(&pool, cost(op, 4 << 20)));
         drop(others);
     }
 }

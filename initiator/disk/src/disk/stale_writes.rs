@@ -105,19 +105,19 @@ impl Disk {
         if self.resets.refused {
             self.order.stale.retain(|g| now < g.since + STALE_WRITE_EXPIRY);
         }
-        let over = self.order.stale.len() < before;
-        if over {
+        let any_expired = self.order.stale.len() < before;
+        if any_expired {
             self.release_held();
         }
         if self.resets.out.is_some() {
-            return over;
+            return any_expired;
         }
         match self.lun_reset_deadline().filter(|at| *at <= now).and(self.reset_path()) {
             Some(path) => {
                 self.quiesce_for_reset(now, path);
-                over
+                any_expired
             }
-            None => self.select_reset_path(None) || over,
+            None => self.select_reset_path(None) || any_expired,
         }
     }
 
@@ -200,7 +200,7 @@ impl Disk {
         if token != self.resets.serial {
             return;
         }
-        let Some(asked) = self.resets.out.take() else { return };
+        let Some(requested_at) = self.resets.out.take() else { return };
         let chosen = self.resets.chosen.map(|c| c.0);
         self.select_reset_path(None);
         self.resets.refused = end == ResetOutcome::Refused;
@@ -211,7 +211,7 @@ impl Disk {
         };
         if end == ResetOutcome::Done {
             let paths = &self.paths;
-            self.order.stale.retain(|g| g.arrived(paths) > asked);
+            self.order.stale.retain(|g| g.arrived(paths) > requested_at);
             // The reset also aborted the commands on other paths, which will get no response.
             for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
                 self.actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });

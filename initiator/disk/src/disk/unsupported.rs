@@ -24,7 +24,7 @@ impl UnsupportedFeatures {
     /// Records that the LUN rejected a command of kind `means`. `discards` says whether it was for a discard. Returns false if
     /// there is no fallback. Otherwise the next plan uses the fallback.
     pub(super) fn note(&mut self, means: CommandKind, discards: bool, asc: u16) -> bool {
-        let lack = match means {
+        let flag = match means {
             CommandKind::Unmap => &mut self.discard,
             CommandKind::WriteSame { unmap: true } if discards => &mut self.discard,
             CommandKind::WriteSame { unmap: true } => &mut self.unmapping_zeroes,
@@ -34,7 +34,7 @@ impl UnsupportedFeatures {
             CommandKind::Sync if asc == 0x2000 => &mut self.cache,
             _ => return false,
         };
-        *lack = true;
+        *flag = true;
         true
     }
 
