@@ -110,7 +110,8 @@ impl BackupArgs {
                 .with_context(writing)
         };
         let request = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
-        let work = |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
+        let work =
+            |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
         let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;
         if let Some(image) = image {
             self.keep(image, &summary.description, quiet).with_context(writing)?;
@@ -137,7 +138,8 @@ impl BackupArgs {
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let shown = path.display();
             let directory = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
-            let is_on_source = source_fs.is_some_and(|source_fs| source_fs.number == source::number(directory.dev()));
+            let is_on_source =
+                source_fs.is_some_and(|source_fs| source_fs.number == source::number(directory.dev()));
             ensure!(!is_on_source, "cannot write {shown}: it is on the volume that is being backed up");
         }
         if self.is_streamed() {
@@ -156,8 +158,7 @@ impl BackupArgs {
     ) -> Result<BackupSummary> {
         let BackupPrepared { uuid, bytes, has_room } = connection.said()?;
         if !has_room && self.room.is_none() {
-            let warning =
-                "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
+            let warning = "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
             tool::output::complain(format_args!("plinth backup: {} {warning}\n", name.group));
         }
         let started = Instant::now();
@@ -203,17 +204,24 @@ impl BackupArgs {
         image.sync()?;
         if self.verify {
             let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
-            ensure!(found == image_description.sha256, "verification failed: read back SHA-256 {found}, expected {}", image_description.sha256);
+            ensure!(
+                found == image_description.sha256,
+                "verification failed: read back SHA-256 {found}, expected {}",
+                image_description.sha256
+            );
         }
         let write_small_file = |path: &Path, text: &[u8]| {
             let mut file = SparseImage::begin(path)?;
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
-        let mut all = vec![write_small_file(&beside(&self.to, ".sha256"), &checksum_line(&image_description.sha256, name))?];
+        let mut all = vec![write_small_file(
+            &beside(&self.to, ".sha256"),
+            &checksum_line(&image_description.sha256, name),
+        )?];
         let path = self.description.clone().unwrap_or_else(|| beside(&self.to, ".json"));
-        let description =
-            write_small_file(&path, image_description.text()?.as_bytes()).with_context(|| path.display().to_string())?;
+        let description = write_small_file(&path, image_description.text()?.as_bytes())
+            .with_context(|| path.display().to_string())?;
         if self.description.is_some() {
             description.0.file.set_permissions(Permissions::from_mode(0o644))?;
         }

@@ -70,6 +70,8 @@ pub fn run_exchange<O: Operation<Reply = Vec<String>>, T>(
         (Some(Err(e)), reply) if reply.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
         (_, Err(e)) => Err(e.into()),
         (Some(done), Ok(warnings)) => Ok((done?, warnings)),
-        (None, Ok(_)) => Err(anyhow!("the node daemon replied to `{}` without providing a data socket", O::NAME)),
+        (None, Ok(_)) => {
+            Err(anyhow!("the node daemon replied to `{}` without providing a data socket", O::NAME))
+        }
     }
 }

@@ -32,8 +32,10 @@ pub struct ImageDescription {
 impl ImageDescription {
     pub(crate) fn parse(text: &[u8]) -> Result<ImageDescription> {
         let value: serde_json::Value = serde_json::from_slice(text).context("invalid JSON")?;
-        let version =
-            value.get("version").and_then(serde_json::Value::as_u64).context("missing or invalid version field")?;
+        let version = value
+            .get("version")
+            .and_then(serde_json::Value::as_u64)
+            .context("missing or invalid version field")?;
         ensure!(
             version == u64::from(VERSION),
             "unsupported version {version}: this release reads version {VERSION}"

@@ -81,7 +81,7 @@ fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<Freeze
                 &AdminRequest { number: device, order },
                 tool::LONG_REQUEST_TIMEOUT,
             )?;
-            let was: Option<bool> = serde_json::from_value(reply)?;
+            let was_frozen: Option<bool> = serde_json::from_value(reply)?;
             Ok(was_frozen.unwrap_or_default())
         }));
     }
@@ -99,15 +99,20 @@ fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<Freeze
 }
 
 fn hold(arguments: &[OsString]) -> Result<()> {
-    let [_, kind, major, minor, mount_point] = arguments else { bail!("{COMMAND} is an internal command of `plinth backup`") };
-    let (device, mount_point) = ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(mount_point));
+    let [_, kind, major, minor, mount_point] = arguments else {
+        bail!("{COMMAND} is an internal command of `plinth backup`")
+    };
+    let (device, mount_point) =
+        ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(mount_point));
     // Ignore these signals: stopping a service sends them to all of its processes.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     let (closed_sender, closed_receiver) = channel();
     task::spawn("freeze-stdin", move || closed_sender.send(std::io::stdin().read_exact(&mut [0])))?;
-    let freeze_failed = || format!("cannot freeze {} (use --no-freeze to back it up without freezing)", mount_point.display());
+    let freeze_failed = || {
+        format!("cannot freeze {} (use --no-freeze to back it up without freezing)", mount_point.display())
+    };
     let switch = switch(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
     switch(true).with_context(freeze_failed)?;
     tool::output::print(format_args!("frozen\n"));

@@ -46,7 +46,10 @@ impl SparseImage {
                 file.try_lock().map_err(busy)?;
                 let metadata = file.metadata()?;
                 if metadata.nlink() != 1 || metadata.uid() != rustix::process::geteuid().as_raw() {
-                    return Err(io::Error::other(format!("{} belongs to another user or has hard links", partial.display())));
+                    return Err(io::Error::other(format!(
+                        "{} belongs to another user or has hard links",
+                        partial.display()
+                    )));
                 }
                 file.set_len(0)?;
                 (file, Some(partial))

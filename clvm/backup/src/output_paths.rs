@@ -41,7 +41,11 @@ impl OutputPaths<'_> {
         let is_distinct = self.description.is_none_or(|path| path != image && path != checksum_path);
         ensure!(is_distinct, "the description cannot have the same path as the image or its checksum file");
         check(&checksum_path, checksum_path.is_file() && read_checksum(&checksum_path).is_ok())?;
-        if self.description.is_some() { Ok(()) } else { check(&description_path, is_description(&description_path)) }
+        if self.description.is_some() {
+            Ok(())
+        } else {
+            check(&description_path, is_description(&description_path))
+        }
     }
 
     /// Removes an earlier image's description if the new description goes elsewhere. A restore would otherwise use the old one.
@@ -50,7 +54,11 @@ impl OutputPaths<'_> {
     /// The file cannot be removed.
     pub fn remove_outdated(&self) -> Result<()> {
         let description_path = self.description.and(self.image).map(|image| beside(image, ".json"));
-        let Some(description_path) = description_path.filter(|description_path| is_description(description_path)) else { return Ok(()) };
+        let Some(description_path) =
+            description_path.filter(|description_path| is_description(description_path))
+        else {
+            return Ok(());
+        };
         std::fs::remove_file(&description_path).with_context(|| description_path.display().to_string())
     }
 }

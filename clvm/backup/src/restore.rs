@@ -82,7 +82,8 @@ impl RestoreArgs {
             .with_context(|| shown.to_string())?;
         let (sha256, description) = self.expected()?;
         let length = |mut file: &File| {
-            file.seek(SeekFrom::End(0)).with_context(|| format!("cannot determine the size of {shown} (use - to read from a pipe)"))
+            file.seek(SeekFrom::End(0))
+                .with_context(|| format!("cannot determine the size of {shown} (use - to read from a pipe)"))
         };
         let expected_bytes = description.as_ref().map(|description| description.bytes);
         let mut request = RestoreRequest {
@@ -96,13 +97,15 @@ impl RestoreArgs {
         tool::request::<Restore>(root, &request, TRIAL_TIMEOUT)?;
         self.confirm(description.as_ref())?;
         let spooled = file.is_none().then(|| self.spool(expected_bytes, quiet)).transpose();
-        let spooled =
-            spooled.with_context(|| format!("cannot spool the image in {} (see --spool)", self.spool.display()))?;
+        let spooled = spooled
+            .with_context(|| format!("cannot spool the image in {} (see --spool)", self.spool.display()))?;
         let file =
             file.as_ref().or(spooled.as_ref().map(|image| &image.file)).context("no image to restore")?;
         let bytes = length(file)?;
         if let Some(expected_bytes) = expected_bytes.filter(|expected_bytes| *expected_bytes != bytes) {
-            bail!("{shown} does not match the size in its description ({expected_bytes} bytes); nothing was written");
+            bail!(
+                "{shown} does not match the size in its description ({expected_bytes} bytes); nothing was written"
+            );
         }
         ensure!(bytes > 0, "{shown} is empty");
         let found = image::read(file, bytes, quiet, |_| Ok(()))?;
@@ -116,7 +119,8 @@ impl RestoreArgs {
             connection.await_start_signal()?;
             let partially_written =
                 || format!("{} is partially written, and unusable until it is restored again", self.to);
-            let sent = image::read(file, bytes, quiet, |piece| connection.send(piece)).with_context(partially_written)?;
+            let sent = image::read(file, bytes, quiet, |piece| connection.send(piece))
+                .with_context(partially_written)?;
             ensure!(sent == sha256, "{shown} changed during the restore: {}", partially_written());
             connection.go()
         })?;
@@ -129,9 +133,11 @@ impl RestoreArgs {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
         }
-        let existing_sibling = |suffix| Some(beside(&self.from, suffix)).filter(|path| !self.is_streamed() && path.exists());
+        let existing_sibling =
+            |suffix| Some(beside(&self.from, suffix)).filter(|path| !self.is_streamed() && path.exists());
         match (self.description.clone().or_else(|| existing_sibling(".json")), existing_sibling(".sha256")) {
-            (Some(path), _) => ImageDescription::read(&path).map(|description| (description.sha256.clone(), Some(description))),
+            (Some(path), _) => ImageDescription::read(&path)
+                .map(|description| (description.sha256.clone(), Some(description))),
             (None, Some(path)) => Ok((read_checksum(&path)?, None)),
             (None, None) => bail!(
                 "no checksum found for {}; specify it with --description or --sha256",
@@ -148,7 +154,13 @@ impl RestoreArgs {
         ensure!(can_ask, "the restore would overwrite all data on {}; use --yes to confirm", self.to);
         let source = description.map_or_else(
             || self.from.display().to_string(),
-            |description| format!("the backup of {} from {}", base::text::shown(&description.volume), tool::time::iso(description.taken)),
+            |description| {
+                format!(
+                    "the backup of {} from {}",
+                    base::text::shown(&description.volume),
+                    tool::time::iso(description.taken)
+                )
+            },
         );
         tool::output::complain(format_args!("Overwrite all data on {} with {source}? [y/n]: ", self.to));
         let mut answer = String::new();
@@ -160,7 +172,9 @@ impl RestoreArgs {
     /// Copies standard input to a file. Reads at most one byte more than `expected_bytes`, which is enough to detect excess input.
     fn spool(&self, expected_bytes: Option<u64>, quiet: bool) -> Result<SparseImage> {
         let mut image = SparseImage::begin(&self.spool.join("plinth-restore"))?;
-        let mut input = std::io::stdin().lock().take(expected_bytes.map_or(u64::MAX, |expected_bytes| expected_bytes.saturating_add(1)));
+        let mut input = std::io::stdin()
+            .lock()
+            .take(expected_bytes.map_or(u64::MAX, |expected_bytes| expected_bytes.saturating_add(1)));
         let (mut piece, progress) = (Vec::new(), Progress::bytes(expected_bytes, quiet));
         while input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)? > 0 {
             image.append(&piece)?;

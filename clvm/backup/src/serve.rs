@@ -199,7 +199,10 @@ fn receive(
         )));
     }
     if device.features().read_only {
-        return Err(VolumeError::new(format!("the volume is read-only; run `lvchange -prw {}` to make it writable", request.name)));
+        return Err(VolumeError::new(format!(
+            "the volume is read-only; run `lvchange -prw {}` to make it writable",
+            request.name
+        )));
     }
     let volume =
         BlockingDevice::open(device).map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;

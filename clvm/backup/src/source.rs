@@ -66,8 +66,12 @@ pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSys
         return Ok((name, mounted));
     };
     let mounted = all.into_iter().find(|file_system| file_system.number == mount.number);
-    let name = mounted.as_ref().and_then(|file_system| file_system.device.strip_prefix("/dev/")?.parse().ok());
+    let name =
+        mounted.as_ref().and_then(|file_system| file_system.device.strip_prefix("/dev/")?.parse().ok());
     let not_a_volume =
         || format!("{text} is on {}, which is not a logical volume on this node", mount.source.display());
-    Ok((name.with_context(not_a_volume)?, mounted.map(|file_system| SourceFileSystem { at: mount.at.clone(), ..file_system })))
+    Ok((
+        name.with_context(not_a_volume)?,
+        mounted.map(|file_system| SourceFileSystem { at: mount.at.clone(), ..file_system }),
+    ))
 }

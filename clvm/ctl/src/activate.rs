@@ -144,7 +144,9 @@ pub fn check(inventory: &Inventory, what: &str) -> CommandResult {
             "Cannot activate {what}: no node daemon with volume support is running on this host. Start `plinthd`, or use -an to skip \
              activation."
         ))),
-        DaemonState::Silent(reason) => Err(CommandError::failed(format!("Cannot activate {what}: {reason}."))),
+        DaemonState::Silent(reason) => {
+            Err(CommandError::failed(format!("Cannot activate {what}: {reason}.")))
+        }
         DaemonState::Unasked | DaemonState::Runs(_) => Ok(()),
     }
 }

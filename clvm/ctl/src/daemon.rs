@@ -193,7 +193,11 @@ impl Device for DaemonDevice {
             let wanted = self.piece(at, part.len() as u64, String::new());
             let piece = client.request::<api::ReadDevice>(&wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             if hex_encoding::decode(&piece.data, part).is_none() {
-                let message = format!("short read from the node daemon: got {} of {} bytes", piece.data.len() / 2, part.len());
+                let message = format!(
+                    "short read from the node daemon: got {} of {} bytes",
+                    piece.data.len() / 2,
+                    part.len()
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             at += part.len() as u64;

@@ -58,7 +58,8 @@ impl CommandSession<'_, '_> {
         let root = self.t.root.clone();
         let mut scanned_name = |path: &str| {
             let identity = DiskIdentity::of(path)?;
-            let candidate = || candidates.iter().find(|candidate| candidate.identity == identity)?.path.to_str();
+            let candidate =
+                || candidates.iter().find(|candidate| candidate.identity == identity)?.path.to_str();
             let Some(AttachedAs::Whole(name)) = attached.presents(identity) else {
                 return candidate().map(str::to_owned);
             };
@@ -93,7 +94,10 @@ impl CommandSession<'_, '_> {
     pub fn look(&mut self) -> CommandResult<Inventory> {
         self.print_initial_notices();
         let queries_daemon = self.given.is_yes("driverloaded") != Some(false);
-        if queries_daemon && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
+        if queries_daemon
+            && !self.is_test()
+            && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name)
+        {
             // Add each remote disk that will become a PV to the node's devices.
             for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
                 tool::request::<AddRemote>(&self.t.root, name, daemon::CHANGE_TIMEOUT)?;

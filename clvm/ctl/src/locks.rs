@@ -65,7 +65,10 @@ fn is_told(inventory: &Inventory, group: &VolumeGroup) -> bool {
                 .iter()
                 .any(|segment| matches!(&segment.kind, SegmentKind::Thin(thin) if thin.pool == pool.name))
         };
-        group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && inventory.states.active(lv).is_some())
+        group
+            .lvs
+            .iter()
+            .any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && inventory.states.active(lv).is_some())
     };
     group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
 }
@@ -282,7 +285,8 @@ impl CommandSession<'_, '_> {
             let request = PolledLockRequest { wanted, pipes: liveness.pipes(), within: None, writes: false };
             let (reason, timeout) = match waiter.ask(&self.t.root, &request) {
                 Ok(PollResult::Held(held)) => {
-                    let held_lock = HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
+                    let held_lock =
+                        HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
                     return Ok((held_lock, liveness));
                 }
                 Ok(PollResult::Waits) => {
@@ -361,7 +365,9 @@ impl CommandSession<'_, '_> {
         // The holder may have released the lock in the meantime.
         format!(
             "in use on {}{waited}",
-            LockParty::describe_first_holder(&contention.map(|contention| contention.holders).unwrap_or_default())
+            LockParty::describe_first_holder(
+                &contention.map(|contention| contention.holders).unwrap_or_default()
+            )
         )
     }
 }

@@ -260,7 +260,11 @@ pub fn pvs<'v>(
     ResolvedOperands { found, done }
 }
 
-fn rows_of_pvs<'v>(inventory: &'v Inventory, views: &'v [VgView<'v>], has_others: bool) -> Vec<ReportRow<'v>> {
+fn rows_of_pvs<'v>(
+    inventory: &'v Inventory,
+    views: &'v [VgView<'v>],
+    has_others: bool,
+) -> Vec<ReportRow<'v>> {
     let mut rows = Vec::new();
     for view in views {
         let row = ReportRow::of(inventory, Some(view));

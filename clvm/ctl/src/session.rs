@@ -294,8 +294,8 @@ impl<'s, 't> CommandSession<'s, 't> {
     /// Returns the allocation policy from `--alloc` or `--contiguous`.
     pub fn policy(&self) -> Option<Allocation> {
         let contiguous = self.given.is_yes("contiguous");
-        let contiguous =
-            contiguous.map(|is_contiguous| if is_contiguous { Allocation::Contiguous } else { Allocation::Inherit });
+        let contiguous = contiguous
+            .map(|is_contiguous| if is_contiguous { Allocation::Contiguous } else { Allocation::Inherit });
         self.given.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
     }
 
@@ -321,7 +321,8 @@ impl<'s, 't> CommandSession<'s, 't> {
         for found in &mut looked.survey.groups {
             // As in lvm2, a PV that reappears and holds no extents is a full member again.
             let group = &mut found.group;
-            let has_returned = |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && present.contains(&pv.uuid);
+            let has_returned =
+                |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && present.contains(&pv.uuid);
             if group.pvs.iter().any(has_returned) {
                 let space = clvm_volume::extent_map::ExtentMap::of(group);
                 let unused = group

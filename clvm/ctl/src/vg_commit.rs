@@ -147,9 +147,9 @@ impl CommandSession<'_, '_> {
         // A change of several steps increments the sequence number only once.
         let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
         next.iter_mut().for_each(|next| self.restore_missing_pv_names(next));
-        let text = next
-            .as_ref()
-            .map_or_else(String::new, |next| text_for(next, &creation, &targets(next, &inventory.looked.found)));
+        let text = next.as_ref().map_or_else(String::new, |next| {
+            text_for(next, &creation, &targets(next, &inventory.looked.found))
+        });
         let change = MetadataChange { uuid: group.uuid, from, text: &text };
         // A running daemon must learn of the change, even if the command did not query the activation state.
         let daemon = match &inventory.states.daemon {
@@ -260,7 +260,11 @@ pub fn devices<'g>(
 ///
 /// # Errors
 /// An affected volume has such users.
-fn check_no_waiting_users(inventory: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
+fn check_no_waiting_users(
+    inventory: &Inventory,
+    old: &VolumeGroup,
+    next: Option<&VolumeGroup>,
+) -> CommandResult {
     let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
     // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
@@ -298,7 +302,11 @@ pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Comma
 ///
 /// # Errors
 /// Another program has activated the volume.
-pub fn check_dm_extents_kept(inventory: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
+pub fn check_dm_extents_kept(
+    inventory: &Inventory,
+    group: &VolumeGroup,
+    lv: &LogicalVolume,
+) -> CommandResult {
     if inventory.states.is_active_in_dm(group, lv) {
         return Err(CommandError::failed(device_mapper::refusal(&group.name, &lv.name)));
     }

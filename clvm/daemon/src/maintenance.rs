@@ -19,7 +19,9 @@ impl Maintenance {
         if running.is_none() {
             match volumes.start_background_worker() {
                 Ok(worker) => *running = Some(worker),
-                Err(e) => tracing::error!(error = %e, "cannot start the volume maintenance worker; volumes are not monitored and pvmove operations will not finish"),
+                Err(e) => {
+                    tracing::error!(error = %e, "cannot start the volume maintenance worker; volumes are not monitored and pvmove operations will not finish")
+                }
             }
         }
     }

@@ -48,7 +48,8 @@ impl VolumeService {
     /// # Errors
     /// The request is invalid or was refused, or the service has stopped.
     pub fn handle(&self, root: &Root, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let engine = self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon is shutting down"))?;
+        let engine =
+            self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon is shutting down"))?;
         // Even a failed change may have activated or deactivated volumes.
         let after_change = |result: Result<Vec<String>, VolumeError>| {
             self.maintenance.update(&engine);

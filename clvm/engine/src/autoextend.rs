@@ -127,7 +127,9 @@ impl VolumeEngine {
                     *lock(&self.policies) = AutoextendPolicies::of(&conf);
                     state.sites = conf.list("allocation/cling_tag_list");
                 }
-                Err(e) => tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings"),
+                Err(e) => {
+                    tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings")
+                }
             }
         }
         let policies = *lock(&self.policies);

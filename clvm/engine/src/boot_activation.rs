@@ -68,7 +68,8 @@ impl VolumeEngine {
 
     fn is_started(&self, group: Uuid) -> bool {
         let uuid = group.to_string();
-        lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|persisted| persisted.uuid == uuid)
+        lock(&self.started).groups.contains(&uuid)
+            || lock(&self.awaited).iter().any(|persisted| persisted.uuid == uuid)
     }
 
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
@@ -147,7 +148,9 @@ impl VolumeEngine {
         for lv in volumes.iter().filter_map(|name| vg.lv(name)) {
             match activate(std::slice::from_ref(&lv.name)) {
                 Ok(()) => {}
-                Err(e) if e.is_busy => tracing::info!(error = %e, "not activating a busy volume on this node"),
+                Err(e) if e.is_busy => {
+                    tracing::info!(error = %e, "not activating a busy volume on this node")
+                }
                 Err(e) => {
                     let mode = ActivationMode { degraded, ..ActivationMode::default() };
                     pending.volumes.push(PersistedVolume {

@@ -111,7 +111,10 @@ pub fn is_clustered(group: &VolumeGroup) -> bool {
 pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
     let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
     names.try_for_each(|name| remote::check_shared(name)).map_err(|reason| {
-        VolumeError::new(format!("VG {}: cannot use this PV in a clustered or shared volume group: {reason}", group.name))
+        VolumeError::new(format!(
+            "VG {}: cannot use this PV in a clustered or shared volume group: {reason}",
+            group.name
+        ))
     })
 }
 
@@ -394,7 +397,9 @@ impl VolumeEngine {
         let mut scan = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
         if !is_complete(&scan)
             && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
-                .inspect_err(|e| tracing::warn!(vg = %known.text.name, error = %e, "cannot scan for missing PVs"))
+                .inspect_err(
+                    |e| tracing::warn!(vg = %known.text.name, error = %e, "cannot scan for missing PVs"),
+                )
         {
             for more in candidates {
                 names.extend(more);
@@ -450,9 +455,8 @@ impl VolumeEngine {
         };
         let mut wanted = known.wanted.clone();
         let visible = vg.visible();
-        wanted.retain(|uuid, _| {
-            vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
-        });
+        wanted
+            .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
         let pvs = self.open((&vg, Some(&known)), &scan, &wanted)?;
         let warning = vg.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
             let is_new =
@@ -490,7 +494,10 @@ impl VolumeEngine {
         if shared.is_empty() {
             return Ok(());
         }
-        peers.activate(&vg.name, &shared).first().map_or(Ok(()), |reason| Err(VolumeError::new(reason.clone())))
+        peers
+            .activate(&vg.name, &shared)
+            .first()
+            .map_or(Ok(()), |reason| Err(VolumeError::new(reason.clone())))
     }
 
     /// Handles [`crate::api::Deactivate`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
@@ -505,9 +512,14 @@ impl VolumeEngine {
             return Ok(deactivated);
         }
         let peers_unreachable = |reason| {
-            VolumeError::new(format!("VG {}: cannot deactivate its volumes on the other nodes: {reason}", request.group))
+            VolumeError::new(format!(
+                "VG {}: cannot deactivate its volumes on the other nodes: {reason}",
+                request.group
+            ))
         };
-        let Some(peers) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(peers_unreachable)? else { return Ok(deactivated) };
+        let Some(peers) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(peers_unreachable)? else {
+            return Ok(deactivated);
+        };
         let errors = peers.deactivate(&request.group, &request.volumes);
         errors.first().map_or(Ok(deactivated), |reason| Err(VolumeError::busy(reason.clone())))
     }
@@ -599,7 +611,8 @@ impl VolumeEngine {
         change.before = Some(before.clone());
         change.cut = self.claim(before, &cut(before, next), true)?;
         let Some(next) = next else { return Ok(()) };
-        let becomes_unshareable = |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
+        let becomes_unshareable =
+            |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
         let unshareable: Vec<Uuid> = next.lvs.iter().filter(becomes_unshareable).map(|lv| lv.uuid).collect();
         change.alone = self.claim(next, &unshareable, true)?;
         Ok(())
@@ -672,7 +685,9 @@ impl VolumeEngine {
         self.save();
         drop(guard);
         while drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Timeout) {
-            tracing::error!("a disk under the fenced volumes is not responding; this node cannot rejoin the cluster until it does");
+            tracing::error!(
+                "a disk under the fenced volumes is not responding; this node cannot rejoin the cluster until it does"
+            );
         }
     }
 

@@ -33,11 +33,7 @@ impl VolumeEngine {
     }
 
     /// Refuses if `scan` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
-    pub(crate) fn check_same_disks(
-        &self,
-        group: &ActiveGroup,
-        scan: &ScanResult,
-    ) -> Result<(), VolumeError> {
+    pub(crate) fn check_same_disks(&self, group: &ActiveGroup, scan: &ScanResult) -> Result<(), VolumeError> {
         for (uuid, pv) in &group.pvs {
             let Some(found) = scan.place(*uuid).map(|at| &*scan.devices[at]) else { continue };
             if !self.devices.is_same_disk(pv, found) {
@@ -113,12 +109,16 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// The VG was not changed.
-    pub fn commit_zeroing(&self, request: &CommitRequest, zero: &[String]) -> Result<Vec<String>, VolumeError> {
-        let uuid: Uuid = request.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", request.group)))?;
+    pub fn commit_zeroing(
+        &self,
+        request: &CommitRequest,
+        zero: &[String],
+    ) -> Result<Vec<String>, VolumeError> {
+        let uuid: Uuid =
+            request.group.parse().map_err(|e| VolumeError::new(format!("{}: {e}", request.group)))?;
         let next = (!request.text.is_empty()).then(|| VolumeGroup::parse(&request.text)).transpose();
-        let next = next
-            .map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?
-            .map(|(next, _)| next);
+        let next =
+            next.map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?.map(|(next, _)| next);
         if let Some(next) = &next {
             check_devices(next, &self.names(Some(uuid), &request.devices)?)?;
         }
@@ -150,9 +150,8 @@ impl VolumeEngine {
         request: &CommitRequest,
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        let lock_on_peers = |group: &VolumeGroup| {
-            self.peers_if_clustered(group)?.map(|peers| peers.alone(group)).transpose()
-        };
+        let lock_on_peers =
+            |group: &VolumeGroup| self.peers_if_clustered(group)?.map(|peers| peers.alone(group)).transpose();
         if let Some(next) = next {
             return lock_on_peers(next);
         }
@@ -212,7 +211,8 @@ impl VolumeEngine {
             written => written.map_err(refused),
         };
         let Some(group) = known else { return write() };
-        if group.text.seqno != request.from && scan.group(uuid).is_none_or(|now| now.group.seqno != request.from)
+        if group.text.seqno != request.from
+            && scan.group(uuid).is_none_or(|now| now.group.seqno != request.from)
         {
             let message = format!(
                 "the volume group is at seqno {}, but the change is based on seqno {}",
@@ -230,9 +230,8 @@ impl VolumeEngine {
         let mut wanted = group.wanted.clone();
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = vg.visible();
-        wanted.retain(|uuid, _| {
-            vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
-        });
+        wanted
+            .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
         let pvs = self.open((&vg, Some(&group)), &scan, &wanted)?;
         self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, write)
     }

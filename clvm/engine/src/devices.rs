@@ -193,7 +193,9 @@ impl PvDevices {
                 Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
                 None => match clvm_store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
-                    Err(e) => tracing::debug!(device = %name, error = %e, "cannot open the device for scanning"),
+                    Err(e) => {
+                        tracing::debug!(device = %name, error = %e, "cannot open the device for scanning")
+                    }
                 },
             }
         }
@@ -270,7 +272,13 @@ impl PvDevices {
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
         let path = |(name, on): (&String, _)| {
             let (name, skip_reason) = (name.clone(), taken(on));
-            CandidateDevice { name, size_bytes: 0, block_bytes: 512, passed_over: skip_reason, is_below: true }
+            CandidateDevice {
+                name,
+                size_bytes: 0,
+                block_bytes: 512,
+                passed_over: skip_reason,
+                is_below: true,
+            }
         };
         let mut all: Vec<CandidateDevice> = paths.map(path).collect();
         for name in self.registry.names() {
@@ -286,7 +294,9 @@ impl PvDevices {
                     itself.and_then(|one| one.passed_over.clone())
                 }
                 _ if geometry.size_bytes == 0 => Some("it currently has no medium".to_owned()),
-                (true, _) => Some("it is read-only on this node, for example because it is a secondary replica".to_owned()),
+                (true, _) => Some(
+                    "it is read-only on this node, for example because it is a secondary replica".to_owned(),
+                ),
                 (_, Some(error)) => Some(format!("it has lost data: {error}")),
                 (false, None) => None,
             };
@@ -322,8 +332,7 @@ impl PvDevices {
             (Some(bytes), Ok(_)) => Ok(with_data(range, bytes)),
             (Some(bytes), Err(_)) => Ok(with_data(range, &vec![0; bytes.len()])),
             (None, _) => {
-                let message =
-                    format!("{}: read-only clients can read only PV metadata", range.device);
+                let message = format!("{}: read-only clients can read only PV metadata", range.device);
                 Err(VolumeError::new(message))
             }
         }

@@ -89,7 +89,12 @@ pub(crate) struct ActiveGroup {
 
 impl ActiveGroup {
     pub fn new(vg: VolumeGroup) -> ActiveGroup {
-        ActiveGroup { text: vg, pvs: BTreeMap::new(), wanted: BTreeMap::new(), parts: GroupObjects::default() }
+        ActiveGroup {
+            text: vg,
+            pvs: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            parts: GroupObjects::default(),
+        }
     }
 
     /// The name of an LV's device.
@@ -239,9 +244,9 @@ impl ActiveGroup {
                 };
                 let usage = pool.pool.figures();
                 (status.data, status.metadata) = (share(usage.data), share(usage.metadata));
-                let full = usage
-                    .is_full
-                    .then(|| (ProblemKind::PoolFull, format!("the pool is full: {}", pool.describe_when_full())));
+                let full = usage.is_full.then(|| {
+                    (ProblemKind::PoolFull, format!("the pool is full: {}", pool.describe_when_full()))
+                });
                 status.trouble =
                     usage.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }

@@ -159,7 +159,9 @@ impl VolumeEngine {
         }
         match crate::persisted::load(&self.root) {
             Ok(groups) => *lock(&self.awaited) = groups,
-            Err(e) => tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them"),
+            Err(e) => {
+                tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them")
+            }
         }
         self.devices.is_starting.store(true, Ordering::Relaxed);
         self.bring_back();
@@ -176,12 +178,13 @@ impl VolumeEngine {
                 && let Ok(scan) = self.scan_all_devices().inspect_err(log_scan_error)
             {
                 let found = persisted.uuid.parse().ok().and_then(|uuid| scan.group(uuid));
-                let request = found.and_then(|found| here(&scan, &found.group).inspect_err(log_scan_error).ok());
+                let request =
+                    found.and_then(|found| here(&scan, &found.group).inspect_err(log_scan_error).ok());
                 persisted.devices.extend(request.into_iter().flat_map(|request| request.devices));
             }
             let found = self.reactivation_requests(&persisted);
-            let found =
-                found.unwrap_or_else(|e| persisted.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
+            let found = found
+                .unwrap_or_else(|e| persisted.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
             for (volume, request) in &found {
                 match request.clone().and_then(|request| self.activate(&request)) {
                     Ok(()) => reactivated.push(volume.uuid.clone()),
@@ -235,7 +238,9 @@ impl VolumeEngine {
                 .and_then(|pvs| self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, || Ok(())));
             match result {
                 Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
-                Err(e) => tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it"),
+                Err(e) => {
+                    tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it")
+                }
             }
         }
     }
@@ -263,7 +268,9 @@ impl VolumeEngine {
             next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, description, &next));
         match changed {
             Ok(()) => tracing::info!(vg = %name, change = %description, "updated the volume group metadata"),
-            Err(e) => tracing::warn!(vg = %name, change = %description, error = %e, "cannot update the volume group metadata now"),
+            Err(e) => {
+                tracing::warn!(vg = %name, change = %description, error = %e, "cannot update the volume group metadata now")
+            }
         }
     }
 
@@ -277,8 +284,8 @@ impl VolumeEngine {
         // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| to_error(&e))?;
         let path = group_lock::path(&conf, &group.text.name);
-        let _locked =
-            group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT).map_err(|e| to_error(&e))?;
+        let _locked = group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT)
+            .map_err(|e| to_error(&e))?;
         let peers = self.peers_if_clustered(&group.text)?;
         let _cluster_guard = peers.map(|peers| peers.lock(&group.text)).transpose()?;
         // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
@@ -290,8 +297,9 @@ impl VolumeEngine {
             |uuid: Uuid| Some((uuid.to_string(), scan.devices[scan.place(uuid)?].name().to_owned()));
         let mut devices = BTreeMap::new();
         for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
-            devices
-                .extend([device_of(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?]);
+            devices.extend([
+                device_of(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?
+            ]);
         }
         let text = text_for(next, &made(description), &targets(next, &scan.found));
         let request =

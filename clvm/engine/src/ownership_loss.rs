@@ -34,8 +34,7 @@ impl VolumeEngine {
     fn judge(&self, scan: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(known.uuid) else {
             let is_read = scan.devices.len() == known.devices.len() && scan.remarks.is_empty();
-            let message =
-                "it is no longer on its disks: another host has removed it or reused the disks";
+            let message = "it is no longer on its disks: another host has removed it or reused the disks";
             return (is_read && !known.devices.is_empty()).then(|| message.to_owned());
         };
         let now = owner_of(&found.group);
@@ -122,7 +121,10 @@ impl VolumeEngine {
     ) -> Result<Vec<Reactivation>, VolumeError> {
         let devices: BTreeSet<&String> = persisted.devices.values().collect();
         let scan = self.devices.look(devices.iter().copied());
-        let uuid = persisted.uuid.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{}: {e}", persisted.uuid)))?;
+        let uuid = persisted
+            .uuid
+            .parse::<Uuid>()
+            .map_err(|e| VolumeError::new(format!("{}: {e}", persisted.uuid)))?;
         if let Some(reason) = self.judge(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices }) {
             return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }

@@ -50,8 +50,7 @@ pub(crate) struct ChangeGuard<'l> {
 
 impl ChangeLock {
     pub fn new() -> ChangeLock {
-        let remedy =
-            "run `pvs` to find a hung disk, and `fence_tool ls` to find a node that must be fenced";
+        let remedy = "run `pvs` to find a hung disk, and `fence_tool ls` to find a node that must be fenced";
         ChangeLock { mutex: Mutex::default(), probe: change_probe("a change of a volume group", remedy) }
     }
 

@@ -129,7 +129,9 @@ impl VolumeEngine {
         let is_shared_disk =
             || scan.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
         let group = scan.group(uuid).map(|found| &found.group);
-        let Some(group) = group.filter(|group| !group.is_shared() && is_shared_disk()) else { return Ok(None) };
+        let Some(group) = group.filter(|group| !group.is_shared() && is_shared_disk()) else {
+            return Ok(None);
+        };
         let name = format!("V_{uuid}");
         let taken = self.around.reserve(&name, METADATA_WRITE_TIMEOUT);
         taken.map_err(|error| VolumeError::busy(format!("VG {} is {error}", group.name)))?;

@@ -66,8 +66,7 @@ impl ResyncThread {
 
     /// Starts a worker that keeps these images in sync.
     pub fn keep(&self, mirror: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
-        let failed =
-            |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
+        let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
         let thread = self.home().map_err(|e| failed(&e))?;
         let (number, mirror) = (number(), mirror.clone());
         let begun = thread.ask(WORKER_TIMEOUT, move |context| {
@@ -181,7 +180,10 @@ impl ResyncHandle {
                 return;
             }
         }
-        tracing::info!(regions = mirror.progress().marked, "dirty raid regions remain and will be resynced at the next activation");
+        tracing::info!(
+            regions = mirror.progress().marked,
+            "dirty raid regions remain and will be resynced at the next activation"
+        );
     }
 
     fn until(

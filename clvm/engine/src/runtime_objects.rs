@@ -48,7 +48,13 @@ impl ImageSet {
     }
 
     /// Whether this image set implements the given segment on these devices, and so can be reused.
-    pub fn is(&self, lv: Uuid, range: (u64, u64), segment: &SegmentSpec, pvs: &[Arc<dyn BlockDevice>]) -> bool {
+    pub fn is(
+        &self,
+        lv: Uuid,
+        range: (u64, u64),
+        segment: &SegmentSpec,
+        pvs: &[Arc<dyn BlockDevice>],
+    ) -> bool {
         let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
         (self.lv, self.place) == (lv, range)
             && self.what == *segment
@@ -64,7 +70,15 @@ impl ImageSet {
         mirror: MirrorDevice,
     ) -> Arc<ImageSet> {
         let device = Arc::new(mirror.clone());
-        Arc::new(ImageSet { lv, place: range, what: segment, pvs, copies: mirror, device, kept: Mutex::default() })
+        Arc::new(ImageSet {
+            lv,
+            place: range,
+            what: segment,
+            pvs,
+            copies: mirror,
+            device,
+            kept: Mutex::default(),
+        })
     }
 
     /// Creates the image set for extents that move from the first of `ends` to the second.
@@ -84,7 +98,8 @@ impl ImageSet {
             table.map(|table| MappedVolume::new(table) as Arc<dyn BlockDevice>)
         };
         let [from, to] = ends.map(end);
-        let to_error = |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot set up the pvmove mirror: {e}"));
+        let to_error =
+            |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot set up the pvmove mirror: {e}"));
         let (from, to) = (from.map_err(|e| to_error(&e))?, to.map_err(|e| to_error(&e))?);
         let mirror = MirrorDevice::moving(from, to, *region_bytes).map_err(|e| to_error(&e))?;
         Ok(ImageSet::new(lv, range, segment.clone(), pvs, mirror))
@@ -103,16 +118,17 @@ impl ImageSet {
             region_bytes: raid.region_bytes,
             is_synced: raid.is_synced,
         };
-        let mirror =
-            MirrorDevice::raid1(images, logs, parameters).map_err(|e| VolumeError::new(format!("raid1: {e}")))?;
+        let mirror = MirrorDevice::raid1(images, logs, parameters)
+            .map_err(|e| VolumeError::new(format!("raid1: {e}")))?;
         Ok(ImageSet::new(lv, range, segment.clone(), Vec::new(), mirror))
     }
 }
 
 /// Reads a raid's metadata volume through its current or pending table.
 pub(crate) fn read_log(table: &MappingTable) -> Result<Vec<u8>, VolumeError> {
-    let failed =
-        |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot read the metadata of a raid image: {e}"));
+    let failed = |e: &dyn std::fmt::Display| {
+        VolumeError::new(format!("cannot read the metadata of a raid image: {e}"))
+    };
     let len = table.size_bytes().min(LOG_BYTES_MAX as u64) as usize;
     let volume = BlockingDevice::open(MappedVolume::new(table.clone())).map_err(|e| failed(&e))?;
     let mut log = Vec::with_capacity(len);

@@ -130,7 +130,9 @@ fn add(
     let mut below: Vec<&LogicalVolume> = Vec::new();
     for part in &volume.table {
         let mut area = |on: &AreaStart| match on {
-            AreaStart::Pv { uuid, sector } if is_present(*uuid) => Ok(AreaLocation::Pv(*uuid, bytes_of(*sector))),
+            AreaStart::Pv { uuid, sector } if is_present(*uuid) => {
+                Ok(AreaLocation::Pv(*uuid, bytes_of(*sector)))
+            }
             AreaStart::Pv { .. } => Ok(AreaLocation::Missing),
             AreaStart::Lv { name, sector } => {
                 let lv = named(name)?;

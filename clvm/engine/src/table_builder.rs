@@ -352,8 +352,7 @@ fn see(
         (SnapshotRole::Origin(_, Some(of)), [remaining @ .., merging_store]) => {
             let origin = Arc::new(OriginDevice::new(Arc::clone(on), remaining.to_vec()));
             let merging = MergingOrigin::new(origin, Arc::clone(merging_store));
-            let merging =
-                merging.map_err(|e| VolumeError::new(format!("cannot merge the snapshot: {e}")))?;
+            let merging = merging.map_err(|e| VolumeError::new(format!("cannot merge the snapshot: {e}")))?;
             let merge = ActiveMerge::new(of.lv, Arc::new(merging));
             (Arc::clone(&merge.merging) as Arc<dyn BlockDevice>, Some(merge))
         }

@@ -244,7 +244,8 @@ pub(crate) fn exchange<T>(
     let GroupBuilder { parts, pending, .. } = GroupBuilder::make(specs, &group.parts, &desired.pvs)?;
     pending.iter().rev().try_for_each(|(volume, _)| suspended.add(volume))?;
     if pending.iter().any(|(volume, table)| !volume.leaving(table).is_empty()) {
-        let message = "cannot flush a device that the change removes from a volume; see the node daemon's log";
+        let message =
+            "cannot flush a device that the change removes from a volume; see the node daemon's log";
         return Err(VolumeError::new(message));
     }
     let nothing = MappingTable::new(&[], false).map_err(|e| VolumeError::new(e.to_string()))?;

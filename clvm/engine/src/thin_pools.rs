@@ -60,8 +60,9 @@ struct PoolHandles {
 impl PoolHandles {
     fn open(volumes: [Arc<MappedVolume>; 2]) -> Result<PoolHandles, VolumeError> {
         let [metadata, data] = volumes.map(|volume| BlockingDevice::open(volume as Arc<dyn BlockDevice>));
-        let failed =
-            |e: std::io::Error| VolumeError::new(format!("cannot open the pool's data or metadata volume: {e}"));
+        let failed = |e: std::io::Error| {
+            VolumeError::new(format!("cannot open the pool's data or metadata volume: {e}"))
+        };
         Ok(PoolHandles { metadata: metadata.map_err(failed)?, data: data.map_err(failed)? })
     }
 

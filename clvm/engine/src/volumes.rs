@@ -205,8 +205,12 @@ impl VolumeEngine {
             self.check_refresh(known, &vg, &scan)?;
         }
         let exclusive = request.share == ClusterActivation::Exclusive;
-        let mode =
-            ActivationMode { partial: request.partial, degraded: request.degraded, exclusive, read_only: false };
+        let mode = ActivationMode {
+            partial: request.partial,
+            degraded: request.degraded,
+            exclusive,
+            read_only: false,
+        };
         let (read_only, visible) = (self.read_only(request, &vg)?, vg.visible());
         let mut new = Vec::new();
         let is_present = |uuid: Uuid| scan.place(uuid).is_some();
@@ -215,7 +219,8 @@ impl VolumeEngine {
             let at = vg.lvs.iter().position(|lv| lv.name == *name);
             let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), vg.name.clone()))?;
             if visible.get(at) != Some(&true) {
-                let message = format!("{}/{name} is part of another volume; activate that volume instead", vg.name);
+                let message =
+                    format!("{}/{name} is part of another volume; activate that volume instead", vg.name);
                 return Err(VolumeError::new(message));
             }
             let (uuid, is_listed) = (vg.lvs[at].uuid, read_only.contains(name));
@@ -233,8 +238,7 @@ impl VolumeEngine {
                 None => ActivationMode { read_only: is_listed, ..mode },
             };
             check(&vg, name, &is_present, (mode.partial, mode.degraded))?;
-            if wanted.insert(vg.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive)
-            {
+            if wanted.insert(vg.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive) {
                 new.push(vg.lvs[at].uuid);
             }
         }
@@ -421,7 +425,8 @@ impl VolumeEngine {
             }
         }
         self.register(&before, &after);
-        self.devices.put_away(old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv));
+        self.devices
+            .put_away(old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv));
         self.save();
         Ok(result)
     }
@@ -561,9 +566,13 @@ impl VolumeEngine {
     /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
     pub fn awaited(&self) -> Vec<(String, String)> {
         let awaited = lock(&self.awaited);
-        let volumes = awaited.iter().flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
+        let volumes = awaited
+            .iter()
+            .flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
         volumes
-            .map(|(persisted, volume)| (format!("/dev/{}/{}", persisted.name, volume.name), persisted.why.clone()))
+            .map(|(persisted, volume)| {
+                (format!("/dev/{}/{}", persisted.name, volume.name), persisted.why.clone())
+            })
             .collect()
     }
 

@@ -44,7 +44,12 @@ impl DurableThin {
         let persisted = Mutex::new((losses.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
         DurableThin {
             below,
-            known: Arc::new(PersistedChunks { chunk_bytes: chunk_bytes.max(1), chunks, losses, lasting: persisted }),
+            known: Arc::new(PersistedChunks {
+                chunk_bytes: chunk_bytes.max(1),
+                chunks,
+                losses,
+                lasting: persisted,
+            }),
         }
     }
 }

@@ -73,7 +73,9 @@ impl MappingTable {
             return None;
         }
         match &part.place {
-            IndexedTarget::Linear { lane: device, offset } => Some((RangeTarget::Lane(*device), offset + within)),
+            IndexedTarget::Linear { lane: device, offset } => {
+                Some((RangeTarget::Lane(*device), offset + within))
+            }
             IndexedTarget::Striped { chunk, stripes } => {
                 let (number, in_chunk) = (within / chunk, within % chunk);
                 let (device, first) = stripes[(number % stripes.len() as u64) as usize];
@@ -95,7 +97,12 @@ impl MappingTable {
             let (at, within) = (from - offset, from - part.start);
             match &part.place {
                 IndexedTarget::Linear { lane: device, offset } => {
-                    pieces.push(TargetRange::whole(RangeTarget::Lane(*device), offset + within, at, to - from));
+                    pieces.push(TargetRange::whole(
+                        RangeTarget::Lane(*device),
+                        offset + within,
+                        at,
+                        to - from,
+                    ));
                 }
                 IndexedTarget::Striped { chunk, stripes } => {
                     let range = (within, to - part.start);

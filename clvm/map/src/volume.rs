@@ -18,7 +18,9 @@ use crate::write_guard::WriteGuard;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TableMismatch {
     /// The new devices have a larger logical block size than the volume's users rely on.
-    #[error("the volume is in use with a block size of {now} bytes, but the new devices require at least {next} bytes")]
+    #[error(
+        "the volume is in use with a block size of {now} bytes, but the new devices require at least {next} bytes"
+    )]
     Blocks {
         /// The current block size.
         now: u32,

@@ -217,7 +217,10 @@ mod tests {
             assert_eq!(parts.iter().map(|p| p.end - p.start).sum::<u64>(), len);
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
             wraps += u32::from(!parts[1].is_empty());
-            assert!(!before.is_some_and(|b: TextLocation| b.meets(&location, &area)), "{before:?} {location:?}");
+            assert!(
+                !before.is_some_and(|b: TextLocation| b.meets(&location, &area)),
+                "{before:?} {location:?}"
+            );
             before = Some(location);
         }
         assert!(wraps > 20, "only {wraps} texts wrapped around");
@@ -232,6 +235,8 @@ mod tests {
         let text = b"abc\0";
         let location = TextLocation::after(None, &AREA, (4, checksum(text)));
         assert_eq!(location.check(text), Ok(&b"abc"[..]));
-        assert!(location.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum"));
+        assert!(
+            location.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum")
+        );
     }
 }

@@ -82,7 +82,9 @@ impl fmt::Display for AreaFault {
             AreaFault::Stale { seqno, newest } => {
                 write!(f, "stale metadata with seqno {seqno}; the newest is {newest}")
             }
-            AreaFault::Conflict { seqno } => write!(f, "conflicting metadata: a different copy also has seqno {seqno}"),
+            AreaFault::Conflict { seqno } => {
+                write!(f, "conflicting metadata: a different copy also has seqno {seqno}")
+            }
             AreaFault::Unfinished { seqno } => {
                 write!(f, "the commit of seqno {seqno} was interrupted and never took effect")
             }
@@ -138,7 +140,8 @@ impl AssembledGroups {
         let mut assembled = AssembledGroups { groups: groups.collect(), lost: Vec::new() };
         for finding in corrupt {
             let uuid = devices[finding.at.device].as_ref().map(|pv| pv.label.uuid);
-            let owner = assembled.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
+            let owner =
+                assembled.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
             owner.map_or(&mut assembled.lost, |owner| &mut owner.findings).push(finding);
         }
         assembled

@@ -45,7 +45,9 @@ pub struct CommitTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CommitPlanError {
     /// The text is too large.
-    #[error("metadata too large: it needs {bytes} bytes, but a metadata area of {area_bytes} bytes holds at most {most}")]
+    #[error(
+        "metadata too large: it needs {bytes} bytes, but a metadata area of {area_bytes} bytes holds at most {most}"
+    )]
     TooLarge {
         /// The size of the text.
         bytes: u64,
@@ -143,7 +145,11 @@ impl MetadataCommit {
             if (location.bytes <= max_bytes || is_smaller) && fits {
                 return Ok((target, location));
             }
-            Err(CommitPlanError::TooLarge { bytes: location.bytes, area_bytes: target.area.bytes, most: max_bytes })
+            Err(CommitPlanError::TooLarge {
+                bytes: location.bytes,
+                area_bytes: target.area.bytes,
+                most: max_bytes,
+            })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;
         Ok(MetadataCommit { text: sectors, targets, phase: CommitPhase::Texts })

@@ -122,7 +122,9 @@ pub enum PvLayoutError {
     #[error("too many metadata areas ({0}): the maximum is {METADATA_AREAS_MAX}")]
     Copies(usize),
     /// The alignment is not a whole number of sectors.
-    #[error("invalid alignment of {0} bytes: the alignment and its offset must be multiples of {SECTOR_BYTES}")]
+    #[error(
+        "invalid alignment of {0} bytes: the alignment and its offset must be multiples of {SECTOR_BYTES}"
+    )]
     Alignment(u64),
 }
 
@@ -285,8 +287,8 @@ impl Label {
             let (found, expected) = (at as u64, HEADER_BYTES as u64);
             return Err(LabelError::Mismatch { sector: number, what: "header offset", found, expected });
         }
-        let uuid =
-            Uuid::from_bytes(array_at(bytes, at)).map_err(|error| LabelError::Uuid { sector: number, why: error })?;
+        let uuid = Uuid::from_bytes(array_at(bytes, at))
+            .map_err(|error| LabelError::Uuid { sector: number, why: error })?;
         let mut lists = AreaListReader { bytes, sector: number, at: at + 40 };
         let data = lists.next("data", DATA_AREAS_MAX)?;
         let metadata = lists.next("metadata", METADATA_AREAS_MAX)?;
@@ -416,7 +418,11 @@ mod tests {
     #[test]
     fn label_checksum_matches_lvm2() {
         let bytes = label().encode();
-        assert_eq!(u32_at(&bytes, CHECKSUM_AT), 0x4e81_d465, "checksum differs from pvck's for the same fields");
+        assert_eq!(
+            u32_at(&bytes, CHECKSUM_AT),
+            0x4e81_d465,
+            "checksum differs from pvck's for the same fields"
+        );
         let mut start = vec![0; 2048];
         start[512..1024].copy_from_slice(&bytes);
         assert_eq!(Label::find(&start), Ok(label()));
@@ -432,7 +438,10 @@ mod tests {
             Label::decode(&sealed(bytes), 1).unwrap_err().to_string()
         };
         assert_eq!(error_after(8, &[2]), "the label in sector 1 says sector 0x2, expected 0x1");
-        assert_eq!(error_after(20, &[0xff, 0xff]), "the label in sector 1 says header offset 0xffff, expected 0x20");
+        assert_eq!(
+            error_after(20, &[0xff, 0xff]),
+            "the label in sector 1 says header offset 0xffff, expected 0x20"
+        );
         assert!(error_after(32, &[0]).contains("no PV UUID"));
         assert!(error_after(104, &[1]).contains("a metadata area of 1044480 bytes at 4097"));
         assert!(error_after(112, &[0; 8]).contains("a metadata area of 0 bytes"));

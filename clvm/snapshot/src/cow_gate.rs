@@ -124,7 +124,8 @@ impl CopyListener for CowGate {
     fn failed(&self, chunk: u64, error: IoError) {
         let mut waiting = self.waiting.borrow_mut();
         for write in std::mem::take(&mut *waiting) {
-            if self.copiers.iter().any(|copier| chunks(&copier.store, write.next..write.end).contains(&chunk)) {
+            if self.copiers.iter().any(|copier| chunks(&copier.store, write.next..write.end).contains(&chunk))
+            {
                 self.completions.push(write.request, Err(IoError { offset: Some(write.next), ..error }));
             } else {
                 waiting.push_back(write);

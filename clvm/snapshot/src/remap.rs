@@ -92,7 +92,9 @@ impl RemapChannel {
         if matches!(op, Op::Read | Op::Write { .. }) {
             let mut buf = self.pool.get(piece.len as usize);
             if op != Op::Read {
-                copy(&mut one.request.bufs, skip, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
+                copy(&mut one.request.bufs, skip, &mut buf, |user_buf, part_buf| {
+                    part_buf.copy_from_slice(user_buf)
+                });
             }
             part.bufs = Bufs::from_iter([buf]);
         }
@@ -188,7 +190,9 @@ impl CompletionHandler for PartCompletion {
                 (split.get_mut(*key), request.result, request.bufs.first_mut())
             {
                 let skip = piece.at - one.request.offset;
-                copy(&mut one.request.bufs, skip, buf, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
+                copy(&mut one.request.bufs, skip, buf, |user_buf, part_buf| {
+                    user_buf.copy_from_slice(part_buf)
+                });
             }
         }
         pieces.part_done(*key, to_volume_error(request.result, piece.at));

@@ -168,7 +168,12 @@ pub fn list(conf: &LvmConf, group: Option<&str>) -> io::Result<Vec<ArchiveFile>>
     for (path, group) in paths.chain(backup.filter(|(path, _)| path.exists())) {
         // Skip corrupt files, because they cannot be restored.
         if let Ok((_, creation_info)) = read(&path) {
-            found.push(ArchiveFile { path, group, description: creation_info.description, time: creation_info.time });
+            found.push(ArchiveFile {
+                path,
+                group,
+                description: creation_info.description,
+                time: creation_info.time,
+            });
         }
     }
     Ok(found)

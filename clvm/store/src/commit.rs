@@ -39,7 +39,9 @@ pub enum CommitError {
     #[error("invalid metadata text: {0}")]
     Text(#[from] TextError),
     /// The text belongs to another VG, or its seqno is not newer.
-    #[error("the metadata is for VG {found} with seqno {seqno}, expected VG {expected} with a seqno above {from}")]
+    #[error(
+        "the metadata is for VG {found} with seqno {seqno}, expected VG {expected} with a seqno above {from}"
+    )]
     Other {
         /// The UUID in the text.
         found: Uuid,
@@ -195,8 +197,9 @@ fn bring(
                     CommitError::Io { device: name, source }
                 });
             }
-            warnings
-                .push(format!("Failed to write the metadata to {name} ({source}); it was written to the other devices."));
+            warnings.push(format!(
+                "Failed to write the metadata to {name} ({source}); it was written to the other devices."
+            ));
         }
     }
 }
@@ -217,8 +220,10 @@ fn write_all(scan: &ScanResult, writes: &[MetadataWrite]) -> Vec<(usize, io::Err
     let mut failed = Vec::new();
     for batch in all.chunks(CONCURRENT_WRITES_MAX) {
         std::thread::scope(|scope| {
-            let threads: Vec<_> =
-                batch.iter().map(|(at, writes)| (*at, scope.spawn(move || write_device((*at, writes))))).collect();
+            let threads: Vec<_> = batch
+                .iter()
+                .map(|(at, writes)| (*at, scope.spawn(move || write_device((*at, writes)))))
+                .collect();
             for (at, thread) in threads {
                 let panicked = || Some((at, io::Error::other("the writer thread panicked")));
                 failed.extend(thread.join().unwrap_or_else(|_| panicked()));
@@ -245,9 +250,7 @@ fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitEr
     }
     for (device, error) in &failed {
         let name = scan.devices[*device].name();
-        warnings.push(format!(
-            "Cannot wipe the VG metadata on {name}: {error}. Use pvremove to wipe it."
-        ));
+        warnings.push(format!("Cannot wipe the VG metadata on {name}: {error}. Use pvremove to wipe it."));
     }
     Ok(warnings)
 }
@@ -398,10 +401,7 @@ mod tests {
         let same = text(&group);
         let change = MetadataChange { uuid: group.uuid, from: 1, text: &same };
         assert!(matches!(commit(&scan, &change), Err(CommitError::Other { .. })));
-        assert!(matches!(
-            commit(&scan, &MetadataChange { text: "x", ..change }),
-            Err(CommitError::Text(_))
-        ));
+        assert!(matches!(commit(&scan, &MetadataChange { text: "x", ..change }), Err(CommitError::Text(_))));
         assert_eq!(disks.look().survey.groups[0].group, group);
         assert_eq!(disks.look().survey.groups[0].made, CreationInfo { ..crate::tests::made() });
         assert!(repair(&scan, group.uuid).unwrap().is_empty());

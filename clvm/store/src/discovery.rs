@@ -44,7 +44,8 @@ impl UnderlyingDevices {
         let path = Path::new(name);
         self.names.iter().any(|below| below == name)
             || !self.keys.is_empty()
-                && (DiskIdentity::of(path).is_some_and(is_underlying) || backing_file(path).is_some_and(is_underlying))
+                && (DiskIdentity::of(path).is_some_and(is_underlying)
+                    || backing_file(path).is_some_and(is_underlying))
     }
 }
 

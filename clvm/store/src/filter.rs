@@ -36,8 +36,7 @@ impl DeviceFilter {
                 Some(other) => other,
                 None => return Err(invalid("a or r must be followed by a pattern, as in a|^/dev/sd|")),
             };
-            let inside =
-                chars.as_str().strip_suffix(end).filter(|inside| inside.len() <= PATTERN_BYTES_MAX);
+            let inside = chars.as_str().strip_suffix(end).filter(|inside| inside.len() <= PATTERN_BYTES_MAX);
             let inside = inside.ok_or_else(|| invalid(&format!("the pattern must end with {end}")))?;
             let regex = Regex::new(inside).map_err(|e| invalid(&e.to_string()))?;
             Ok((is_accepted, regex))
@@ -99,7 +98,10 @@ mod tests {
             [("x|a|", "begins with a"), ("a|a", "ends with |"), ("a|(|", ""), ("a", "followed")]
         {
             let message = filter(&[pattern]).unwrap_err().to_string();
-            assert!(message.starts_with("devices/filter cannot be") && message.contains(expected), "{message}");
+            assert!(
+                message.starts_with("devices/filter cannot be") && message.contains(expected),
+                "{message}"
+            );
         }
     }
 }

@@ -145,7 +145,12 @@ fn with_holders_of(error: LockError, path: &Path) -> LockError {
     }
 }
 
-fn wait(path: &Path, operation: FlockOperation, deadline: Instant, timeout: Duration) -> Result<VgLock, LockError> {
+fn wait(
+    path: &Path,
+    operation: FlockOperation,
+    deadline: Instant,
+    timeout: Duration,
+) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     loop {
         let mut options = OpenOptions::new();
@@ -210,7 +215,8 @@ fn holders(file: &File) -> Vec<LockHolder> {
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
         let holder = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let is_holder = fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
+            let is_holder =
+                fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
             if is_holder { fields[4].parse().ok() } else { None }
         };
         locks.lines().filter_map(holder).collect()
@@ -248,7 +254,11 @@ mod tests {
         let writer = take(&path, VgLockMode::Write, now).unwrap();
         assert!(matches!(take(&path, VgLockMode::Read, now), Err(LockError::Taken { .. })));
         drop(writer);
-        assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 0, "lock files were left behind");
+        assert_eq!(
+            std::fs::read_dir(path.parent().unwrap()).unwrap().count(),
+            0,
+            "lock files were left behind"
+        );
     }
 
     #[test]

@@ -130,7 +130,11 @@ pub fn look(devices: Vec<Arc<dyn Device>>, timeout: Duration) -> ScanResult {
 }
 
 /// Scans devices, and applies `rules`. Several names of one device count once.
-pub fn scan_with_rules(mut devices: Vec<Arc<dyn Device>>, timeout: Duration, rules: &ScanRules) -> ScanResult {
+pub fn scan_with_rules(
+    mut devices: Vec<Arc<dyn Device>>,
+    timeout: Duration,
+    rules: &ScanRules,
+) -> ScanResult {
     let (mut scanned, mut seen) = (ScanResult::default(), HashSet::new());
     devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
     if let Some(file) = &rules.devices_file {
@@ -183,8 +187,11 @@ fn read_all(
                 }
             }
             Err(RecvTimeoutError::Timeout) => {
-                let late: Vec<usize> =
-                    open.iter().filter(|(_, started)| started.elapsed() >= timeout).map(|(at, _)| *at).collect();
+                let late: Vec<usize> = open
+                    .iter()
+                    .filter(|(_, started)| started.elapsed() >= timeout)
+                    .map(|(at, _)| *at)
+                    .collect();
                 for at in late {
                     open.remove(&at);
                     left -= 1;
@@ -305,7 +312,8 @@ impl ScanResult {
 
     fn assign_pv_devices(&mut self) {
         let index_entry = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
-        let device_indices: HashMap<Uuid, usize> = self.found.iter().enumerate().filter_map(index_entry).collect();
+        let device_indices: HashMap<Uuid, usize> =
+            self.found.iter().enumerate().filter_map(index_entry).collect();
         for pv in self.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {
             match device_indices.get(&pv.uuid) {
                 Some(at) => self.devices[*at].name().clone_into(&mut pv.device),

@@ -36,7 +36,8 @@ impl VolumeList {
     /// Reads a list from a setting. A host that has tags but no [`VOLUME_LIST`] activates the volumes that have one of its tags.
     pub fn of(conf: &LvmConf, setting: &str) -> VolumeList {
         let host_tags = host_tags(conf);
-        let default_entries = (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
+        let default_entries =
+            (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
         VolumeList { entries: conf.get(setting).map(|_| conf.list(setting)).or(default_entries), host_tags }
     }
 

@@ -37,11 +37,7 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
 ///
 /// # Errors
 /// A PV is missing, or a write failed.
-pub fn zero_stripe_starts(
-    scan: &ScanResult,
-    next: &VolumeGroup,
-    names: &[String],
-) -> Result<(), ZeroError> {
+pub fn zero_stripe_starts(scan: &ScanResult, next: &VolumeGroup, names: &[String]) -> Result<(), ZeroError> {
     let extent_bytes = u64::from(next.extent_size) * SECTOR_BYTES;
     for segment in names.iter().filter_map(|name| next.lv(name)?.segments.first()) {
         let SegmentKind::Striped(striped) = &segment.kind else { continue };

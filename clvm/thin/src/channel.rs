@@ -160,8 +160,12 @@ impl Inner {
         let chunk = self.pool.chunk_bytes;
         let is_fua = op == Op::Write { fua: true };
         // Count one extra part, so that the request cannot complete while parts are still being created.
-        let split =
-            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_forced: is_fua });
+        let split = self.splits.borrow_mut().insert(SplitRequest {
+            request,
+            open: 1,
+            result: Ok(()),
+            is_forced: is_fua,
+        });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {

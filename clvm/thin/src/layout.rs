@@ -189,7 +189,11 @@ impl Superblock {
         }
         let chunk = u32_at(bytes, 336);
         if !CHUNK_SECTORS_RANGE.contains(&chunk) || !chunk.is_multiple_of(128) {
-            return foreign("the data block size in sectors", chunk.into(), "a multiple of 128 up to 2097152");
+            return foreign(
+                "the data block size in sectors",
+                chunk.into(),
+                "a multiple of 128 up to 2097152",
+            );
         }
         if u32_at(bytes, 44) > TIME_MAX {
             return foreign("the timestamp", u32_at(bytes, 44).into(), "a 24-bit number");

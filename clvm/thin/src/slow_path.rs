@@ -45,7 +45,9 @@ impl Inner {
             BlockLookup::At(data, phase) => self.part(part, phase, op, data + within),
             BlockLookup::Nowhere if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
-                self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
+                self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
+                    user_buf.copy_from_slice(part_buf)
+                });
                 self.part_done(part.split, Ok(()));
             }
             // An unmapped block already reads as zeroes.
@@ -67,7 +69,9 @@ impl Inner {
         if let Op::Read | Op::Write { .. } = op {
             let mut buf = self.buffers.get(part.len as usize);
             if op != Op::Read {
-                self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
+                self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| {
+                    part_buf.copy_from_slice(user_buf)
+                });
             }
             request.bufs = Bufs::from_iter([buf]);
         }
@@ -115,7 +119,9 @@ impl Inner {
             match self.op(part.split) {
                 Op::Write { .. } => {
                     let at = part.at - within + from;
-                    self.copy(part.split, at, part_buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
+                    self.copy(part.split, at, part_buf, |user_buf, part_buf| {
+                        part_buf.copy_from_slice(user_buf)
+                    });
                 }
                 _ => part_buf.fill(0),
             }
@@ -201,7 +207,9 @@ impl CompletionHandler for Inner {
                 self.pool.complete_in_flight(&self.flights, phase);
                 if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
                 {
-                    self.copy(part.split, part.at, buf, |user_buf, part_buf| user_buf.copy_from_slice(part_buf));
+                    self.copy(part.split, part.at, buf, |user_buf, part_buf| {
+                        user_buf.copy_from_slice(part_buf)
+                    });
                 }
                 self.part_done(part.split, with_volume_offset(request.result, part.at));
             }

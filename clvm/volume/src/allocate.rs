@@ -112,7 +112,8 @@ pub(crate) fn allocate(
     let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, areas(*pv, ranges))).collect();
     let same_site = |one, other| choice.is_same_site(group, one, other);
     let is_same_site = (!choice.sites.is_empty()).then_some(&same_site as &dyn Fn(usize, usize) -> bool);
-    let mut allocator = Allocator { wanted: request, is_same_site, pvs, given: Vec::new(), missing: request.extents };
+    let mut allocator =
+        Allocator { wanted: request, is_same_site, pvs, given: Vec::new(), missing: request.extents };
     allocator.run()?;
     Ok(allocator.given)
 }
@@ -166,7 +167,9 @@ impl Allocator<'_> {
         let request = self.wanted;
         let candidates = match &request.before {
             Some(_) => self.positional(None),
-            None => self.select_area_per_pv(None, request.policy == Allocation::Contiguous, self.is_same_site),
+            None => {
+                self.select_area_per_pv(None, request.policy == Allocation::Contiguous, self.is_same_site)
+            }
         };
         self.take(candidates)
     }
@@ -199,7 +202,8 @@ impl Allocator<'_> {
     fn cling_by_tags(&mut self) {
         let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.wanted.before) else { return };
         while self.missing > 0 {
-            let candidates = self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
+            let candidates =
+                self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
             if !self.take(candidates) {
                 return;
             }
@@ -211,7 +215,8 @@ impl Allocator<'_> {
         let mut is_near = true;
         while self.missing > 0 {
             let near: Option<Vec<usize>> = is_near.then(|| {
-                let allocated = self.given.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
+                let allocated =
+                    self.given.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
                 first_pvs(self.wanted).into_iter().chain(allocated).collect()
             });
             let candidates = self.select_area_per_pv(near.as_deref(), false, None);

@@ -54,11 +54,7 @@ pub fn grow(
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
     let size = SizeSpec::Extents(extents);
-    extend(
-        group,
-        &ExtendLv { name, size, is_added: false, stripes: None, choice, allocation: None },
-        context,
-    )
+    extend(group, &ExtendLv { name, size, is_added: false, stripes: None, choice, allocation: None }, context)
 }
 
 #[cfg(test)]

@@ -228,8 +228,9 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
     let candidates = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_on_pvs(leg));
     let incomplete = candidates().find(|(_, leg)| is_lost(group, &leg.image));
     let incomplete = incomplete.or_else(|| candidates().find(|(_, leg)| !is_whole(group, &leg.image)));
-    let (removed, _) =
-        incomplete.or_else(|| candidates().next()).ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
+    let (removed, _) = incomplete
+        .or_else(|| candidates().next())
+        .ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
     let mut raid = raid.clone();
     let removed = raid.legs.remove(removed);
     if !raid.legs.iter().any(|leg| is_whole(group, &leg.image)) {

@@ -80,8 +80,13 @@ impl<'a> CreateGroup<'a> {
 ///
 /// # Errors
 /// The name is invalid, or a PV cannot be added.
-pub fn create_group(request: &CreateGroup<'_>, pvs: &[NewPv], context: &mut ChangeContext<'_>) -> ChangeResult {
-    clvm_metadata::vg::check_name(request.name).map_err(|_| VgChangeError::GroupName(request.name.to_owned()))?;
+pub fn create_group(
+    request: &CreateGroup<'_>,
+    pvs: &[NewPv],
+    context: &mut ChangeContext<'_>,
+) -> ChangeResult {
+    clvm_metadata::vg::check_name(request.name)
+        .map_err(|_| VgChangeError::GroupName(request.name.to_owned()))?;
     request.tags.iter().try_for_each(|tag| check_tag(tag))?;
     match request.extent_size {
         0 => return Err(VgChangeError::ExtentSizeZero),
@@ -260,7 +265,8 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
     }
     check_pvs_renumberable(group)?;
     let unsupported = crate::unsupported::affected(group);
-    if let Some((lv, kind)) = partial_lvs.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?))) {
+    if let Some((lv, kind)) = partial_lvs.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?)))
+    {
         return Err(crate::unsupported::refusal(group, &lv.name, kind, "remove missing PVs from"));
     }
     let lost = unreadable(group, &partial_lvs);

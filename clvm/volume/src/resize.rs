@@ -127,7 +127,8 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
             }
         }
         Some(SegmentKind::Striped(striped)) => {
-            let (stripes, stripe_size) = request.stripes.unwrap_or((striped.stripes.len(), striped.stripe_size));
+            let (stripes, stripe_size) =
+                request.stripes.unwrap_or((striped.stripes.len(), striped.stripe_size));
             if stripes > 1 && (stripe_size == 0 || !stripe_size.is_power_of_two()) {
                 return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
             }
@@ -203,7 +204,11 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         let used = store_used.unwrap_or(size(old));
         if used > size(extents) {
             let min_sectors = used.div_ceil(group.extent_size.into()) * u64::from(group.extent_size);
-            return Err(VgChangeError::ReduceStore(name.to_owned(), display_size(used), display_size(min_sectors)));
+            return Err(VgChangeError::ReduceStore(
+                name.to_owned(),
+                display_size(used),
+                display_size(min_sectors),
+            ));
         }
     }
     let mut lv = lv.clone();

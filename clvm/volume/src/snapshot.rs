@@ -81,8 +81,9 @@ pub fn create_snapshot(
     let max_extents = store_extents_max(group, origin.extents(), chunk);
     let mut extents = request.size.extents(group, &request.choice, context)?;
     if extents > max_extents {
-        context
-            .say(format!("Reducing COW size {extents} extents down to maximum usable size {max_extents} extents."));
+        context.say(format!(
+            "Reducing COW size {extents} extents down to maximum usable size {max_extents} extents."
+        ));
         extents = max_extents;
     }
     let min_extents = (CHUNKS_MIN * u64::from(chunk)).div_ceil(group.extent_size.into());

@@ -151,8 +151,7 @@ fn beside(group: &VolumeGroup, choice: &PvSelection, data: &LogicalVolume, exten
     data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
     let wanted = data.extents() as usize;
     let best = choice.clone().without(&taken).pvs.into_iter().filter_map(|(pv, ranges)| {
-        let mut areas: Vec<Range<u32>> =
-            ranges.into_iter().flat_map(|range| space.free(pv, range)).collect();
+        let mut areas: Vec<Range<u32>> = ranges.into_iter().flat_map(|range| space.free(pv, range)).collect();
         areas.sort_by_key(|area| std::cmp::Reverse(area.len()));
         let area = areas.iter().rfind(|area| area.len() >= wanted).or(areas.first())?.clone();
         (area.len() >= extents as usize).then_some((pv, area))
@@ -243,8 +242,14 @@ pub fn create_thin(
         pool.transaction_id += 1;
     }
     pool.messages.push(ThinMessage::Create(name));
-    let thin =
-        Thin { pool: request.pool.to_owned(), transaction_id, device_id, external_origin, origin, merge: None };
+    let thin = Thin {
+        pool: request.pool.to_owned(),
+        transaction_id,
+        device_id,
+        external_origin,
+        origin,
+        merge: None,
+    };
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Thin(thin))];
     next.lvs.push(lv);
     done(next)

@@ -318,7 +318,7 @@ fn unused(live: &dyn AttachedDevice, grace: Duration) -> Result<(), AttachError>
 }
 
 fn new_id() -> Result<String, AttachError> {
-    let random =
-        getrandom::u64().map_err(|e| AttachError::system("generate a random attachment ID", io::Error::other(e)))?;
+    let random = getrandom::u64()
+        .map_err(|e| AttachError::system("generate a random attachment ID", io::Error::other(e)))?;
     Ok(format!("{random:016x}"))
 }

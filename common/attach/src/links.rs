@@ -77,7 +77,9 @@ impl DiskLinks {
                     Ok((n, _)) => follower.heard(&event[..n]),
                     // Events were lost, so check all devices.
                     Err(rustix::io::Errno::NOBUFS) => follower.refresh(),
-                    Err(e) => return tracing::error!(error = %e, "cannot receive uevents; links to new partitions will no longer be created"),
+                    Err(e) => {
+                        return tracing::error!(error = %e, "cannot receive uevents; links to new partitions will no longer be created");
+                    }
                 }
             }
         };
@@ -252,7 +254,8 @@ fn remove(link: &Path) {
 /// Returns the links for the device name `name`, relative to /dev/disk. Other kinds of names have no links. The name can contain
 /// text that a target supplied.
 fn links_for(name: &str) -> Vec<PathBuf> {
-    let Some((kind, link_name)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/')) else {
+    let Some((kind, link_name)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/'))
+    else {
         return links_of_volume(name);
     };
     if !matches!(kind, "by-id" | "by-path") || matches!(link_name, "" | "." | "..") {

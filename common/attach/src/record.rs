@@ -67,7 +67,9 @@ impl AttachmentRecord {
             }
             match Self::load(&path) {
                 Ok(record) => records.push(record),
-                Err(e) => tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record"),
+                Err(e) => {
+                    tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record")
+                }
             }
         }
         records.sort_by(|a, b| a.name.cmp(&b.name));

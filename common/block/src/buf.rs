@@ -198,7 +198,8 @@ impl Pool {
         let pages = len.div_ceil(PAGE_BYTES).max(1).next_power_of_two();
         let size_class = pages.trailing_zeros() as usize;
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
-        let memory = if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
+        let memory =
+            if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
         let pages = memory.unwrap_or_else(|| self.more(pages));
         Buf { pages, start: 0, len, home: Some(Rc::clone(&self.0)) }
     }

@@ -114,7 +114,8 @@ pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     let abort = format!("{}/abort", connection(major, minor));
     let file = rustix::fs::openat(control.as_fd(), &abort, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
-    let file = file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {abort}: {e}")))?;
+    let file =
+        file.map_err(|e| io::Error::other(format!("cannot open the FUSE control file {abort}: {e}")))?;
     rustix::io::write(file, b"1")?;
     Ok(())
 }

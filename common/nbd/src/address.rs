@@ -43,7 +43,9 @@ pub enum AddressError {
     #[error("invalid port `{0}`: expected :1 to :65535")]
     Port(String),
     /// The percent-encoding of this text is invalid.
-    #[error("invalid percent-encoding in `{0}`: each % needs two hexadecimal digits, and the result must be UTF-8 without NUL")]
+    #[error(
+        "invalid percent-encoding in `{0}`: each % needs two hexadecimal digits, and the result must be UTF-8 without NUL"
+    )]
     Encoding(String),
 }
 

@@ -45,7 +45,12 @@ impl Device {
         });
         let (driver_shared, driver_served) = (Arc::clone(&shared), Arc::clone(&served));
         let link = reactor.install(REACTOR_START_TIMEOUT, move |context, lane| {
-            Ok(ConnectionDriver::new((context, lane), (driver_shared, &driver_served), (socket, export), lifetime_guard))
+            Ok(ConnectionDriver::new(
+                (context, lane),
+                (driver_shared, &driver_served),
+                (socket, export),
+                lifetime_guard,
+            ))
         });
         Ok(Device { served, shared, link: link.inspect_err(|_| reactor.stop())? })
     }

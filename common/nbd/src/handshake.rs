@@ -210,17 +210,26 @@ fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
     };
     let server_message: String =
         String::from_utf8_lossy(message).chars().filter(|c| !c.is_control()).take(200).collect();
-    wrong(if server_message.is_empty() { reason } else { format!("{reason} (server message: {server_message})") })
+    wrong(if server_message.is_empty() {
+        reason
+    } else {
+        format!("{reason} (server message: {server_message})")
+    })
 }
 
 /// A socket with an absolute deadline, which a slow trickle of bytes does not extend.
 struct DeadlineSocket(OwnedFd, Instant);
 
 impl DeadlineSocket {
-    fn within(&self, direction: Timeout, call: impl FnOnce() -> rustix::io::Result<usize>) -> io::Result<usize> {
+    fn within(
+        &self,
+        direction: Timeout,
+        call: impl FnOnce() -> rustix::io::Result<usize>,
+    ) -> io::Result<usize> {
         let remaining = self.1.saturating_duration_since(Instant::now());
         let timed_out = || {
-            let reason = "the server is not responding; it may accept only one client at a time and already have one";
+            let reason =
+                "the server is not responding; it may accept only one client at a time and already have one";
             io::Error::new(io::ErrorKind::TimedOut, reason)
         };
         if remaining.is_zero() {

@@ -92,7 +92,9 @@ impl Socket {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             if full_len > n {
-                return Err(io::Error::other(format!("the kernel's netlink reply of {full_len} bytes exceeds the receive buffer")));
+                return Err(io::Error::other(format!(
+                    "the kernel's netlink reply of {full_len} bytes exceeds the receive buffer"
+                )));
             }
             let mut rest = &buffer[..n];
             while let Some(message) = Message::take(&mut rest) {

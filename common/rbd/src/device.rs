@@ -53,7 +53,8 @@ impl Device {
         let served = ServedDevice::new(name, &home, geometry, features);
         let device =
             Device { served, home, timeout, condition: Arc::default(), is_closed: Arc::default(), keeper };
-        let (image_and_served, published_health) = ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
+        let (image_and_served, published_health) =
+            ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
         device.home.install(REACTOR_START_TIMEOUT, move |context, _| {
             Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
         })?;

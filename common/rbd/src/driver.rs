@@ -111,7 +111,9 @@ impl RbdDriver {
         self.condition = condition;
         *self.told.lock().unwrap_or_else(PoisonError::into_inner) = condition;
         match condition.trouble(self.timeout) {
-            Some(trouble) => tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy"),
+            Some(trouble) => {
+                tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy")
+            }
             None => tracing::info!(device = %self.served.name(), "the Ceph cluster is responding again"),
         }
     }
@@ -147,7 +149,11 @@ impl RbdDriver {
         let (sender, offset) = (self.back.post(), job.request.offset + job.done);
         self.jobs.insert(number, job);
         // The mailbox has space for all calls. Sending fails only after the device is closed.
-        self.image.start(offset, call, Box::new(move |call, result| drop(sender.send((number, call, result)))));
+        self.image.start(
+            offset,
+            call,
+            Box::new(move |call, result| drop(sender.send((number, call, result)))),
+        );
     }
 
     fn ended(&mut self, number: u64, call: ImageOp, code: isize) {
@@ -212,7 +218,8 @@ impl ImageHealth {
             ),
             ImageHealth::Stalled => "the cluster is not responding; requests fail until it recovers".into(),
             ImageHealth::Blocklisted => {
-                "the cluster has put this client on its blocklist; requests fail until the image is reopened".into()
+                "the cluster has put this client on its blocklist; requests fail until the image is reopened"
+                    .into()
             }
         })
     }

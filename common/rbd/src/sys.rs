@@ -79,7 +79,11 @@ fn functions() -> io::Result<&'static Functions> {
     if let Some(functions) = FUNCTIONS.get() {
         return Ok(functions);
     }
-    let load_error = |e| io::Error::other(format!("cannot load librbd: {e}; install the librbd1 package from Ceph 16 or later"));
+    let load_error = |e| {
+        io::Error::other(format!(
+            "cannot load librbd: {e}; install the librbd1 package from Ceph 16 or later"
+        ))
+    };
     // SAFETY: loading runs the library's constructors, as in any program that links it.
     let library = unsafe { Library::new("librbd.so.1") }.map_err(load_error)?;
     let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(load_error)?;
@@ -240,7 +244,9 @@ impl Image {
     pub fn size(&self) -> io::Result<u64> {
         let mut bytes = 0;
         // SAFETY: the image is open, and `bytes` outlives the call.
-        check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || "cannot read the image's size".into())?;
+        check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || {
+            "cannot read the image's size".into()
+        })?;
         Ok(bytes)
     }
 

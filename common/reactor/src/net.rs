@@ -45,9 +45,9 @@ pub fn caller(address: SocketAddr, local: Option<SocketAddr>, device: Option<&st
         }
     }
     if let Some(local) = local {
-        net::bind(&fd, &local)
-            .map_err(io::Error::from)
-            .map_err(|e| io::Error::new(e.kind(), format!("cannot bind to local address {}: {e}", local.ip())))?;
+        net::bind(&fd, &local).map_err(io::Error::from).map_err(|e| {
+            io::Error::new(e.kind(), format!("cannot bind to local address {}: {e}", local.ip()))
+        })?;
     }
     tune(&fd)?;
     // Without this, the kernel would keep sending a dead process's data, which could overwrite later writes by others.

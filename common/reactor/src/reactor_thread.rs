@@ -366,7 +366,11 @@ impl<R: Handler> HandlerRef<R> {
     }
 }
 
-fn with<R: Handler, T>(context: &ReactorContext, token_range: u8, job: impl FnOnce(&mut R) -> T) -> Option<T> {
+fn with<R: Handler, T>(
+    context: &ReactorContext,
+    token_range: u8,
+    job: impl FnOnce(&mut R) -> T,
+) -> Option<T> {
     let handler = context.resident(usize::from(token_range))?;
     let mut handler = handler.borrow_mut();
     let any: &mut dyn Any = &mut *handler;

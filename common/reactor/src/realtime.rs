@@ -46,8 +46,10 @@ pub fn lock_memory() -> io::Result<()> {
     let _ = setrlimit(Resource::Memlock, unlimited);
     if let Some(limit) = getrlimit(Resource::Memlock).current {
         // With a limit, later allocations would fail.
-        let reason =
-            format!("this process may lock at most {} KiB of memory (set LimitMEMLOCK=infinity to lift the limit)", limit >> 10);
+        let reason = format!(
+            "this process may lock at most {} KiB of memory (set LimitMEMLOCK=infinity to lift the limit)",
+            limit >> 10
+        );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;

@@ -135,7 +135,8 @@ impl AddedDisks {
         let others = open.filter(|name| added.iter().all(|other| !is_same(other, name)));
         let summarize = |name: String| {
             let view = table::find(&name).map(|disk| disk.view());
-            let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "the disk is being opened".into()));
+            let closed =
+                || Some(missing.get(&name).cloned().unwrap_or_else(|| "the disk is being opened".into()));
             RemoteSummary {
                 added: added.contains(&name),
                 size_bytes: view.as_ref().map(|view| view.size_bytes),
@@ -159,8 +160,12 @@ impl AddedDisks {
         then: impl FnOnce(),
     ) -> Result<(), Failure> {
         let mut persisted = lock(&self.persisted);
-        let unread =
-            || Failure::new(LIST_UNREAD, format!("{REMOTES_FILE} could not be read; see `plinth status` for the reason"));
+        let unread = || {
+            Failure::new(
+                LIST_UNREAD,
+                format!("{REMOTES_FILE} could not be read; see `plinth status` for the reason"),
+            )
+        };
         let mut next = persisted.clone().ok_or_else(unread)?;
         change(&mut next.added);
         state::write(&host.root().join(REMOTES_FILE), &next, 0o600)

@@ -88,7 +88,8 @@ impl DiskEntry {
         let (outcome, end) = (WaitCell::new(None), WaitCell::new(None));
         // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
         let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
-        let (name, losses, shared_outcome) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
+        let (name, losses, shared_outcome) =
+            (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
         let lifetime_guard = Box::new(ThreadExitGuard(Arc::clone(&end)));
         task::detach("remote-open", move || {
             while previous.as_ref().is_some_and(|previous| previous.wait(OPEN_TIMEOUT).is_none()) {}

@@ -22,8 +22,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 impl Process {
     /// Returns all processes that are visible to this one.
     pub fn all() -> impl Iterator<Item = Process> {
-        entries(Path::new("/proc"))
-            .filter_map(|dir| dir.file_name()?.to_str()?.parse().ok().map(Process))
+        entries(Path::new("/proc")).filter_map(|dir| dir.file_name()?.to_str()?.parse().ok().map(Process))
     }
 
     /// Returns this process and its ancestors, up to init.

@@ -60,7 +60,9 @@ impl Checker<'_> {
                 }
                 let wanted = 1u32 << dinode.depth.saturating_sub(head.depth).min(17);
                 if next == leaf && (pointers != wanted || place % wanted != 0) {
-                    let expected = format!("must match the leaf's {pointers} hash table slots, starting at slot {place}");
+                    let expected = format!(
+                        "must match the leaf's {pointers} hash table slots, starting at slot {place}"
+                    );
                     self.fault(next, "lf_depth", head.depth.into(), expected);
                 }
                 next = head.next;
@@ -146,7 +148,8 @@ impl Checker<'_> {
                     self.name(directory, parent, place, &entry)?;
                     if !found.names.insert(entry.name.to_vec()) {
                         let name = String::from_utf8_lossy(entry.name);
-                        let expected = format!("belongs to a duplicate directory entry: {}", name.escape_debug());
+                        let expected =
+                            format!("belongs to a duplicate directory entry: {}", name.escape_debug());
                         self.fault(place.at, "the name hash", entry.dirent.hash.into(), expected);
                     }
                 }
@@ -187,7 +190,12 @@ impl Checker<'_> {
             return Ok(());
         }
         if entry.name.contains(&b'/') || entry.name.contains(&0) {
-            self.fault(place.at, "the name hash", hash.into(), "belongs to a name that contains a slash or a NUL byte");
+            self.fault(
+                place.at,
+                "the name hash",
+                hash.into(),
+                "belongs to a name that contains a slash or a NUL byte",
+            );
         }
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
         self.reach(place.at, dirent.inum, kind, directory)?;

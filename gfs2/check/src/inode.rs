@@ -17,8 +17,12 @@ impl Checker<'_> {
         let marked = self.map.mark(at, state);
         match marked {
             MarkResult::New => {}
-            MarkResult::Again => self.fault(from, field, at, "must not point to a block that has another owner"),
-            MarkResult::Outside => self.fault(from, field, at, "must point to a block within a resource group"),
+            MarkResult::Again => {
+                self.fault(from, field, at, "must not point to a block that has another owner")
+            }
+            MarkResult::Outside => {
+                self.fault(from, field, at, "must point to a block within a resource group")
+            }
         }
         marked == MarkResult::New
     }
@@ -41,7 +45,8 @@ impl Checker<'_> {
             self.fault(from, "de_inum.no_formal_ino", inum.formal, expected);
         }
         if visited.kind != kind {
-            let expected = format!("must match the type of the inode at block {}: {:?}", inum.addr, visited.kind);
+            let expected =
+                format!("must match the type of the inode at block {}: {:?}", inum.addr, visited.kind);
             self.fault(from, "de_type", kind.map_or(0, |kind| kind as u64), expected);
         }
         Ok(())
@@ -97,7 +102,8 @@ impl Checker<'_> {
         }
         let next_generation = self.map.generation(at);
         if dinode.generation != 0 && dinode.generation >= next_generation {
-            let expected = format!("must be less than {next_generation}, the next generation of its resource group");
+            let expected =
+                format!("must be less than {next_generation}, the next generation of its resource group");
             self.fault(at, "di_generation", dinode.generation, expected);
         }
         // Kernels record the payload format only for linear directories, so 0 is accepted too.

@@ -73,7 +73,8 @@ pub fn check_journal_headers(
     // Sort from the oldest header to the newest, starting after the head and wrapping around.
     headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
     for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
-        let expected = format!("must be greater than {}, the sequence number of the previous header", pair[0].1);
+        let expected =
+            format!("must be greater than {}, the sequence number of the previous header", pair[0].1);
         journal_faults.push(FieldFault {
             block: journal.blocks[pair[1].0 as usize],
             field: "lh_sequence",
@@ -83,9 +84,15 @@ pub fn check_journal_headers(
     }
     if head.flags & log::CLEAN == 0 {
         let at = journal.blocks[head.blkno as usize];
-        let expected =
-            format!("must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place; replay it");
-        journal_faults.push(FieldFault { block: at, field: "lh_flags", found: head.flags.into(), right: expected });
+        let expected = format!(
+            "must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place; replay it"
+        );
+        journal_faults.push(FieldFault {
+            block: at,
+            field: "lh_flags",
+            found: head.flags.into(),
+            right: expected,
+        });
     }
     Ok((head, journal_faults))
 }

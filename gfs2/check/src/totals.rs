@@ -55,8 +55,9 @@ impl Checker<'_> {
             ("sc_dinodes", sums.dinodes, dinodes),
         ] {
             if found != expected {
-                let expected =
-                    format!("must be {expected}, including the nodes' local changes, to match the resource groups");
+                let expected = format!(
+                    "must be {expected}, including the nodes' local changes, to match the resource groups"
+                );
                 self.fault(statfs, field, found as u64, expected);
             }
         }
@@ -81,7 +82,8 @@ impl Checker<'_> {
             None => return Ok(()),
         };
         let at = self.own.inum.map_or(0, |inum| inum.addr);
-        let numbered = self.inodes.values().filter(|visited| visited.is_from_inum_file()).map(|visited| visited.formal);
+        let numbered =
+            self.inodes.values().filter(|visited| visited.is_from_inum_file()).map(|visited| visited.formal);
         let used = numbered.max().unwrap_or(0);
         if next <= used {
             self.fault(
@@ -97,7 +99,8 @@ impl Checker<'_> {
             let end = range.start.saturating_add(range.length);
             let limit = free.get(number + 1).map_or(next, |(_, next)| next.start);
             if end > limit {
-                let expected = format!("must start a range that ends at or before {limit}, where the next range starts");
+                let expected =
+                    format!("must start a range that ends at or before {limit}, where the next range starts");
                 self.fault(*at, "ir_start", range.start, expected);
             }
             let taken = self
@@ -105,7 +108,8 @@ impl Checker<'_> {
                 .values()
                 .find(|visited| visited.is_from_inum_file() && (range.start..end).contains(&visited.formal));
             if let Some(visited) = taken {
-                let expected = format!("must be greater than {}, which is already assigned to an inode", visited.formal);
+                let expected =
+                    format!("must be greater than {}, which is already assigned to an inode", visited.formal);
                 self.fault(*at, "ir_start", range.start, expected);
             }
         }

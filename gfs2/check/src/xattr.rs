@@ -64,7 +64,12 @@ impl Checker<'_> {
             }
             let blocks = entry.blocks().count() as u64;
             if blocks > 0 && blocks != length.div_ceil(bytes_per_block) {
-                self.fault(at, "ea_num_ptrs", blocks, format!("must be {}", length.div_ceil(bytes_per_block)));
+                self.fault(
+                    at,
+                    "ea_num_ptrs",
+                    blocks,
+                    format!("must be {}", length.div_ceil(bytes_per_block)),
+                );
             }
             for to in entry.blocks().filter(|to| *to != 0) {
                 if self.claim(at, "a pointer", to, BlockState::Used) {

@@ -40,14 +40,18 @@ impl Acl {
     /// The offsets of the permissions that the mode mirrors: owner, group class and others.
     fn places(&self) -> Option<[usize; 3]> {
         let find = |tag: u16| {
-            let position = self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
+            let position =
+                self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
             Some(4 + position * 8 + 2)
         };
         Some([find(ACL_USER_OBJ)?, find(ACL_MASK).or(find(ACL_GROUP_OBJ))?, find(ACL_OTHER)?])
     }
 
     fn permissions(&self) -> u32 {
-        self.places().into_iter().flatten().fold(0, |all, position| all << 3 | u32::from(self.0[position] & 7))
+        self.places()
+            .into_iter()
+            .flatten()
+            .fold(0, |all, position| all << 3 | u32::from(self.0[position] & 7))
     }
 
     fn permit(&mut self, mode: u32) {

@@ -228,7 +228,8 @@ impl FsChange<'_> {
             found => found,
         };
         let expected = "must match the number of free blocks in the bitmap";
-        let (at, count) = found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), expected))?;
+        let (at, count) =
+            found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), expected))?;
         Ok(Some((index, at, count)))
     }
 

@@ -181,7 +181,9 @@ impl<D: Disk> BlockingMount<D> {
     }
 
     fn commit(&mut self, reason: CommitReason) -> Result<(), BlockingOpError> {
-        let Some(JournalCommit { blocks, header, .. }) = self.fs.commit(self.now, reason) else { return Ok(()) };
+        let Some(JournalCommit { blocks, header, .. }) = self.fs.commit(self.now, reason) else {
+            return Ok(());
+        };
         let done = self.write_all(&blocks).and_then(|()| {
             self.disk.flush()?;
             self.write_all(std::slice::from_ref(&header))?;

@@ -57,7 +57,12 @@ pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Ve
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
         if all.len() >= CHAIN_MAX {
-            return Err(damaged(next, "lf_next", next, "must end the leaf chain, which loops or is too long"));
+            return Err(damaged(
+                next,
+                "lf_next",
+                next,
+                "must end the leaf chain, which loops or is too long",
+            ));
         }
         all.push(next);
         next = Leaf::read(view.metadata(inode, next, MetaType::Leaf)?).next;

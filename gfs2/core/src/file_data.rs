@@ -198,7 +198,8 @@ fn writable(view: &dyn BlockView, at: u64, modified_from: Option<u64>) -> OpResu
         Some(InodeType::Directory) => return Err(UserError::IsDirectory.into()),
         _ => return Err(UserError::Invalid.into()),
     }
-    let only_grows = inode.has(DinodeFlags::APPEND_ONLY) && modified_from.is_none_or(|from| from < inode.size);
+    let only_grows =
+        inode.has(DinodeFlags::APPEND_ONLY) && modified_from.is_none_or(|from| from < inode.size);
     if inode.has(DinodeFlags::IMMUTABLE) || only_grows {
         return Err(UserError::Immutable.into());
     }

@@ -31,7 +31,9 @@ impl FileSystem {
         let largest = groups.iter().map(|index| index.end() - index.addr).max().unwrap_or(0);
         // Blocks left over before the new group stay unused, as between all groups.
         let group_blocks = blocks.saturating_sub(last.end()).min(largest.max(GROUP_BLOCKS_MIN));
-        let index = u32::try_from(group_blocks).ok().and_then(|group_blocks| Index::plan(geometry, last.end(), group_blocks));
+        let index = u32::try_from(group_blocks)
+            .ok()
+            .and_then(|group_blocks| Index::plan(geometry, last.end(), group_blocks));
         let Some(index) = index.filter(|_| group_blocks >= GROUP_BLOCKS_MIN) else { return Ok(true) };
         self.store.grow(blocks);
         self.system.blocks = self.system.blocks.max(blocks);

@@ -68,7 +68,9 @@ pub enum MountError {
         journals: usize,
     },
     /// fsck.gfs2 is running or was interrupted.
-    #[error("the lock protocol is {0}: a file system check is running or was interrupted; run fsck.gfs2 to completion")]
+    #[error(
+        "the lock protocol is {0}: a file system check is running or was interrupted; run fsck.gfs2 to completion"
+    )]
     Checked(String),
 }
 

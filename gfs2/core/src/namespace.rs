@@ -215,7 +215,12 @@ fn check_no_rename_loop(view: &dyn BlockView, moved: u64, into: u64) -> OpResult
         let (parent, _) = directory::lookup(view, at, b"..")?.ok_or(UserError::NotFound)?;
         at = parent.addr;
     }
-    Err(damaged(into, "the number of paths to the root directory", 0, "must be 1, but the parent directories form a cycle"))
+    Err(damaged(
+        into,
+        "the number of paths to the root directory",
+        0,
+        "must be 1, but the parent directories form a cycle",
+    ))
 }
 
 /// Updates a moved inode's ctime and, for a directory, its ".." entry.

@@ -25,7 +25,12 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
     }
     match is_done {
         true if inode.blocks != 1 => {
-            return Err(damaged(at, "di_blocks", inode.blocks, "must be 1 after all other blocks have been freed"));
+            return Err(damaged(
+                at,
+                "di_blocks",
+                inode.blocks,
+                "must be 1 after all other blocks have been freed",
+            ));
         }
         true => change.give_back(&mut inode, at)?,
         false => change.put_inode(&inode)?,

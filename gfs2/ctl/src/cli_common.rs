@@ -26,7 +26,8 @@ pub fn uuid_text(uuid: &[u8; 16]) -> String {
 pub fn uuid(text: &str) -> anyhow::Result<[u8; 16]> {
     let digits = text.replace('-', "");
     let is_well_formed = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_well_formed && !digits.starts_with('+'));
+    let number =
+        u128::from_str_radix(&digits, 16).ok().filter(|_| is_well_formed && !digits.starts_with('+'));
     number.map(u128::to_be_bytes).with_context(|| {
         format!("invalid UUID {text:?}: expected 8-4-4-4-12 hexadecimal digits, separated by dashes")
     })
@@ -43,9 +44,7 @@ pub fn check_protocol(protocol: &str) -> anyhow::Result<()> {
     if LOCK_PROTOCOLS.contains(&protocol) {
         return Ok(());
     }
-    bail!(
-        "Invalid lock protocol: {protocol}\nUse lock_dlm for a cluster, or lock_nolock for a single node."
-    )
+    bail!("Invalid lock protocol: {protocol}\nUse lock_dlm for a cluster, or lock_nolock for a single node.")
 }
 
 pub fn check_table(table: &str) -> anyhow::Result<()> {

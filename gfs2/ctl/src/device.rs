@@ -195,7 +195,10 @@ impl ToolDevice {
             && !is_block
             && let Some(device) = used_loop(&known)
         {
-            return Err(DeviceOpenError::busy(&format!("it backs the loop device {}, which is in use", device.display())));
+            return Err(DeviceOpenError::busy(&format!(
+                "it backs the loop device {}, which is in use",
+                device.display()
+            )));
         }
         let size_bytes = file.seek(SeekFrom::End(0))?;
         if !is_block {
@@ -258,7 +261,9 @@ impl ToolDevice {
 
     /// Formats `error` together with the node daemon's message, if any.
     pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
-        self.said.as_ref().map_or_else(|| error.to_string(), |daemon_error| format!("{error}: {daemon_error}"))
+        self.said
+            .as_ref()
+            .map_or_else(|| error.to_string(), |daemon_error| format!("{error}: {daemon_error}"))
     }
 
     fn within(&self, at: u64, bytes: usize) -> Result<(), IoError> {

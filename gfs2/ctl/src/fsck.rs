@@ -137,7 +137,9 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
 
     fn tell(&mut self, finding: &Finding) {
         if std::mem::take(&mut self.has_declined) {
-            self.say("The remaining repairs may depend on one that was declined, so they are only reported.\n");
+            self.say(
+                "The remaining repairs may depend on one that was declined, so they are only reported.\n",
+            );
         }
         self.say(&format!("{}.\n  {}: not done\n", finding.fault, finding.remedy));
         self.note(finding, false);
@@ -216,10 +218,12 @@ fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevic
             format!("Unable to open device: {name}\n{}", error.why),
         )
     })?;
-    let signatures = device.signatures().map_err(|reason| ExitError::new(ERROR, format!("{name}: {reason:#}")))?;
+    let signatures =
+        device.signatures().map_err(|reason| ExitError::new(ERROR, format!("{name}: {reason:#}")))?;
     if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
-        let message =
-            format!("{name} has no GFS2 superblock and appears to contain {other}, which a repair would destroy");
+        let message = format!(
+            "{name} has no GFS2 superblock and appears to contain {other}, which a repair would destroy"
+        );
         return Err(ExitError::new(ERROR, message));
     }
     Ok(device)

@@ -68,11 +68,18 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     cli_common::end(t, done)
 }
 
-fn number(given: &ParsedArgs, letter: char, range: (u64, u64), heading: &str) -> Result<Option<u64>, ExitError> {
+fn number(
+    given: &ParsedArgs,
+    letter: char,
+    range: (u64, u64),
+    heading: &str,
+) -> Result<Option<u64>, ExitError> {
     let Some(text) = given.option(letter) else { return Ok(None) };
     let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
     match number.filter(|number| (range.0..=range.1).contains(number)) {
-        None => refuse(format!("{heading}\n-{letter} must be between {} and {}, not {text}.", range.0, range.1)),
+        None => {
+            refuse(format!("{heading}\n-{letter} must be between {} and {}, not {text}.", range.0, range.1))
+        }
         number => Ok(number),
     }
 }
@@ -99,7 +106,9 @@ fn extended(given: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
             ("format", "1801") => args.options.format = FORMAT_OLD,
             ("format", "1802") => args.options.format = FORMAT_XATTR,
             ("format", _) => {
-                return refuse(format!("Invalid filesystem format: {value}\nSupported formats are 1801 and 1802."));
+                return refuse(format!(
+                    "Invalid filesystem format: {value}\nSupported formats are 1801 and 1802."
+                ));
             }
             _ => {
                 return refuse(format!(
@@ -164,9 +173,8 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     }
     options.block_bytes = block as u32;
     options.uuid = match given.option('U') {
-        Some(text) => {
-            cli_common::uuid(text).or_else(|cause| refuse(format!("Failed to parse UUID option.\n{cause:#}")))?
-        }
+        Some(text) => cli_common::uuid(text)
+            .or_else(|cause| refuse(format!("Failed to parse UUID option.\n{cause:#}")))?,
         None => {
             let mut uuid = [0; 16];
             SystemEntropy.fill(&mut uuid);
@@ -238,7 +246,8 @@ fn content(device: &mut ToolDevice) -> anyhow::Result<String> {
 
 fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let info_texts = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
-    let mut info_texts = info_texts.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
+    let mut info_texts =
+        info_texts.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
     if let Some((_, text)) = info_texts.find(|(is_requested, _)| *is_requested) {
         t.print(&text);
         return Ok(0);
@@ -279,7 +288,10 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     });
     bar.done();
     if let Err(error) = written {
-        return refuse(format!("{name}: {}; the device now has no valid file system", device.explain(&error)));
+        return refuse(format!(
+            "{name}: {}; the device now has no valid file system",
+            device.explain(&error)
+        ));
     }
     for step in [
         "Adding journals",
@@ -312,7 +324,12 @@ fn planned(plan: &MkfsPlan) -> String {
     text
 }
 
-fn summary(t: &mut Terminal<'_>, given: &ParsedArgs, plan: &MkfsPlan, device_blocks: u64) -> Result<(), ExitError> {
+fn summary(
+    t: &mut Terminal<'_>,
+    given: &ParsedArgs,
+    plan: &MkfsPlan,
+    device_blocks: u64,
+) -> Result<(), ExitError> {
     let (options, name, block) = (&plan.options, &given.operands[0], plan.geometry.bytes());
     let uuid = cli_common::uuid_text(&options.uuid);
     if given.has(JSON) {

@@ -114,7 +114,9 @@ fn change(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Resu
             superblock.lock_table = cli_common::field(value);
         }
         ("ondisk", Some(FORMAT_OLD)) if superblock.format == FORMAT_XATTR => {
-            bail!("cannot downgrade from format 1802: the file system may have attributes that 1801 does not support");
+            bail!(
+                "cannot downgrade from format 1802: the file system may have attributes that 1801 does not support"
+            );
         }
         ("ondisk", Some(format @ (FORMAT_OLD | FORMAT_XATTR))) => superblock.format = format,
         ("ondisk", _) => {

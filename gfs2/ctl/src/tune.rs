@@ -64,7 +64,9 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             _ => {
                 return Err(ExitError::new(
                     USAGE,
-                    format!("invalid option {option} for -o: expected lockproto=NAME or locktable=CLUSTER:NAME"),
+                    format!(
+                        "invalid option {option} for -o: expected lockproto=NAME or locktable=CLUSTER:NAME"
+                    ),
                 ));
             }
         }

@@ -23,9 +23,7 @@ const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The reason why an administrative request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    #[error(
-        "the node daemon was restarted and no longer serves this mount; unmount it and mount it again"
-    )]
+    #[error("the node daemon was restarted and no longer serves this mount; unmount it and mount it again")]
     UnknownMount,
     #[error(transparent)]
     Node(#[from] NodeCallError),
@@ -73,7 +71,11 @@ fn glock(view: &GlockView) -> api::GlockInfo {
 }
 
 /// Resolves a path from the root without taking the last component's glock. Records its progress in `position`.
-async fn walk(node: &Node, names: Vec<String>, position: Arc<Mutex<(usize, FileId)>>) -> Result<(), NodeError> {
+async fn walk(
+    node: &Node,
+    names: Vec<String>,
+    position: Arc<Mutex<(usize, FileId)>>,
+) -> Result<(), NodeError> {
     let mut file = node.root();
     for (index, name) in names.iter().enumerate() {
         let entries = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
@@ -213,11 +215,17 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         AdminCommand::Quotas => {
             return Ok(json!(node.quotas().await?.into_iter().map(quota).collect::<Vec<_>>()));
         }
-        AdminCommand::Quota(quota_owner) => return Ok(json!(quota((owner(quota_owner), node.quota(owner(quota_owner)).await?)))),
+        AdminCommand::Quota(quota_owner) => {
+            return Ok(json!(quota((owner(quota_owner), node.quota(owner(quota_owner)).await?))));
+        }
         AdminCommand::SetQuota(quota_owner, numbers) => node.set_quota(owner(quota_owner), numbers).await?,
         AdminCommand::Usage => {
             return Ok(json!(
-                node.usage().await?.into_iter().map(|(quota_owner, blocks)| (api_owner(quota_owner), blocks)).collect::<Vec<_>>()
+                node.usage()
+                    .await?
+                    .into_iter()
+                    .map(|(quota_owner, blocks)| (api_owner(quota_owner), blocks))
+                    .collect::<Vec<_>>()
             ));
         }
         AdminCommand::SetQuotas(mode) => node.set_quotas(quotas(mode)),

@@ -33,7 +33,8 @@ impl Dispatcher {
         let (times, now) = ([changes.atime, changes.mtime], self.host.time());
         let has_explicit_times = times.iter().any(|when| matches!(when, Some(TimeOrNow::At(_))));
         let [atime, mtime] = times.map(|when| convert::time(when, now));
-        let settings = InodeAttributes { mode: changes.mode, uid: changes.uid, gid: changes.gid, atime, mtime };
+        let settings =
+            InodeAttributes { mode: changes.mode, uid: changes.uid, gid: changes.gid, atime, mtime };
         let (size, takes_privileges) = (changes.size, changes.takes_privileges);
         self.node
             .set(file, &SetattrRequest { settings, size, has_explicit_times, takes_privileges }, &caller)
@@ -131,7 +132,9 @@ impl Dispatcher {
             (TRIM, _) if !caller.is_admin() => reply.error(libc::EPERM),
             (TRIM, _) if !self.can_discard => reply.error(libc::EOPNOTSUPP),
             (TRIM, _) => match input.as_chunks().0 {
-                [start, len, min_len] => self.trim([*start, *len, *min_len].map(u64::from_ne_bytes), reply).await,
+                [start, len, min_len] => {
+                    self.trim([*start, *len, *min_len].map(u64::from_ne_bytes), reply).await
+                }
                 _ => reply.error(libc::EINVAL),
             },
             (get @ (GET_FLAGS | GET_XFLAGS), _) if size >= 4 => {
@@ -143,7 +146,8 @@ impl Dispatcher {
                 });
             }
             (_, Some(flags)) if command == SET_FLAGS => {
-                let set = self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &caller);
+                let set =
+                    self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &caller);
                 end(reply, set.await, flags_set);
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {

@@ -56,7 +56,8 @@ pub enum DeviceSharing {
 
 /// Reads a sysfs attribute of a block device.
 fn about(path: &Path, name: &str) -> Option<String> {
-    let device = std::fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
+    let device =
+        std::fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     Some(
         std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}"))
@@ -82,7 +83,8 @@ pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
 
 /// Whether the path is write-protected.
 pub fn is_protected(path: &str) -> bool {
-    let is_on_read_only_fs = || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
+    let is_on_read_only_fs =
+        || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
     about(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |is_protected| is_protected == "1")
 }
 

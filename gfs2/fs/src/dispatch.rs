@@ -111,7 +111,8 @@ impl Dispatcher {
         reply: Reply,
     ) {
         let (directory, name) = (self.numbers.file(request.node), name.to_vec());
-        let create_request = CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
+        let create_request =
+            CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
         self.task(async move |c| {
             end(reply, c.node.create(directory, &name, &create_request).await, |r, found| {
                 r.entry(&c.entry(directory, &name, &found));
@@ -209,8 +210,8 @@ impl Dispatcher {
                 };
                 let found = inode.map(|inode| self.node.listed(directory, inode));
                 let reported = found.filter(|found| !self.is_elsewhere(directory, &dirent.name, found));
-                let entry =
-                    reported.map_or(Entry { attributes, ..Entry::default() }, |reported| self.plain_entry(&reported));
+                let entry = reported
+                    .map_or(Entry { attributes, ..Entry::default() }, |reported| self.plain_entry(&reported));
                 let fits = buffer.push(&dirent.name, dirent.cookie, &entry);
                 match (found, reported) {
                     (_, Some(reported)) if fits => _ = self.entry(directory, &dirent.name, &reported),

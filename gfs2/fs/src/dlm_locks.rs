@@ -82,7 +82,12 @@ impl DlmGlocks {
 
     fn unlock(&mut self, lock: LockId, on_completion: OnCompletion) {
         self.glocks.remove(&lock);
-        self.begin(on_completion, |token| LockSessionRequest::Unlock { lock, flags: Flags::NONE, token, value: None });
+        self.begin(on_completion, |token| LockSessionRequest::Unlock {
+            lock,
+            flags: Flags::NONE,
+            token,
+            value: None,
+        });
     }
 
     /// Handles a request from the node. Returns an event if the result is known immediately.
@@ -161,8 +166,7 @@ impl DlmGlocks {
             LockSessionEvent::Done(done) => self.end(&done),
             LockSessionEvent::Blocks { lock, mode, .. } => {
                 let glock = *self.glocks.get(&lock)?;
-                if let Some(is_blocking) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
-                {
+                if let Some(is_blocking) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex) {
                     *is_blocking = true;
                     // This has no effect if the upgrade is still queued behind an earlier request.
                     self.asks.push(LockSessionRequest::Cancel { lock });
@@ -235,7 +239,12 @@ mod tests {
     const GLOCK: Glock = Glock::Inode(0x8117);
     const NOW: Mono = Mono::ZERO;
 
-    fn end(locks: &mut DlmGlocks, request: LockSessionRequest, id: u64, status: LockStatus) -> Option<NodeEvent> {
+    fn end(
+        locks: &mut DlmGlocks,
+        request: LockSessionRequest,
+        id: u64,
+        status: LockStatus,
+    ) -> Option<NodeEvent> {
         let (LockSessionRequest::Lock { token, .. }
         | LockSessionRequest::Convert { token, .. }
         | LockSessionRequest::Unlock { token, .. }) = request

@@ -57,7 +57,10 @@ impl HandoverReceiver {
         });
         let word = |index: usize| u32::from_le_bytes(bytes.as_chunks().0[index]);
         let fuse = fuse.filter(|_| word(0) == VERSION);
-        Ok((fuse.ok_or_else(|| io::Error::other("the received message does not contain a FUSE connection"))?, (word(1), word(2))))
+        Ok((
+            fuse.ok_or_else(|| io::Error::other("the received message does not contain a FUSE connection"))?,
+            (word(1), word(2)),
+        ))
     }
 }
 

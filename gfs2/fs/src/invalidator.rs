@@ -161,8 +161,9 @@ fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
 fn work((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
     loop {
         let all = pending.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut all =
-            work_available.wait_while(all, |all| all.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
+        let mut all = work_available
+            .wait_while(all, |all| all.waiting.is_empty())
+            .unwrap_or_else(PoisonError::into_inner);
         let words = all.waiting.pop_front().unwrap_or_default();
         all.busy += 1;
         drop(all);
@@ -201,7 +202,9 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let numbers: Option<Vec<u32>> =
         arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
     let Some(&[major, minor]) = numbers.as_deref() else {
-        eprintln!("{COMMAND}: internal command that the node daemon runs for each GFS2 mount; do not run it manually");
+        eprintln!(
+            "{COMMAND}: internal command that the node daemon runs for each GFS2 mount; do not run it manually"
+        );
         return 2;
     };
     let daemon = std::os::unix::process::parent_id();
@@ -216,9 +219,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
         pending.waiting.push_back(words);
         if pending.busy + pending.waiting.len() > pending.threads && pending.threads < THREADS_MAX {
             let queue = Arc::clone(&shared);
-            let thread = std::thread::Builder::new()
-                .stack_size(128 << 10)
-                .spawn(move || work(&queue, (major, minor)));
+            let thread =
+                std::thread::Builder::new().stack_size(128 << 10).spawn(move || work(&queue, (major, minor)));
             pending.threads += usize::from(thread.is_ok());
         }
         shared.1.notify_one();

@@ -136,7 +136,9 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         quota_quantum,
     } = *options;
     let usual = NodeOptions::default();
-    let seconds = |configured: Option<u32>, usual| configured.map_or(usual, |configured| Duration::from_secs(configured.into()));
+    let seconds = |configured: Option<u32>, usual| {
+        configured.map_or(usual, |configured| Duration::from_secs(configured.into()))
+    };
     NodeOptions {
         node,
         jid,
@@ -276,7 +278,8 @@ impl MountHandle {
         let unanswered = probes.mount.begin();
         let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
             let is_mounted = self.state().phase == MountPhase::Mounted;
-            let failure = is_mounted.then(|| probes::withdrawn(&self.options, "the mount's thread has exited"));
+            let failure =
+                is_mounted.then(|| probes::withdrawn(&self.options, "the mount's thread has exited"));
             return probes.mount.set_failure(failure);
         };
         drop(unanswered);
@@ -452,7 +455,8 @@ impl MountHandle {
     pub fn view(&self) -> api::MountStatus {
         let reported = self.runner.ask(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.calls));
         let free_blocks = self.free_blocks();
-        let (state, mut view) = (self.state(), api::MountStatus { free_blocks, ..reported.unwrap_or_default() });
+        let (state, mut view) =
+            (self.state(), api::MountStatus { free_blocks, ..reported.unwrap_or_default() });
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
         view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
         (view.options, view.number) =

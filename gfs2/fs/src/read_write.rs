@@ -154,7 +154,8 @@ impl Dispatcher {
             placement.unwrap_or(Placement::Unknown)
         };
         let written = async {
-            let written = self.node.write_with_placement(file, range.offset, data, options, placement).await?;
+            let written =
+                self.node.write_with_placement(file, range.offset, data, options, placement).await?;
             // The kernel sends FSYNC itself only after a write through the page cache.
             if !options.is_cached && has(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;

@@ -177,8 +177,12 @@ impl WritebackMonitor {
     pub fn log_refusal(&mut self, mount: &str, thread: u32, inode: u64, now: Mono) {
         if self.refusal.is_none_or(|logged| now.since(logged) >= LOG_INTERVAL) {
             self.refusal = Some(now);
-            tracing::warn!(thread, inode, "{mount}: an io_uring or AIO read failed with ESTALE because its buffer could be in a shared mapping of this inode, \
-                 whose modified pages were just evicted; repeat the read, or use pread");
+            tracing::warn!(
+                thread,
+                inode,
+                "{mount}: an io_uring or AIO read failed with ESTALE because its buffer could be in a shared mapping of this inode, \
+                 whose modified pages were just evicted; repeat the read, or use pread"
+            );
         }
     }
 

@@ -59,13 +59,20 @@ impl FileReader<'_> {
         let is_short = dinode.size <= SYSTEM_BYTES_MAX;
         let expected = || format!("must be at most {SYSTEM_BYTES_MAX} for a system file");
         if !is_short {
-            return Err(FieldFault { block: at, field: "di_size", found: dinode.size, right: expected() }.into());
+            return Err(
+                FieldFault { block: at, field: "di_size", found: dinode.size, right: expected() }.into()
+            );
         }
         Ok((dinode, block))
     }
 
     /// The addresses of a file's data blocks, with 0 for a hole. Each block holds `bytes_per_block` bytes of data.
-    pub fn blocks(&mut self, dinode: &Dinode, block: &[u8], bytes_per_block: u64) -> Result<Vec<u64>, FsReadError> {
+    pub fn blocks(
+        &mut self,
+        dinode: &Dinode,
+        block: &[u8],
+        bytes_per_block: u64,
+    ) -> Result<Vec<u64>, FsReadError> {
         let wanted = dinode.size.div_ceil(bytes_per_block) as usize;
         let mut level: Vec<u64> = pointers(&block[Dinode::BYTES..]).collect();
         for height in (1..dinode.height).rev() {

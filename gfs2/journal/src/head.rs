@@ -75,7 +75,8 @@ impl JournalLocation {
         let mut bytes = vec![0; PIECE_BYTES];
         let mut from = 0;
         while from < self.blocks.len() {
-            let run = self.blocks[from..].windows(2).take(max_blocks - 1).take_while(|pair| pair[0] + 1 == pair[1]);
+            let run =
+                self.blocks[from..].windows(2).take(max_blocks - 1).take_while(|pair| pair[0] + 1 == pair[1]);
             let count = run.count() + 1;
             let piece = &mut bytes[..count * geometry.block_bytes];
             disk.read(self.blocks[from].saturating_mul(geometry.bytes()), piece)?;
@@ -91,7 +92,8 @@ impl JournalLocation {
     pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, FsReadError> {
         let mut candidates = BinaryHeap::new();
         self.scan(disk, geometry, |blkno, block| {
-            candidates.extend(MetaType::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
+            candidates
+                .extend(MetaType::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
         })?;
         // Verify from the newest down, because checksums are slow and the newest header is valid unless a crash tore it.
         while let Some((_, blkno)) = candidates.pop() {
@@ -101,8 +103,10 @@ impl JournalLocation {
                 return Ok(header);
             }
         }
-        let expected = "must refer to a journal with a valid log header; run fsck.gfs2 to recreate the journal".into();
-        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right: expected }.into())
+        let expected =
+            "must refer to a journal with a valid log header; run fsck.gfs2 to recreate the journal".into();
+        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right: expected }
+            .into())
     }
 }
 

@@ -59,7 +59,8 @@ impl JournalScan<'_> {
             }
             let descriptor = Descriptor::read(&block);
             if !MetaType::LogDescriptor.is(&block) {
-                let expected = "must be 8 (log header) or 9 (log descriptor) in the active region of a journal";
+                let expected =
+                    "must be 8 (log header) or 9 (log descriptor) in the active region of a journal";
                 return Err(self.fault(at, "mh_type", descriptor_type(&block), expected));
             }
             if descriptor.length == 0 || descriptor.length > end - at {
@@ -104,9 +105,15 @@ impl JournalScan<'_> {
         let geometry = self.system.geometry;
         let mut left = descriptor.count as usize;
         let first = Descriptor::entries_max(log::REVOKES, geometry);
-        let capacity = first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
+        let capacity =
+            first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
         if left > capacity {
-            return Err(self.fault(at, "ld_data1", left as u64, "must not exceed the number of revokes that fit in the descriptor's blocks"));
+            return Err(self.fault(
+                at,
+                "ld_data1",
+                left as u64,
+                "must not exceed the number of revokes that fit in the descriptor's blocks",
+            ));
         }
         for more in 0..descriptor.length {
             let (continued, start) = match more {

@@ -47,7 +47,11 @@ impl CoalescingWriter<'_> {
 
 impl MkfsPlan {
     /// Writes the file system, and reports progress to `on_progress`. Everything is on stable storage when this returns.
-    pub fn write(&self, disk: &mut dyn Disk, on_progress: &mut dyn FnMut(MkfsProgress)) -> Result<(), IoError> {
+    pub fn write(
+        &self,
+        disk: &mut dyn Disk,
+        on_progress: &mut dyn FnMut(MkfsProgress),
+    ) -> Result<(), IoError> {
         // Erase the old signatures and superblock first, so that they are gone even if the rest is interrupted.
         disk.write(0, &vec![0; SUPERBLOCK_AT as usize])?;
         disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;

@@ -82,7 +82,10 @@ impl Node {
         self.entry(Glock::Freeze, |entry| entry.launders = false);
         if let Err(e) = merged {
             self.alive()?;
-            self.log(LogLevel::Warning, format!("cannot merge this node's statfs changes; they remain in its per-node files: {e}"));
+            self.log(
+                LogLevel::Warning,
+                format!("cannot merge this node's statfs changes; they remain in its per-node files: {e}"),
+            );
         }
         Ok(())
     }

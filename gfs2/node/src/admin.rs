@@ -28,7 +28,9 @@ impl Node {
             self.begin(OpContext::OWN, quota::merge_statfs_changes).await?;
         }
         if self.is_frozen.replace(true) {
-            return Err(NodeError::Other("the file system is already frozen; run `gfs2_tool unfreeze` to thaw it".into()));
+            return Err(NodeError::Other(
+                "the file system is already frozen; run `gfs2_tool unfreeze` to thaw it".into(),
+            ));
         }
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
@@ -120,12 +122,16 @@ impl Node {
     /// Discards free runs of at least `min_bytes` bytes within the range `bytes`. Returns the number of bytes discarded.
     pub async fn trim(&self, bytes: Range<u64>, min_bytes: u64) -> Result<u64, NodeError> {
         let block_bytes = self.system(|system| system.geometry.bytes());
-        if bytes.start / block_bytes >= self.system(|system| system.blocks) || bytes.end - bytes.start < block_bytes {
+        if bytes.start / block_bytes >= self.system(|system| system.blocks)
+            || bytes.end - bytes.start < block_bytes
+        {
             return Err(UserError::Invalid.into());
         }
         let (mut next, mut blocks) = (Some(bytes.start.div_ceil(block_bytes)), 0);
         while let Some(from) = next {
-            let trim = |change: &mut FsChange<'_>| change.trim(from, bytes.end / block_bytes, min_bytes.div_ceil(block_bytes));
+            let trim = |change: &mut FsChange<'_>| {
+                change.trim(from, bytes.end / block_bytes, min_bytes.div_ceil(block_bytes))
+            };
             let ((count, more), puts, _) = self.begin(OpContext::default(), trim).await?;
             self.put(puts, &mut block::Bufs::new(), false).await?;
             self.tasks.fate.set(CancelState::Open);

@@ -44,8 +44,12 @@ pub(crate) struct InFlightRanges {
 impl InFlightRanges {
     fn is_free(&self, sequence: u64) -> bool {
         let Some((own, writes)) = self.all.get(&sequence) else { return true };
-        let overlaps = |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
-        !self.all.range(..sequence).any(|(_, (other, other_writes))| (*writes || *other_writes) && other.iter().any(overlaps))
+        let overlaps =
+            |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
+        !self
+            .all
+            .range(..sequence)
+            .any(|(_, (other, other_writes))| (*writes || *other_writes) && other.iter().any(overlaps))
     }
 }
 
@@ -78,9 +82,8 @@ impl WriteRun {
     fn covers(&self, sector: &Range<u64>) -> bool {
         let mut ranges: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
         ranges.sort_by_key(|span| span.start);
-        let reach = ranges
-            .iter()
-            .fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
+        let reach =
+            ranges.iter().fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
         reach >= sector.end
     }
 }
@@ -126,9 +129,8 @@ impl Node {
         let ranges: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
         let mut read = Vec::new();
         if !ranges.is_empty() {
-            let requests = ranges
-                .iter()
-                .map(|span| self.read_request(span.start, (span.end - span.start) as usize));
+            let requests =
+                ranges.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
             let requests = requests.collect();
             let work = async {
                 let read = self.perform(requests).await?;

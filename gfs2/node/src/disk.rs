@@ -175,7 +175,6 @@ impl Node {
         self.end_of(number).await;
         self.alive()?;
         let value = result.lock().unwrap_or_else(PoisonError::into_inner).take();
-        value
-            .ok_or_else(|| NodeError::Other("cannot reopen the device; see the log for the cause".into()))
+        value.ok_or_else(|| NodeError::Other("cannot reopen the device; see the log for the cause".into()))
     }
 }

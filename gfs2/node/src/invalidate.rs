@@ -206,7 +206,8 @@ impl Node {
         let bytes = pages_of(bytes);
         let (mut invalidations, mut skipped) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
         loop {
-            let is_finished = || invalidations.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
+            let is_finished =
+                || invalidations.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
             if self
                 .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_finished)
                 .await?

@@ -141,7 +141,9 @@ impl Node {
         let journals = self.fs.borrow().system().journals.len();
         NodeError::Other(match self.settings.jid {
             Some(jid) if jid >= journals => MountError::NoJournal { jid, journals }.to_string(),
-            Some(jid) => format!("journal {jid} is in use by another node; omit hostdata=jid= to use a free journal"),
+            Some(jid) => {
+                format!("journal {jid} is in use by another node; omit hostdata=jid= to use a free journal")
+            }
             None => format!(
                 "all {journals} journals are in use, and each node needs one: run `gfs2_jadd -j1 MOUNTPOINT` on a node that has it mounted"
             ),

@@ -142,7 +142,8 @@ impl Node {
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
     ) -> Result<(), NodeError> {
         self.await_orphan_capacity().await?;
-        let unlinked = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        let unlinked =
+            self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
             && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
         {
@@ -180,7 +181,8 @@ impl Node {
         if names.len() < count {
             names.extend(read(0).unwrap_or_default());
         }
-        let (now, files) = (self.host.now(), names.iter().filter(|dirent| dirent.kind != InodeType::Directory));
+        let (now, files) =
+            (self.host.now(), names.iter().filter(|dirent| dirent.kind != InodeType::Directory));
         for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
             if !self.is_contended(glock, now) {
                 self.request(glock, GlockMode::Exclusive);

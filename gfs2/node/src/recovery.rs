@@ -186,7 +186,8 @@ impl Node {
 
     /// Replays a journal whose glock this node holds. Returns whether its node left any cleanup work.
     pub(crate) async fn recover(&self, jid: usize) -> Result<bool, NodeError> {
-        let (mut system, now, started_at) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
+        let (mut system, now, started_at) =
+            (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
         self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
         self.recovery.borrow_mut().recovering_journal = Some(jid);
         let is_spectator = self.settings.is_spectator;

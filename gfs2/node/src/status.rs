@@ -81,8 +81,9 @@ impl Node {
     /// What blocks requested glocks, other than their current holders.
     pub fn waits_for(&self) -> Option<String> {
         let (recovery, now) = (self.recovery.borrow(), self.host.now());
-        let describe =
-            |(node, since): &(_, _)| format!("node {node}, which failed {} s ago", now.since(*since).as_secs());
+        let describe = |(node, since): &(_, _)| {
+            format!("node {node}, which failed {} s ago", now.since(*since).as_secs())
+        };
         let unfenced: Vec<String> = recovery.feared.iter().map(describe).collect();
         Some(match recovery.recovering_journal {
             _ if self.is_shared() && self.alive().is_ok() && !self.host.may_act() => {
@@ -94,7 +95,9 @@ impl Node {
             Some(jid) => format!("the replay of journal {jid}"),
             None if recovery.bars() => {
                 let seconds = now.since(recovery.since).as_secs();
-                format!("another node that has been checking journals or adding resource groups for {seconds} s")
+                format!(
+                    "another node that has been checking journals or adding resource groups for {seconds} s"
+                )
             }
             None if self.peek(Glock::Freeze, |entry| entry.waiters > 0) => {
                 "a thaw (`gfs2_tool unfreeze`)".into()

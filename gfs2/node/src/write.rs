@@ -168,30 +168,30 @@ impl Node {
         let (mut summary, mut hold, mut last) =
             (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
-            let (written, puts, moves) = match self.begin(context, |change| self.write_step(change, &rest)).await
-            {
-                Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
-                Ok((WriteOutcome::Ambiguous, ..)) => {
-                    let is_at_assumed_end = was_end && rest.offset == first_offset;
-                    self.place(&mut rest, placement().await, is_at_assumed_end).await?;
-                    continue;
-                }
-                Ok((WriteOutcome::Skipped(bytes), ..)) => {
-                    rest.advance(bytes);
-                    summary.len += bytes;
-                    continue;
-                }
-                Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
-                    if rest.transaction_size_max > self.sector as usize =>
-                {
-                    rest.transaction_size_max =
-                        (rest.transaction_size_max / 2).next_multiple_of(self.sector as usize);
-                    continue;
-                }
-                // Only a plain write may be short, because the kernel treats a short writeback as complete.
-                Err(NodeError::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
-                Err(e) => return Err(e),
-            };
+            let (written, puts, moves) =
+                match self.begin(context, |change| self.write_step(change, &rest)).await {
+                    Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
+                    Ok((WriteOutcome::Ambiguous, ..)) => {
+                        let is_at_assumed_end = was_end && rest.offset == first_offset;
+                        self.place(&mut rest, placement().await, is_at_assumed_end).await?;
+                        continue;
+                    }
+                    Ok((WriteOutcome::Skipped(bytes), ..)) => {
+                        rest.advance(bytes);
+                        summary.len += bytes;
+                        continue;
+                    }
+                    Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
+                        if rest.transaction_size_max > self.sector as usize =>
+                    {
+                        rest.transaction_size_max =
+                            (rest.transaction_size_max / 2).next_multiple_of(self.sector as usize);
+                        continue;
+                    }
+                    // Only a plain write may be short, because the kernel treats a short writeback as complete.
+                    Err(NodeError::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
+                    Err(e) => return Err(e),
+                };
             if self.is_shared() && (rest.how.appends || how.call.is_some()) {
                 hold.get_or_insert_with(|| self.hold_glock(file));
                 self.note_write_call(file, len as u64, &how);

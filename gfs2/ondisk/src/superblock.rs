@@ -86,7 +86,9 @@ impl Superblock {
         faults.rule("sb_lockproto", self.lock_protocol[0], is_known, || {
             let found = protocol.escape_debug();
             match protocol.strip_prefix("fsck_") {
-                Some(_) => format!("reads {found:?}, so a check was interrupted; run fsck.gfs2 to completion"),
+                Some(_) => {
+                    format!("reads {found:?}, so a check was interrupted; run fsck.gfs2 to completion")
+                }
                 None => format!("reads {found:?}, but must be lock_nolock or lock_dlm"),
             }
         });

@@ -157,7 +157,8 @@ impl<'a> Iterator for XattrEntries<'a> {
             return fault(
                 "ea_flags",
                 attribute.flags.into(),
-                "must have the last-record flag (1) set in the last record of a block, and in no other".into(),
+                "must have the last-record flag (1) set in the last record of a block, and in no other"
+                    .into(),
             );
         }
         let name_end = Attribute::BYTES + usize::from(attribute.name_len);

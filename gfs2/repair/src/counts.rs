@@ -93,7 +93,8 @@ impl RepairRun<'_> {
         let (mut found, mut expected) = ([0; StatfsChange::BYTES], [0; StatfsChange::BYTES]);
         sums.write(&mut found);
         totals.write(&mut expected);
-        let Some(mismatch) = differences(statfs, StatfsChange::FIELDS, &found, &expected).into_iter().next() else {
+        let Some(mismatch) = differences(statfs, StatfsChange::FIELDS, &found, &expected).into_iter().next()
+        else {
             return Ok(());
         };
         if !self.offer(mismatch)? {

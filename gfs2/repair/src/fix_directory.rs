@@ -70,15 +70,19 @@ impl RepairRun<'_> {
             if self.is_own(at, block) {
                 self.map.keep(block, BlockState::Used);
             } else if !directory.is_broken {
-                directory.broken(fault(at, "a pointer", block, "must not point to a block that has another owner"));
+                directory.broken(fault(
+                    at,
+                    "a pointer",
+                    block,
+                    "must not point to a block that has another owner",
+                ));
             }
         }
         for problem in std::mem::take(&mut directory.faults) {
             match directory.is_broken {
-                true => self.offer_risky_repair(
-                    problem,
-                    "Rebuild the directory from the recoverable entries",
-                )?,
+                true => {
+                    self.offer_risky_repair(problem, "Rebuild the directory from the recoverable entries")?
+                }
                 false => self.settle(problem, "Rewrite the block's directory entries")?,
             }
         }
@@ -146,21 +150,27 @@ impl RepairRun<'_> {
             let reason = match summary {
                 None => Some("must point to an inode"),
                 Some(summary) if summary.kind == InodeType::Directory => {
-                    let is_parent_link = summary.parent == (directory, dirents::hash(&name.name)) && summary.names == 0;
-                    (!is_parent_link).then_some("must not point to a directory that has another link or is an ancestor")
+                    let is_parent_link =
+                        summary.parent == (directory, dirents::hash(&name.name)) && summary.names == 0;
+                    (!is_parent_link)
+                        .then_some("must not point to a directory that has another link or is an ancestor")
                 }
                 Some(summary) if summary.formal == name.inum.formal && !name.is_salvaged => None,
                 Some(summary) => {
-                    let is_missed =
-                        summary.sure < summary.links && (!name.is_salvaged || summary.formal == name.inum.formal);
-                    (!is_missed).then_some("must point to an inode that has this formal number and lacks a link")
+                    let is_missed = summary.sure < summary.links
+                        && (!name.is_salvaged || summary.formal == name.inum.formal);
+                    (!is_missed)
+                        .then_some("must point to an inode that has this formal number and lacks a link")
                 }
             };
             let Some(summary) = summary.filter(|_| reason.is_none()) else {
                 let expected =
                     format!("{} ({text} in the directory at block {directory})", reason.unwrap_or_default());
                 return self
-                    .offer_risky_repair(fault(entry_block, "de_inum.no_addr", at, expected), "Remove the entry")
+                    .offer_risky_repair(
+                        fault(entry_block, "de_inum.no_addr", at, expected),
+                        "Remove the entry",
+                    )
                     .map(|()| false);
             };
             self.update_inode_summary(at, |summary| summary.names = summary.names.saturating_add(1));

@@ -128,8 +128,12 @@ impl RepairRun<'_> {
             [raw.inum.formal, raw.generation, named]
         };
         let formal = formal.into_iter().find(is_possible).unwrap_or(1);
-        let next_generation = self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
-        (formal, if raw.generation == 0 || raw.generation < next_generation { raw.generation } else { formal })
+        let next_generation =
+            self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
+        (
+            formal,
+            if raw.generation == 0 || raw.generation < next_generation { raw.generation } else { formal },
+        )
     }
 
     /// The inode's height. If the recorded height does not fit the block count, finds one that does.
@@ -205,7 +209,11 @@ impl RepairRun<'_> {
     /// Rereads an inode that the survey found.
     pub fn inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult<LoadedInode> {
         let block = self.store.block(at)?;
-        Ok(LoadedInode { dinode: self.normal(at, &Dinode::read(&block), &block, &summary), known: summary, block })
+        Ok(LoadedInode {
+            dinode: self.normal(at, &Dinode::read(&block), &block, &summary),
+            known: summary,
+            block,
+        })
     }
 
     /// Whether a leaf claims to belong to another hashed directory.

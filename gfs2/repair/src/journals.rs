@@ -96,8 +96,9 @@ impl RepairRun<'_> {
             let Some(journal) = self.journal(at, &walk) else { continue };
             let Ok(head) = heed(at, journal.head(&mut self.store, self.geometry))? else { continue };
             if head.flags & log::CLEAN == 0 {
-                let expected =
-                    format!("must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place");
+                let expected = format!(
+                    "must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place"
+                );
                 self.settle(
                     fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, expected),
                     "Replay the journal",
@@ -142,7 +143,8 @@ impl RepairRun<'_> {
         };
         let count = walk.content.len() as u64;
         if dinode.size != size || count * bytes != size || walk.unbroken() as u64 != count {
-            let expected = format!("must be {size} for journal {jid}, without holes; the journal has {count} blocks");
+            let expected =
+                format!("must be {size} for journal {jid}, without holes; the journal has {count} blocks");
             faults.insert(0, fault(at, "di_size", dinode.size, expected));
         }
         let Some(problem) = faults.into_iter().next() else { return Ok(size) };

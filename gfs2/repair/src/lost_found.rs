@@ -16,8 +16,7 @@ impl RepairRun<'_> {
                 let block = self.store.block(at)?;
                 let dinode = Dinode::read(&block);
                 if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
-                    let expected =
-                        "indicates that the inode was unlinked while open, and its blocks are still allocated";
+                    let expected = "indicates that the inode was unlinked while open, and its blocks are still allocated";
                     self.settle(fault(at, "di_nlink", dinode.links, expected), "Free the blocks")?;
                     self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
                 }
@@ -93,9 +92,11 @@ impl RepairRun<'_> {
 
     fn adopt(&mut self, lost: &[u64]) -> RepairResult {
         let lost_found = self.lost_and_found()?;
-        let taken: HashSet<Vec<u8>> = self.directory(lost_found)?.names.into_iter().map(|name| name.name).collect();
+        let taken: HashSet<Vec<u8>> =
+            self.directory(lost_found)?.names.into_iter().map(|name| name.name).collect();
         let mut names = Vec::new();
-        for (at, summary) in lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
+        for (at, summary) in
+            lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
         {
             if summary.is_system {
                 self.change_dinode(at, |dinode, _| {

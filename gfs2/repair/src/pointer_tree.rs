@@ -85,7 +85,8 @@ impl RepairRun<'_> {
             self.shared.1 += 1;
         }
         if self.shared.1 > DUPLICATE_CLAIMS_MAX {
-            let expected = format!("must be at most {DUPLICATE_CLAIMS_MAX}, or block ownership cannot be determined");
+            let expected =
+                format!("must be at most {DUPLICATE_CLAIMS_MAX}, or block ownership cannot be determined");
             return Err(RepairError::Hopeless(fault(
                 at,
                 "the number of duplicate block references",
@@ -150,9 +151,18 @@ impl RepairRun<'_> {
         let problem = fault(from, "a pointer", at, "must not point to a block that has another owner");
         let Ok(new) = self.map.allocate(1) else {
             walk.blocks -= 1;
-            return self.leave_out(walk, problem, "Clear the pointer, because there is no free space to copy the block").map(|()| 0);
+            return self
+                .leave_out(
+                    walk,
+                    problem,
+                    "Clear the pointer, because there is no free space to copy the block",
+                )
+                .map(|()| 0);
         };
-        self.offer_risky_repair(problem, "Clone the block (one of the two inodes will contain the other's data)")?;
+        self.offer_risky_repair(
+            problem,
+            "Clone the block (one of the two inodes will contain the other's data)",
+        )?;
         let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
         self.store.write_new_blocks(new[0], &block)?;
         Ok(new[0])
@@ -226,7 +236,13 @@ impl RepairRun<'_> {
         self.take(walk, from, to, is_changed.then_some(&block))
     }
 
-    fn leaf_of_tree(&mut self, walk: &mut TreeWalk, from: u64, to: u64, logical_block: u64) -> RepairResult<u64> {
+    fn leaf_of_tree(
+        &mut self,
+        walk: &mut TreeWalk,
+        from: u64,
+        to: u64,
+        logical_block: u64,
+    ) -> RepairResult<u64> {
         let is_foreign = walk.mode == WalkMode::Mend
             && self.shared.0.contains(&to)
             && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
@@ -237,7 +253,11 @@ impl RepairRun<'_> {
                 "must point to a block within a resource group"
             };
             return self
-                .leave_out(walk, fault(from, "a pointer", to, expected), "Clear the pointer (the block will read as zeroes)")
+                .leave_out(
+                    walk,
+                    fault(from, "a pointer", to, expected),
+                    "Clear the pointer (the block will read as zeroes)",
+                )
                 .map(|()| 0);
         }
         walk.reached = logical_block.saturating_add(1);

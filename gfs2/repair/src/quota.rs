@@ -25,8 +25,11 @@ impl RepairRun<'_> {
             let block = self.store.block(*file)?;
             for (_, at) in self.list(&Dinode::read(&block), &block)?.content {
                 let block = self.store.block(at)?;
-                let offsets = (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
-                for (disk_offset, bytes) in offsets.zip(block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES)) {
+                let offsets =
+                    (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
+                for (disk_offset, bytes) in
+                    offsets.zip(block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES))
+                {
                     if bytes[..8] != [0; 8] {
                         let record = QuotaChange::read(bytes);
                         let (sum, offsets) = pending.entry(record.owner()).or_default();
@@ -82,7 +85,8 @@ impl RepairRun<'_> {
             let (owner, kind) =
                 if number % 2 == 0 { (Owner::User(id), "user") } else { (Owner::Group(id), "group") };
             let (more, offsets) = pending.get(&owner).map_or((0, &[][..]), |(sum, offsets)| (*sum, offsets));
-            let (found, expected) = (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
+            let (found, expected) =
+                (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
             let matters = quota.limit != 0 || quota.warn != 0 || found != 0 && self.touched.contains(&owner);
             let is_wrong = found != expected && (id != 0 && matters || found.unsigned_abs() > self.blocks);
             if is_wrong

@@ -67,8 +67,10 @@ fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows: bool) -> 
             continue;
         };
         found.push((at, name));
-        let (min_len, record_len) = (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
-        at += if follows && record_len.is_multiple_of(8) && (min_len..=block.len() - at).contains(&record_len) {
+        let (min_len, record_len) =
+            (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
+        at += if follows && record_len.is_multiple_of(8) && (min_len..=block.len() - at).contains(&record_len)
+        {
             record_len
         } else {
             min_len
@@ -273,10 +275,8 @@ impl RepairRun<'_> {
                 || walk.unbroken() != count
                 || count as u64 != dinode.size.div_ceil(each)
             {
-                let expected = format!(
-                    "must be {}, without holes or invalid pointers",
-                    dinode.size.div_ceil(each)
-                );
+                let expected =
+                    format!("must be {}, without holes or invalid pointers", dinode.size.div_ceil(each));
                 directory.broken(fault(at, "the number of hash table blocks", count as u64, expected));
             }
             directory.blocks.extend(walk.indirect);

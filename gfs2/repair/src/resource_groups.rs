@@ -96,9 +96,7 @@ impl RepairRun<'_> {
 
     /// Adds a group that was found by its header, and the groups that its `rg_skip` chain leads to.
     fn follow(&mut self, layout: &mut GroupLayout, mut next: Option<LocatedGroup>) -> RepairResult {
-        while let Some(group) =
-            next.filter(|group| group.index.end() <= self.blocks && layout.add(*group))
-        {
+        while let Some(group) = next.filter(|group| group.index.end() <= self.blocks && layout.add(*group)) {
             next = self.header_at(group.next.unwrap_or(0))?;
         }
         Ok(())
@@ -289,7 +287,8 @@ impl RepairRun<'_> {
             .values()
             .next_back()
             .is_some_and(|last| last.next.is_none_or(|next| next >= last.index.end()));
-        if !is_complete || may_continue && total.is_some_and(|total| total >= layout.data() + PADDING_BLOCKS) {
+        if !is_complete || may_continue && total.is_some_and(|total| total >= layout.data() + PADDING_BLOCKS)
+        {
             self.search(&mut layout, total)?;
             if layout.0.is_empty() && self.superblock.master.addr == 0 {
                 return Err(RepairError::NoFileSystem);

@@ -44,7 +44,12 @@ pub struct RepairRun<'a> {
     pub outcome: RepairOutcome,
 }
 
-pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, expected: impl Into<String>) -> FieldFault {
+pub fn fault(
+    block: u64,
+    field: &'static str,
+    found: impl Into<u64>,
+    expected: impl Into<String>,
+) -> FieldFault {
     FieldFault { block, field, found: found.into(), right: expected.into() }
 }
 
@@ -157,7 +162,9 @@ impl<'a> RepairRun<'a> {
             Ok(report) => report.faults,
             Err(FsReadError::Io(error)) => return Err(error.into()),
             Err(FsReadError::Damaged(fault)) => vec![fault],
-            Err(missing) => vec![fault(self.superblock.block(), "the directory entry count", 0u64, missing.to_string())],
+            Err(missing) => {
+                vec![fault(self.superblock.block(), "the directory entry count", 0u64, missing.to_string())]
+            }
         };
         faults.into_iter().for_each(|fault| self.give_up(fault, "Run fsck.gfs2 again"));
         Ok(())
@@ -218,7 +225,12 @@ impl<'a> RepairRun<'a> {
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
     pub fn tolerate_no_space<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
         let Err(RepairError::Full(needed)) = done else { return done.map(Some) };
-        let problem = fault(at, "the number of blocks needed for the repair", needed, "must not exceed the number of free blocks");
+        let problem = fault(
+            at,
+            "the number of blocks needed for the repair",
+            needed,
+            "must not exceed the number of free blocks",
+        );
         self.give_up(problem, "Remove files or grow the file system, and run fsck.gfs2 again");
         Ok(None)
     }

@@ -112,7 +112,8 @@ impl RepairRun<'_> {
         let at = self.first();
         let found = self.store.block(at)?;
         let old = Superblock::read(&found);
-        let inum = |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr };
+        let inum =
+            |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr };
         let protocol = text(&old.lock_protocol).replacen("fsck_", "lock_", 1);
         let table = field(&old.lock_table);
         let is_known = LOCK_PROTOCOLS.contains(&protocol.as_str());
@@ -167,10 +168,18 @@ impl RepairRun<'_> {
         };
         for problem in seen.check(&found, self.blocks).list() {
             match (problem.field, is_known, is_nolock) {
-                ("sb_lockproto", true, _) => self.settle(problem, "Restore the lock protocol when this run completes")?,
-                ("sb_lockproto", _, true) => self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?,
-                ("sb_lockproto", ..) => self.offer_risky_repair(problem, "Set the lock protocol to lock_dlm")?,
-                ("sb_locktable", ..) => self.offer_risky_repair(problem, "Truncate the lock table to its printable text")?,
+                ("sb_lockproto", true, _) => {
+                    self.settle(problem, "Restore the lock protocol when this run completes")?
+                }
+                ("sb_lockproto", _, true) => {
+                    self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?
+                }
+                ("sb_lockproto", ..) => {
+                    self.offer_risky_repair(problem, "Set the lock protocol to lock_dlm")?
+                }
+                ("sb_locktable", ..) => {
+                    self.offer_risky_repair(problem, "Truncate the lock table to its printable text")?
+                }
                 _ => {}
             }
         }

@@ -70,7 +70,12 @@ impl RepairRun<'_> {
         if let Some(at) = self.map.misplaced {
             let expected = "must be 0: a resource group has lost its index entry and its header, and the start block inferred from its \
                      neighbors is in use";
-            return Err(RepairError::Hopeless(fault(at, "the number of references to the block", 1u64, expected)));
+            return Err(RepairError::Hopeless(fault(
+                at,
+                "the number of references to the block",
+                1u64,
+                expected,
+            )));
         }
         survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
         self.resolve_duplicate_inums();
@@ -194,8 +199,9 @@ impl RepairRun<'_> {
         let Some(summary) = self.inodes.get(&claim.of) else { return };
         let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == summary.dots);
         let is_better = weight(claim.parent.0, claim.is_sure) > weight(summary.parent.0, summary.sure > 0);
-        let mut above =
-            std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|summary| summary.parent.0));
+        let mut above = std::iter::successors(Some(claim.parent.0), |at| {
+            self.inodes.get(at).map(|summary| summary.parent.0)
+        });
         if is_better && !self.is_master_or_root(claim.of) && above.all(|at| at != claim.of) {
             self.update_inode_summary(claim.of, |summary| {
                 (summary.parent, summary.sure) = (claim.parent, claim.is_sure.into());

@@ -163,9 +163,9 @@ impl RepairRun<'_> {
             InodeType::File
         };
         let found = self.directory(directory)?.find(name.as_bytes()).map(|inum| inum.addr);
-        if let Some(at) =
-            found.filter(|at| self.inodes.get(at).is_some_and(|summary| summary.kind == kind && summary.names == 1))
-        {
+        if let Some(at) = found.filter(|at| {
+            self.inodes.get(at).is_some_and(|summary| summary.kind == kind && summary.names == 1)
+        }) {
             return Ok(at);
         }
         let mut spare = None;
@@ -271,7 +271,12 @@ impl RepairRun<'_> {
         match role {
             SystemFileRole::Small(size) if dinode.size != size as u64 || !dinode.is_stuffed() => {
                 self.settle(
-                    fault(at, "di_size", dinode.size, format!("must be {size}, with all data stuffed in the inode")),
+                    fault(
+                        at,
+                        "di_size",
+                        dinode.size,
+                        format!("must be {size}, with all data stuffed in the inode"),
+                    ),
                     "Rewrite the file",
                 )?;
                 self.rebuild_system_file(at, size as u64, &|_, _, _| ())
@@ -285,7 +290,8 @@ impl RepairRun<'_> {
             }
             SystemFileRole::Quota if !dinode.size.is_multiple_of(Quota::BYTES as u64) => {
                 let each = Quota::BYTES as u64;
-                let max_bytes = if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
+                let max_bytes =
+                    if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
                 let size = dinode.size.next_multiple_of(each).min(max_bytes / each * each);
                 self.settle(
                     fault(at, "di_size", dinode.size, format!("must be {size}, a multiple of {each}")),
@@ -310,7 +316,12 @@ impl RepairRun<'_> {
         let entries = found.chunks_exact(Index::BYTES).zip(expected.chunks_exact(Index::BYTES));
         let first = entries.enumerate().find_map(|(number, (found, expected))| {
             let problem = differences(at, Index::FIELDS, found, expected).into_iter().next()?;
-            Some(fault(at, problem.field, problem.found, format!("{} for resource group {number}", problem.right)))
+            Some(fault(
+                at,
+                problem.field,
+                problem.found,
+                format!("{} for resource group {number}", problem.right),
+            ))
         });
         let size = fault(
             at,

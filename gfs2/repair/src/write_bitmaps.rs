@@ -22,8 +22,11 @@ fn bitmap_state_fault(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) ->
         BlockState::Used => "1 because the block is in use",
         BlockState::Unlinked | BlockState::Dinode => "3 because the block is an inode",
     };
-    let expected =
-        format!("must be {expected} ({} more blocks differ in the resource group at block {})", slots.count(), index.addr);
+    let expected = format!(
+        "must be {expected} ({} more blocks differ in the resource group at block {})",
+        slots.count(),
+        index.addr
+    );
     Some(fault(
         index.data0 + u64::from(first),
         "the state in the bitmap",
@@ -49,8 +52,12 @@ impl RepairRun<'_> {
     fn header(&self, number: usize, old: &Group) -> Group {
         let GroupBitmaps { index, generation, kept, .. } = &self.map.parts[number];
         let [free, _, _, dinodes] = resource_group::count(kept, index.data);
-        let used =
-            self.inodes.range(index.data0..index.end()).map(|(_, summary)| summary.generation).max().unwrap_or(0);
+        let used = self
+            .inodes
+            .range(index.data0..index.end())
+            .map(|(_, summary)| summary.generation)
+            .max()
+            .unwrap_or(0);
         let given = if old.generation < NUMBER_MAX { old.generation } else { 0 };
         let is_trusted = generation.is_some() && old.flags & !FLAGS_KNOWN == 0;
         Group {

@@ -29,7 +29,12 @@ impl RepairRun<'_> {
             | if is_indirect && dinode.attributes != 0 { DinodeFlags::EA_INDIRECT } else { 0 };
         if flags != dinode.flags && dinode.attributes == first && walk.mode == WalkMode::Mend {
             self.settle(
-                fault(at, "di_flags", dinode.flags, format!("must be {flags} to match the block that di_eattr points to")),
+                fault(
+                    at,
+                    "di_flags",
+                    dinode.flags,
+                    format!("must be {flags} to match the block that di_eattr points to"),
+                ),
                 "Correct the value",
             )?;
         }
@@ -42,7 +47,11 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(expected) => {
                 return self
-                    .leave_out(walk, fault(from, "di_eattr", at, expected.to_string()), "Discard the inode's extended attributes")
+                    .leave_out(
+                        walk,
+                        fault(from, "di_eattr", at, expected.to_string()),
+                        "Discard the inode's extended attributes",
+                    )
                     .map(|()| 0);
             }
         };
@@ -55,7 +64,10 @@ impl RepairRun<'_> {
         new.retain(|to| *to != 0);
         let gap = old.iter().position(|to| *to == 0).filter(|gap| old[*gap..].iter().any(|to| *to != 0));
         if gap.is_some() && walk.mode == WalkMode::Mend {
-            self.settle(fault(at, "a pointer", 0u64, "may be 0 only after the last pointer"), "Close the gap")?;
+            self.settle(
+                fault(at, "a pointer", 0u64, "may be 0 only after the last pointer"),
+                "Close the gap",
+            )?;
         }
         if new.is_empty() && old.iter().any(|to| *to != 0) {
             return Ok(0);
@@ -77,7 +89,11 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(expected) => {
                 return self
-                    .leave_out(walk, fault(from, field, at, expected.to_string()), "Discard these extended attributes")
+                    .leave_out(
+                        walk,
+                        fault(from, field, at, expected.to_string()),
+                        "Discard these extended attributes",
+                    )
                     .map(|()| 0);
             }
         };
@@ -96,12 +112,8 @@ impl RepairRun<'_> {
                 if entry.attribute.pointers == 0 {
                     continue;
                 }
-                let problem = fault(
-                    at,
-                    "ea_num_ptrs",
-                    entry.attribute.pointers,
-                    "must be 0 in an unused record",
-                );
+                let problem =
+                    fault(at, "ea_num_ptrs", entry.attribute.pointers, "must be 0 in an unused record");
                 self.leave_out(walk, problem, "Clear the record")?;
                 is_changed = true;
                 continue;

@@ -107,14 +107,14 @@ impl Diagnostics {
 
     /// Returns the notes and warnings, or the problems if there are any, in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Diagnostic>, Vec<Diagnostic>), Vec<Diagnostic>> {
-        let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
+        let locate = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
             found.sort();
             found.dedup();
-            let locate = |(at, message)| Diagnostic {
+            let diagnostic = |(at, message)| Diagnostic {
                 summary: self.summaries.get(&message).cloned(),
                 ..Diagnostic::at(text, at, message)
             };
-            found.into_iter().map(locate).collect()
+            found.into_iter().map(diagnostic).collect()
         };
         if self.problems.is_empty() {
             return Ok((locate(self.notes), locate(self.warnings)));

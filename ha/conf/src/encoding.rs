@@ -49,7 +49,9 @@ impl Encoding {
 /// Decodes a file. If it declares another encoding, the declaration is changed to UTF-8, because this node and all others handle
 /// the file as UTF-8 from here on.
 pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let utf16 = |is_big_endian| decode_utf16_text(&bytes[2..], is_big_endian).map(|text| with_utf8_declaration(&text));
+    let utf16 = |is_big_endian| {
+        decode_utf16_text(&bytes[2..], is_big_endian).map(|text| with_utf8_declaration(&text))
+    };
     match bytes {
         [0xfe, 0xff, ..] => return utf16(true),
         [0xff, 0xfe, ..] => return utf16(false),
@@ -63,10 +65,8 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
         // The encoding is unknown, but the file is pure ASCII.
         None if bytes.is_ascii() => Ok(with_utf8_declaration(&String::from_utf8_lossy(bytes))),
         None => {
-            let message = format!(
-                "unsupported encoding {:?}; save the file as UTF-8",
-                declared.unwrap_or_default()
-            );
+            let message =
+                format!("unsupported encoding {:?}; save the file as UTF-8", declared.unwrap_or_default());
             Err(Diagnostic { line: 1, column: 1, message, summary: None })
         }
     }
@@ -95,11 +95,7 @@ fn decode_utf16_text(bytes: &[u8], is_big_endian: bool) -> Result<String, Diagno
     let mut text = String::new();
     for letter in char::decode_utf16(bytes.chunks(2).map(unit)) {
         let Ok(letter) = letter else {
-            return Err(Diagnostic::at(
-                &text,
-                text.len(),
-                "invalid UTF-16; save the file as UTF-8".into(),
-            ));
+            return Err(Diagnostic::at(&text, text.len(), "invalid UTF-16; save the file as UTF-8".into()));
         };
         text.push(letter);
     }

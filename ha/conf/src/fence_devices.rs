@@ -34,7 +34,8 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
     for (method, read) in methods.zip(&node.methods) {
         let name = method.attribute("name").unwrap_or_default();
         if !names.insert(name) {
-            diagnostics.problem(place(method, "name"), format!("duplicate method {} for this node", shown(name)));
+            diagnostics
+                .problem(place(method, "name"), format!("duplicate method {} for this node", shown(name)));
         }
         let devices: Vec<Xml> = named(method, "device").collect();
         if devices.is_empty() {
@@ -68,13 +69,18 @@ fn warn_missing_unfence(
     let mut reported = BTreeSet::new();
     for device in node.methods.iter().flat_map(|m| &m.devices) {
         let has_unfence = node.unfence.iter().any(|d| d.name == device.name);
-        let Some(agent) = fabric_agent(device).filter(|_| !has_unfence && reported.insert(&device.name)) else { continue };
+        let Some(agent) = fabric_agent(device).filter(|_| !has_unfence && reported.insert(&device.name))
+        else {
+            continue;
+        };
         let consequence = match agent.as_str() {
             SCSI_AGENT => "the node never registers, and cannot write to the disks",
             _ => "once the node is fenced, it stays cut off",
         };
-        let message =
-            format!("{} is fenced by {agent}, but has no <unfence> entry for that device: {consequence}", node.name);
+        let message = format!(
+            "{} is fenced by {agent}, but has no <unfence> entry for that device: {consequence}",
+            node.name
+        );
         diagnostics.warn(start(xml), message);
     }
 }
@@ -113,7 +119,8 @@ pub(crate) fn unused(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterCon
     for device in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
         let name = device.attribute("name").unwrap_or_default();
         if !used.contains(name) {
-            diagnostics.note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
+            diagnostics
+                .note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
         }
     }
 }
@@ -177,8 +184,12 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
             strangers(&mut diagnostics, xml, agent_name(&parameters), metadata);
             let missing = metadata.missing(&parameters);
             if !missing.is_empty() {
-                let message =
-                    format!("{} requires {} for {}", agent_name(&parameters), missing.join(" and "), node.name);
+                let message = format!(
+                    "{} requires {} for {}",
+                    agent_name(&parameters),
+                    missing.join(" and "),
+                    node.name
+                );
                 diagnostics.warn(start(xml), message);
             }
         }

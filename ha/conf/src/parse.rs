@@ -77,7 +77,9 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         let hint = diagnostics.hint(a.name(), known.copied());
         match schema.others.filter(|_| hint.is_empty()) {
             Some(reason) => diagnostics.note(at, format!("{} has no effect: {reason}", a.name())),
-            None => diagnostics.problem(at, format!("{element_name} has no attribute {}{hint}", shown(a.name()))),
+            None => {
+                diagnostics.problem(at, format!("{element_name} has no attribute {}{hint}", shown(a.name())))
+            }
         }
     }
     // Detects duplicate elements, and duplicate attributes of elements that may be repeated.
@@ -85,10 +87,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     for child in node.children() {
         let text = child.is_text().then(|| child.text()).flatten().map_or("", str::trim);
         if !text.is_empty() {
-            diagnostics.problem(
-                start(child),
-                format!("unexpected text {} in {element_name}", shown(text)),
-            );
+            diagnostics.problem(start(child), format!("unexpected text {} in {element_name}", shown(text)));
         }
         if !child.is_element() {
             continue;
@@ -96,20 +95,25 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         let name = child.tag_name().name();
         let Some(inner) = schema.children.iter().find(|c| c.name == name) else {
             let hint = diagnostics.hint(name, schema.children.iter().map(|c| c.name));
-            diagnostics.problem(start(child), format!("unknown element {} in {element_name}{hint}", shown(name)));
+            diagnostics
+                .problem(start(child), format!("unknown element {} in {element_name}{hint}", shown(name)));
             continue;
         };
         match inner.rule {
             ElementRule::Once | ElementRule::Foreign if !seen.insert((inner.name, "")) => {
-                diagnostics.problem(start(child), format!("duplicate {name} element; merge it into the first one"));
+                diagnostics
+                    .problem(start(child), format!("duplicate {name} element; merge it into the first one"));
             }
             ElementRule::Parts => {
                 for a in child.attributes().filter(|a| !seen.insert((inner.name, a.name()))) {
-                    let message = format!("duplicate attribute {}: another {name} element already sets it", a.name());
+                    let message =
+                        format!("duplicate attribute {}: another {name} element already sets it", a.name());
                     diagnostics.problem(a.range().start, message);
                 }
             }
-            ElementRule::Unused(reason) => diagnostics.note(start(child), format!("{name} has no effect: {reason}")),
+            ElementRule::Unused(reason) => {
+                diagnostics.note(start(child), format!("{name} has no effect: {reason}"))
+            }
             _ => {}
         }
         check(diagnostics, child, inner);
@@ -124,7 +128,8 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
         ..ClusterConf::default()
     };
     if root.attribute("config_version").is_none() {
-        diagnostics.problem(start(root), "cluster requires config_version=\"1\"; increase it with each change");
+        diagnostics
+            .problem(start(root), "cluster requires config_version=\"1\"; increase it with each change");
     }
     conf.cman = cman(diagnostics, root);
     let multicast = named(root, "cman").find_map(|c| named(c, "multicast").next());
@@ -138,7 +143,8 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
         diagnostics.required(device, "agent");
         let read = fence_device(diagnostics, device);
         if conf.devices.insert(read.name.clone(), read.parameters).is_some() && !read.name.is_empty() {
-            diagnostics.problem(place(device, "name"), format!("duplicate fencedevice {}", shown(&read.name)));
+            diagnostics
+                .problem(place(device, "name"), format!("duplicate fencedevice {}", shown(&read.name)));
         }
     }
     if let Some(disk) = section("quorumd") {
@@ -254,14 +260,17 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
     let tko = diagnostics.number(disk, "tko", 1..=INTERVALS_MAX);
     let defaults = Quorumd::timed(interval, tko.unwrap_or_else(|| Quorumd::default_tko(interval, token_ms)));
     let tolerance_s = interval * defaults.tko.saturating_sub(1);
-    let heuristics: Vec<_> = named(disk, "heuristic").map(|h| heuristic(diagnostics, h, tolerance_s)).collect();
+    let heuristics: Vec<_> =
+        named(disk, "heuristic").map(|h| heuristic(diagnostics, h, tolerance_s)).collect();
     let votes = diagnostics.number(disk, "votes", 0..=VOTES_MAX);
     // Like qdiskd, raise a value that is too small to the minimum that works.
     let mut intervals = |name, default: u32, min: u32, max: u32| {
         let given = diagnostics.number(disk, name, 0..=max).unwrap_or(default);
         if given < min {
-            diagnostics
-                .note(place(disk, name), format!("{name} is {given}, which is below the minimum; using {min}"));
+            diagnostics.note(
+                place(disk, name),
+                format!("{name} is {given}, which is below the minimum; using {min}"),
+            );
         }
         given.max(min)
     };

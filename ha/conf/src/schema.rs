@@ -108,7 +108,10 @@ static CMAN: ElementSchema = ElementSchema {
         ("the quorum disk has its own interval and tko", &["quorum_dev_poll"]),
         (UNICAST_NOTE, &["broadcast", "transport"]),
         (KEY_NOTE, &["keyfile"]),
-        ("the ID is always derived from the name with the original hash; set cluster_id to override it", &["hash_cluster_id"]),
+        (
+            "the ID is always derived from the name with the original hash; set cluster_id to override it",
+            &["hash_cluster_id"],
+        ),
         ("all nodes agree on the expected votes and persist them", &["expected_votes_tracking"]),
         ("totem's token sets when a node is declared dead", &["deadnode_timeout", "hello_timer"]),
     ],

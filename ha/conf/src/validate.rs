@@ -24,7 +24,8 @@ pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf
     name(diagnostics, root, &conf.name);
     match section("clusternodes") {
         Some(nodes) => cluster_nodes(diagnostics, nodes, conf),
-        None => diagnostics.problem(start(root), "cluster requires clusternodes, with a clusternode for each node"),
+        None => diagnostics
+            .problem(start(root), "cluster requires clusternodes, with a clusternode for each node"),
     }
     fence_devices::unused(diagnostics, root, conf);
     votes(diagnostics, root, conf);
@@ -52,7 +53,10 @@ fn name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
         );
     }
     if name.contains([':', '/']) {
-        diagnostics.problem(at, "the cluster name must not contain : or /, because lock tables are named CLUSTER:FILESYSTEM");
+        diagnostics.problem(
+            at,
+            "the cluster name must not contain : or /, because lock tables are named CLUSTER:FILESYSTEM",
+        );
     }
 }
 
@@ -132,7 +136,10 @@ fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
         return;
     }
     if conf.nodes.len() != 2 {
-        diagnostics.problem(at, format!("two_node requires exactly two nodes, but the cluster has {}", conf.nodes.len()));
+        diagnostics.problem(
+            at,
+            format!("two_node requires exactly two nodes, but the cluster has {}", conf.nodes.len()),
+        );
     } else if conf.nodes.iter().any(|n| n.votes != 1) {
         diagnostics.problem(at, "two_node requires each node to have one vote");
     }
@@ -174,7 +181,8 @@ fn tie_breakers(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
             diagnostics.problem(at, "auto_tie_breaker cannot be combined with quorumd");
         }
         if odd && set.wait_for_all != Some(true) && !set.last_man_standing {
-            diagnostics.problem(at, "auto_tie_breaker requires wait_for_all=\"1\" if the number of nodes is odd");
+            diagnostics
+                .problem(at, "auto_tie_breaker requires wait_for_all=\"1\" if the number of nodes is odd");
         }
     }
 }
@@ -191,13 +199,20 @@ fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read
             );
         }
         Some((host, _)) if conf.node_named(host).is_some() => {
-            diagnostics.problem(at, format!("witness is {}, which is a cluster node; it must be a host outside the cluster", shown(host)));
+            diagnostics.problem(
+                at,
+                format!(
+                    "witness is {}, which is a cluster node; it must be a host outside the cluster",
+                    shown(host)
+                ),
+            );
         }
         Some(_) => {}
     }
     let others = section.attributes().filter(|a| !["witness", "votes"].contains(&a.name()));
     for other in others.filter(|a| QUORUMD.read.contains(&a.name())) {
-        let message = format!("{} applies only to a quorum disk, and cannot be combined with witness", other.name());
+        let message =
+            format!("{} applies only to a quorum disk, and cannot be combined with witness", other.name());
         diagnostics.problem(other.range().start, message);
     }
     if let Some(heuristic) = named(section, "heuristic").next() {
@@ -221,9 +236,12 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
     let at = |name| place(disk, name);
     match (&read.label, &read.device) {
         // The label wins, as in qdiskd. `ccs --setquorumd` and luci write both attributes.
-        (Some(_), Some(_)) => diagnostics.note(at("device"), "device has no effect: label identifies the disk"),
+        (Some(_), Some(_)) => {
+            diagnostics.note(at("device"), "device has no effect: label identifies the disk")
+        }
         (None, None) => {
-            diagnostics.problem(start(disk), "quorumd requires label=\"...\", device=\"...\" or witness=\"HOST\"");
+            diagnostics
+                .problem(start(disk), "quorumd requires label=\"...\", device=\"...\" or witness=\"HOST\"");
         }
         _ => {}
     }
@@ -231,8 +249,10 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
         diagnostics.problem(at("label"), format!("label is longer than {LABEL_BYTES_MAX} bytes"));
     }
     if let Some(node) = conf.nodes.iter().find(|n| usize::try_from(n.id.0).is_ok_and(|id| id > SLOTS)) {
-        let message =
-            format!("a quorum disk has slots only for nodeid 1 to {SLOTS}, but {} has nodeid {}", node.name, node.id);
+        let message = format!(
+            "a quorum disk has slots only for nodeid 1 to {SLOTS}, but {} has nodeid {}",
+            node.name, node.id
+        );
         diagnostics.problem(start(disk), message);
     }
     device_votes(diagnostics, disk, conf, read);
@@ -259,8 +279,10 @@ fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterCo
     }
     for (name, value) in [("master_wait", read.master_wait), ("upgrade_wait", read.upgrade_wait)] {
         if disk.attribute(name).is_some() && value > read.tko {
-            let message =
-                format!("{name} is {value}, which exceeds tko ({}); electing a new master takes that long", read.tko);
+            let message = format!(
+                "{name} is {value}, which exceeds tko ({}); electing a new master takes that long",
+                read.tko
+            );
             diagnostics.note(place(disk, name), message);
         }
     }
@@ -297,6 +319,9 @@ fn heartbeats(diagnostics: &mut Diagnostics, heartbeat: Xml, conf: &ClusterConf)
     }
     if t.token.is_some() && t.deadtime.is_some() {
         let at = place(heartbeat, "deadtime");
-        diagnostics.problem(at, "deadtime and totem's token both set when a node is declared dead; use only one of them");
+        diagnostics.problem(
+            at,
+            "deadtime and totem's token both set when a node is declared dead; use only one of them",
+        );
     }
 }

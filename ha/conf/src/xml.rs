@@ -47,9 +47,7 @@ fn explain(text: &str, error: &Error) -> Diagnostic {
         Error::NodesLimitReached => {
             Diagnostic::at(text, 0, format!("more than {NODES_MAX} elements and text nodes"))
         }
-        Error::UnclosedRootNode => {
-            Diagnostic::at(text, end, "the root element is not closed".to_owned())
-        }
+        Error::UnclosedRootNode => Diagnostic::at(text, end, "the root element is not closed".to_owned()),
         Error::NoRootNode => Diagnostic::at(text, end, "the document has no root element".to_owned()),
         Error::UnexpectedEndOfStream => Diagnostic::at(text, end, "unexpected end of document".to_owned()),
         other => {
@@ -96,8 +94,7 @@ pub(crate) fn escape(value: &str) -> String {
 pub(crate) fn is_name(name: &str) -> bool {
     let mut chars = name.chars();
     let first = |c: char| c.is_ascii_alphabetic() || c == '_';
-    chars.next().is_some_and(first)
-        && chars.all(|c| first(c) || c.is_ascii_digit() || c == '-' || c == '.')
+    chars.next().is_some_and(first) && chars.all(|c| first(c) || c.is_ascii_digit() || c == '-' || c == '.')
 }
 
 /// Whether XML allows every character of `value`.

@@ -36,32 +36,14 @@ impl Stored for CheckpointState {
         match version {
             1 => {}
             2 => return Ok(fields),
-<<<<<<< HEAD
             _ => return Err(UpgradeError::UnknownVersion(version)),
-||||||| 99566286
-            _ => return Err(format!("version {version} was never written")),
-=======
-            _ => return Err(format!("unknown version {version}")),
->>>>>>> m-ini
         }
-<<<<<<< HEAD
         let position =
             fields.get("position").and_then(Value::as_u64).ok_or(UpgradeError::MissingField("position"))?;
         let kept =
             fields.get("sha256").and_then(Value::as_str).ok_or(UpgradeError::MissingField("checksum"))?;
         let hash = Sha256::restore_legacy_hash_state(kept, position)
             .ok_or(UpgradeError::InvalidField("checksum"))?;
-||||||| 99566286
-        let position = fields.get("position").and_then(Value::as_u64).ok_or("it has no position")?;
-        let kept = fields.get("sha256").and_then(Value::as_str).ok_or("it has no checksum")?;
-        let hash = Sha256::restore_legacy_hash_state(kept, position).ok_or("its checksum makes no sense")?;
-=======
-        let position = fields.get("position").and_then(Value::as_u64).ok_or("the position is missing")?;
-        let saved_state =
-            fields.get("sha256").and_then(Value::as_str).ok_or("the checksum state is missing")?;
-        let hash = Sha256::restore_legacy_hash_state(saved_state, position)
-            .ok_or("the checksum state is invalid")?;
->>>>>>> m-ini
         fields.insert("sha256".into(), hash.serialize_hash_state().into());
         Ok(fields)
     }

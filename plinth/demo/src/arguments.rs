@@ -92,9 +92,13 @@ impl Arguments {
     /// Checks the constraints that clap cannot express.
     pub fn checked(self) -> Result<Self, clap::Error> {
         let conflict = match (&self.verb, self.cluster) {
-            (Some(_), Some(_)) => "--cluster starts a cluster and cannot be combined with a subcommand; run the subcommand in another terminal",
+            (Some(_), Some(_)) => {
+                "--cluster starts a cluster and cannot be combined with a subcommand; run the subcommand in another terminal"
+            }
             (None, None) if self.json => "--json requires --cluster or a subcommand",
-            (None, _) if self.json && self.print.is_some() => "--print writes a script and cannot be combined with --json",
+            (None, _) if self.json && self.print.is_some() => {
+                "--print writes a script and cannot be combined with --json"
+            }
             _ => return Ok(self),
         };
         Err(Self::command().error(ErrorKind::ArgumentConflict, conflict))

@@ -56,7 +56,11 @@ pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Re
         let settings = SiteSettings::of(params, room.switch.subnet, &password()?);
         let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
         let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.teller());
-        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(params, progress_format, &shutdown)
+        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(
+            params,
+            progress_format,
+            &shutdown,
+        )
     });
     result.and(locked_dir.remove())?;
     if progress_format != ProgressFormat::Json {
@@ -77,7 +81,8 @@ impl Demo {
         shutdown: &ShutdownReceiver,
     ) -> Result<()> {
         let (_open, socket) = self.folder.socket()?;
-        let _server = ControlServer::bind(&socket, Arc::clone(&self) as _).context("cannot create the demo's control socket")?;
+        let _server = ControlServer::bind(&socket, Arc::clone(&self) as _)
+            .context("cannot create the demo's control socket")?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 if let Err(e) = self.build(params, progress_format) {
@@ -106,7 +111,12 @@ impl Demo {
         let steps = if self.is_bare { Vec::new() } else { plan::steps(params) };
         let title = |number: usize, title: &str| match progress_format {
             ProgressFormat::Json => {}
-            _ => say!("[{:>2}/{}, {:>2} s] {title}", number + 1, steps.len() + 1, started_at.elapsed().as_secs()),
+            _ => say!(
+                "[{:>2}/{}, {:>2} s] {title}",
+                number + 1,
+                steps.len() + 1,
+                started_at.elapsed().as_secs()
+            ),
         };
         let names: Vec<String> = params.machines().into_iter().map(|(name, _)| name).collect();
         title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
@@ -140,7 +150,8 @@ impl Demo {
             }
         };
         let on = |name: &String| {
-            let result = self.door(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
+            let result =
+                self.door(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
             result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
         };
         std::thread::scope(|scope| {
@@ -217,7 +228,10 @@ impl ControlHandler for Demo {
 
 fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
     let (what, examples): (_, &[_]) = match overview.bare {
-        true => ("The machines are", &[("on web1", "open a shell on web1"), ("status", "show the machines' addresses")]),
+        true => (
+            "The machines are",
+            &[("on web1", "open a shell on web1"), ("status", "show the machines' addresses")],
+        ),
         false => (
             "The SAN is",
             &[
@@ -230,7 +244,9 @@ fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
         ),
     };
     let mut table = tool::Table::default().indent(2).gap(3);
-    table.extend(examples.iter().map(|(argv, description)| [format!("{demo} {argv}"), format!("# {description}")]));
+    table.extend(
+        examples.iter().map(|(argv, description)| [format!("{demo} {argv}"), format!("# {description}")]),
+    );
     format!(
         "\n{what} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
         elapsed.as_secs(),

@@ -27,7 +27,9 @@ fn request<O: Operation>(folder: &DemoDir, body: &O::Request) -> Result<O::Reply
         let (dir, demo) = (folder.dir().display(), folder.command());
         ExitError::new(
             EXIT_NO_DEMO,
-            format!("no cluster is running in {dir}; start one with `{demo} --cluster`, or select another directory with --dir"),
+            format!(
+                "no cluster is running in {dir}; start one with `{demo} --cluster`, or select another directory with --dir"
+            ),
         )
     };
     let (_open, socket) = match folder.socket() {
@@ -67,7 +69,9 @@ pub fn switch(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -
     match action {
         _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
         MachineAction::Kill => say!("{name} is off."),
-        MachineAction::Start if machine.cut => say!("{name} is on, but its network cable is still unplugged."),
+        MachineAction::Start if machine.cut => {
+            say!("{name} is on, but its network cable is still unplugged.")
+        }
         MachineAction::Start => say!("{name} is on."),
         MachineAction::Cut => say!("{name}'s network cable is unplugged."),
         MachineAction::Heal => say!("{name}'s network cable is plugged in."),
@@ -88,7 +92,11 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
                 break;
             }
             _ => {
-                ensure!(Instant::now() < deadline, "the demo did not stop within {} s", STOP_TIMEOUT.as_secs());
+                ensure!(
+                    Instant::now() < deadline,
+                    "the demo did not stop within {} s",
+                    STOP_TIMEOUT.as_secs()
+                );
             }
         }
         std::thread::sleep(Duration::from_millis(50));

@@ -87,7 +87,10 @@ impl DemoDir {
                 // Anyone who can write to the directory controls what the machines run.
                 let metadata = self.own.symlink_metadata().with_context(|| path.to_string())?;
                 let is_ours = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
-                ensure!(is_ours, "{path} is a link or a file, or belongs to another user; choose another --dir");
+                ensure!(
+                    is_ours,
+                    "{path} is a link or a file, or belongs to another user; choose another --dir"
+                );
                 let is_empty = fs::read_dir(&self.own).with_context(|| path.to_string())?.next().is_none();
                 ensure!(
                     is_empty || self.is_used(),

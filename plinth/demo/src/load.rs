@@ -152,7 +152,9 @@ fn visit(site: SocketAddr, retry_timeout: Duration) -> RequestResult {
             ErrorKind::BrokenPipe,
             ErrorKind::UnexpectedEof,
         ];
-        if !node.as_ref().is_err_and(|e| retryable.contains(&e.kind())) || started_at.elapsed() >= retry_timeout {
+        if !node.as_ref().is_err_and(|e| retryable.contains(&e.kind()))
+            || started_at.elapsed() >= retry_timeout
+        {
             return RequestResult { node, tries, took: started_at.elapsed() };
         }
         // Pace the retries, in case the server resets every connection.
@@ -174,7 +176,8 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
     let site = SocketAddr::from((overview.address, 80));
     let (retry_timeout, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
-    let (should_stop, stats, started_at) = (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
+    let (should_stop, stats, started_at) =
+        (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
     let locked = || stats.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = BTreeMap::new();
     std::thread::scope(|scope| {
@@ -186,14 +189,21 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
                 locked().count(result, started_at.elapsed());
             };
             let sent = match now.requests - now.ended > IN_FLIGHT_MAX {
-                true => Err(io::Error::other(format!("not sent because {IN_FLIGHT_MAX} requests are already in flight"))),
+                true => Err(io::Error::other(format!(
+                    "not sent because {IN_FLIGHT_MAX} requests are already in flight"
+                ))),
                 false => std::thread::Builder::new().spawn_scoped(scope, send_request),
             };
             if let Err(e) = sent {
-                now.count(RequestResult { node: Err(e), tries: 0, took: Duration::ZERO }, started_at.elapsed());
+                now.count(
+                    RequestResult { node: Err(e), tries: 0, took: Duration::ZERO },
+                    started_at.elapsed(),
+                );
             }
             drop(now);
-            std::thread::sleep(Duration::from_millis(number * 1000 / rate).saturating_sub(started_at.elapsed()));
+            std::thread::sleep(
+                Duration::from_millis(number * 1000 / rate).saturating_sub(started_at.elapsed()),
+            );
             if number % rate == 0 {
                 let now = locked();
                 let (waiting, nodes) = (now.requests - now.ended, since(&now.answered_by, &before));

@@ -54,7 +54,8 @@ fn routes() -> Result<Vec<String>> {
         COMMAND_TIMEOUT,
     );
     let output = output?.success().context("ip route")?;
-    let routes: Vec<serde_json::Value> = serde_json::from_slice(&output).context("cannot parse the output of ip route")?;
+    let routes: Vec<serde_json::Value> =
+        serde_json::from_slice(&output).context("cannot parse the output of ip route")?;
     Ok(routes.iter().filter_map(|route| Some(route["dst"].as_str()?.to_owned())).collect())
 }
 
@@ -91,7 +92,9 @@ impl Switch {
             switch.ip("link add switch up type bridge\nlink set host master switch up")?;
             return Ok(switch);
         }
-        bail!("no free subnet: this host already has routes to all of the demo's candidate subnets, starting at 10.77.0.0/24");
+        bail!(
+            "no free subnet: this host already has routes to all of the demo's candidate subnets, starting at 10.77.0.0/24"
+        );
     }
 
     fn ip(&self, lines: &str) -> Result<()> {

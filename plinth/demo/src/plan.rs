@@ -121,9 +121,17 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
         params.nodes
     );
     vec![
-        step("Generate the cluster key, which authenticates the machines", first, "mkdir -p /etc/cluster\nplinth keygen"),
+        step(
+            "Generate the cluster key, which authenticates the machines",
+            first,
+            "mkdir -p /etc/cluster\nplinth keygen",
+        ),
         key("Copy the key to the other nodes", &nodes[1..], "/etc/cluster/key"),
-        key("Copy the key to the storage machine, which fences failed nodes", &storage, "/etc/cluster/keys/demo"),
+        key(
+            "Copy the key to the storage machine, which fences failed nodes",
+            &storage,
+            "/etc/cluster/keys/demo",
+        ),
         step("Configure an iSCSI target with a quorum disk and two LUNs", &storage, &target(params)),
         step("Configure the cluster", &nodes, &cluster(params)),
         step("Start the daemon with its web UI, now and at every boot", &all, &daemon()),
@@ -133,7 +141,11 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
         step("Run its initial sync and create a GFS2 file system on it", first, INITIAL_SYNC_SCRIPT),
         step("Configure a web server on each node, and a load balancer", &nodes, &web(params)),
         step("Run all of these as cluster services", first, &services(params)),
-        step("Write a web page on one node, for all nodes to serve", first, &file("/srv/www/index.html", INDEX_HTML)),
+        step(
+            "Write a web page on one node, for all nodes to serve",
+            first,
+            &file("/srv/www/index.html", INDEX_HTML),
+        ),
         step("Check that every machine is healthy", &all, HEALTH_CHECK_SCRIPT),
     ]
 }

@@ -35,7 +35,8 @@ pub struct CommandOutput {
 impl CommandOutput {
     /// Returns the standard output, or an error if the program failed.
     pub fn success(self) -> Result<Vec<u8>> {
-        let outcome = self.code.map_or_else(|| "killed by a signal".into(), |code| format!("exit code {code}"));
+        let outcome =
+            self.code.map_or_else(|| "killed by a signal".into(), |code| format!("exit code {code}"));
         let all = String::from_utf8_lossy(&self.out) + self.err.as_str();
         ensure!(self.code == Some(0), "{outcome}\n{}", all.trim_end());
         Ok(self.out)

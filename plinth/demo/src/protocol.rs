@@ -67,5 +67,7 @@ impl MachineInfo {
 pub fn find<'a>(machines: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = machines.map(|machine| machine.name.as_str()).collect();
     let index = names.iter().position(|candidate| *candidate == name);
-    index.ok_or_else(|| anyhow::anyhow!("unknown machine {name:?}; the demo's machines are {}", names.join(", ")))
+    index.ok_or_else(|| {
+        anyhow::anyhow!("unknown machine {name:?}; the demo's machines are {}", names.join(", "))
+    })
 }

@@ -89,13 +89,19 @@ impl Rack {
 
     fn end_of(&self, name: &str, power: ChildGuard) -> Result<()> {
         let console_output = || std::fs::read_to_string(self.folder.console(name)).unwrap_or_default();
-        power.end().with_context(|| format!("{name} did not power off cleanly: {}", console_output().trim_end()))
+        power
+            .end()
+            .with_context(|| format!("{name} did not power off cleanly: {}", console_output().trim_end()))
     }
 
     pub fn plug(&mut self, name: &str, is_plugged_in: bool) -> Result<()> {
         let index = self.find(name)?;
         let (machine, power) = &mut self.machines[index];
-        ensure!(machine.cut == is_plugged_in, "{name}'s network cable is already {}", if is_plugged_in { "plugged in" } else { "unplugged" });
+        ensure!(
+            machine.cut == is_plugged_in,
+            "{name}'s network cable is already {}",
+            if is_plugged_in { "plugged in" } else { "unplugged" }
+        );
         if power.is_some() {
             self.switch.plug(name, is_plugged_in)?;
         }

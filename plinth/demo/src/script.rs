@@ -96,7 +96,11 @@ pub fn print(params: ClusterParams, file: &Path) -> Result<()> {
         let metadata = file.metadata()?;
         // Make only a regular file executable, not a terminal or /dev/null.
         let mode = metadata.permissions().mode() | 0o100;
-        if metadata.is_file() { std::fs::set_permissions(file, PermissionsExt::from_mode(mode)) } else { Ok(()) }
+        if metadata.is_file() {
+            std::fs::set_permissions(file, PermissionsExt::from_mode(mode))
+        } else {
+            Ok(())
+        }
     };
     write().with_context(|| file.display().to_string())
 }
@@ -142,7 +146,8 @@ mod tests {
             for step in plan::steps(params) {
                 expected += &format!("== {}\n", step.title);
                 if let StepAction::Commands(text) = &step.work {
-                    expected.extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
+                    expected
+                        .extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
                 }
             }
             assert!(!expected.contains('@'), "unknown setting in: {expected}");

@@ -54,7 +54,10 @@ impl Site {
         }
         let mut bytes = Vec::new();
         if File::open(&path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-            return Err(io::Error::other(format!("file exceeds the size limit of {} MiB", FILE_BYTES_MAX >> 20)));
+            return Err(io::Error::other(format!(
+                "file exceeds the size limit of {} MiB",
+                FILE_BYTES_MAX >> 20
+            )));
         }
         Ok(match path.extension().and_then(|end| end.to_str()) {
             Some("html") => (

@@ -82,13 +82,14 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
     };
     let daemon = TargetDaemon::start(options, shutdown.teller())?;
     shutdown.serve_signals(|| ())?;
-    let admin = Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
-        .args(["tgt-admin", "-e", "-c"])
-        .arg(&conf)
-        .env(base::root::ROOT_VARIABLE, &dir)
-        .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
-        .status()
-        .context("cannot run tgt-admin")?;
+    let admin =
+        Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
+            .args(["tgt-admin", "-e", "-c"])
+            .arg(&conf)
+            .env(base::root::ROOT_VARIABLE, &dir)
+            .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
+            .status()
+            .context("cannot run tgt-admin")?;
     if !admin.success() {
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());

@@ -46,12 +46,13 @@ impl Jobs {
         let mut all = lock(&self.0);
         let running = || all.iter().filter(|job| job.state == JobState::Running);
         if let Some(same) = running().find(|job| job.title == title) {
-            return Err(ApiError::Refused(format!("the same action is already running, started by {}", same.user)));
+            return Err(ApiError::Refused(format!(
+                "the same action is already running, started by {}",
+                same.user
+            )));
         }
         if running().count() >= RUNNING_MAX {
-            return Err(ApiError::Refused(format!(
-                "too many running actions; the limit is {RUNNING_MAX}"
-            )));
+            return Err(ApiError::Refused(format!("too many running actions; the limit is {RUNNING_MAX}")));
         }
         let id = all.front().map_or(1, |last| last.id + 1);
         let job =
@@ -83,8 +84,7 @@ fn command(action: &Action) -> Vec<&str> {
 /// Plans `action` against the current state, without changing anything.
 pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
     app.peers.watch().await;
-    let (all, cache, action) =
-        (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
+    let (all, cache, action) = (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
     let work = move || {
         let stall_reason = cache.unresponsive_subsystems().remove(pollers::SERVICES);
         let plan = match (&action, stall_reason) {
@@ -101,8 +101,7 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
 }
 
 fn check_node(all: &Overview, name: &str) -> Result<()> {
-    let is_known =
-        all.machines.iter().any(|host| host.name == name && host.role == HostRole::Node.name());
+    let is_known = all.machines.iter().any(|host| host.name == name && host.role == HostRole::Node.name());
     if is_known && !name.starts_with('-') { Ok(()) } else { Err(anyhow!("the cluster has no node {name:?}")) }
 }
 
@@ -139,19 +138,22 @@ fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Resu
         bail!("{node} is {}", if on { "already drained" } else { "not drained" });
     }
     draft.set_node_mode(node, "standby", on);
-    let service_steps = steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
+    let service_steps =
+        steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
-        false => (
-            format!("Undrain {node}"),
-            format!("take {node} out of standby, in cluster.conf on all nodes"),
-        ),
+        false => {
+            (format!("Undrain {node}"), format!("take {node} out of standby, in cluster.conf on all nodes"))
+        }
     };
     let mut warnings = Vec::new();
     for service in all.services.iter().filter(|service| on && service.owners == [node]) {
         let has_no_alternative = !service.places.is_empty()
             && !service.places.iter().any(|placement| placement.allowed && placement.node != node);
-        warnings.extend(has_no_alternative.then(|| format!("{} will stop, because it cannot run on any other node.", service.name)));
+        warnings.extend(
+            has_no_alternative
+                .then(|| format!("{} will stop, because it cannot run on any other node.", service.name)),
+        );
     }
     warnings.extend(on.then(|| {
         format!("{node} remains a member. Mounts, replicas and real servers that are not cluster services keep running on it.")
@@ -167,13 +169,14 @@ fn plan_verify(all: &Overview, host: &str, resource: &str) -> Result<Plan> {
     for replica in all.replicas.iter().filter(|replica| replica.resource == resource) {
         let Some(side) = replica.sides.iter().find(|side| side.machine == host) else { continue };
         if side.connection != ConnectionState::Connected.to_string() {
-            bail!("cannot verify {}: its connection state is {}, but must be Connected", side.device, side.connection);
+            bail!(
+                "cannot verify {}: its connection state is {}, but must be Connected",
+                side.device,
+                side.connection
+            );
         }
         let size = tool::size::text(replica.size_bytes);
-        steps.push(format!(
-            "read all {size} of {} on {host} and on its peer, and compare them",
-            side.device
-        ));
+        steps.push(format!("read all {size} of {} on {host} and on its peer, and compare them", side.device));
     }
     if steps.is_empty() {
         bail!("{host} does not report a resource {resource:?}");
@@ -187,14 +190,9 @@ fn plan_drill(all: &Overview) -> Result<Plan> {
     all.cluster.as_ref().context("this host is not in a cluster")?;
     let step = |node: &crate::api::Machine| match node.fence_methods.as_slice() {
         [] => format!("report that {} has no fence method", node.name),
-        methods => format!(
-            "check the fence devices of {}: {}",
-            node.name,
-            methods.join(", ")
-        ),
+        methods => format!("check the fence devices of {}: {}", node.name, methods.join(", ")),
     };
-    let steps =
-        all.machines.iter().filter(|host| host.role == HostRole::Node.name()).map(step).collect();
+    let steps = all.machines.iter().filter(|host| host.role == HostRole::Node.name()).map(step).collect();
     let warnings = vec!["No node is fenced.".into()];
     Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
 }

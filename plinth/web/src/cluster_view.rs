@@ -312,7 +312,11 @@ mod tests {
     fn cluster_that_needs_the_quorum_disk_waits_if_its_master_dies() {
         assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
         assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
-        assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do not need the quorum disk");
+        assert_eq!(
+            if_lost(1, 2, 3, 3, true),
+            "the cluster goes on",
+            "four nodes do not need the quorum disk"
+        );
         assert_eq!(if_lost(1, 0, 1, 2, false), "quorum is lost");
     }
 

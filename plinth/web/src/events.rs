@@ -41,8 +41,9 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
         emit(EventKind::View, HealthLevel::Warn, format!("{} left the cluster", node.name));
     }
     // If there were no members before, only this node has joined; the others were already there.
-    for node in
-        current.iter().filter(|node| lacks(&previous, node) && (!previous.is_empty() || node.id == view.cluster.me))
+    for node in current
+        .iter()
+        .filter(|node| lacks(&previous, node) && (!previous.is_empty() || node.id == view.cluster.me))
     {
         emit(EventKind::View, HealthLevel::Ok, format!("{} joined the cluster", node.name));
     }
@@ -147,7 +148,8 @@ pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
         pairs().find(|&(key, value)| key == "volume" && value != "0").map(|(_, number)| format!("/{number}"));
     let text = format!("{}{}: {}", line.resource, volume.unwrap_or_default(), descriptions.join(", "));
     let level = level(changes.iter().all(|(_, value)| WELL.contains(value)));
-    (!descriptions.is_empty()).then(|| Event { at_ms: line.at_us / 1000, ..event(EventKind::Replica, level, text) })
+    (!descriptions.is_empty())
+        .then(|| Event { at_ms: line.at_us / 1000, ..event(EventKind::Replica, level, text) })
 }
 
 pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
@@ -187,8 +189,9 @@ pub fn targets(before: &[ServedTarget], now: &[ServedTarget]) -> Vec<Event> {
         of.map(|(one, session)| (session.initiator.clone(), one.target.name.clone(), session.id)).collect()
     };
     let (previous, current) = (sessions(before), sessions(now));
-    let closed =
-        previous.difference(&current).map(|(initiator, target, _)| (HealthLevel::Warn, format!("{initiator} disconnected from {target}")));
+    let closed = previous
+        .difference(&current)
+        .map(|(initiator, target, _)| (HealthLevel::Warn, format!("{initiator} disconnected from {target}")));
     let opened = current
         .difference(&previous)
         .map(|(initiator, target, _)| (HealthLevel::Ok, format!("{initiator} logged in to {target}")));
@@ -225,8 +228,9 @@ pub fn balancers(before: &[ServiceReport], now: &[ServiceReport]) -> Vec<Event> 
             .collect()
     };
     let previous = servers(before);
-    let changed =
-        servers(now).into_iter().filter(|(server, is_up)| previous.get(server).is_some_and(|was| was != is_up));
+    let changed = servers(now)
+        .into_iter()
+        .filter(|(server, is_up)| previous.get(server).is_some_and(|was| was != is_up));
     let to_event = |(server, is_up): (String, bool)| {
         event(
             EventKind::Balancer,

@@ -66,12 +66,14 @@ pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explan
         bail!("{} has no object of this kind named {:?}", topic.machine, topic.name);
     }
     // If the poller's request is already blocked, another request would block too.
-    let block_reason = lock(&cache.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
+    let block_reason =
+        lock(&cache.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
     if let Some(reason) = block_reason.or_else(|| cache.unresponsive_subsystems().remove(command(&topic).1)) {
         bail!(reason);
     }
     let permit = Arc::clone(&cache.explain_permits).try_acquire_owned();
-    let permit = permit.map_err(|_| anyhow!("too many explain commands are running; try again in a moment"))?;
+    let permit =
+        permit.map_err(|_| anyhow!("too many explain commands are running; try again in a moment"))?;
     let cache = Arc::clone(cache);
     run_blocking(move || {
         let (_permit, (argv, _)) = (permit, command(&topic));

@@ -38,7 +38,8 @@ impl NodeFacts {
     /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
     /// the daemon.
     pub fn disk_read_block_reason(&self) -> Option<String> {
-        let unreachable_disk = self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
+        let unreachable_disk =
+            self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
         let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.waits());
         let device = unreachable_disk.map(|disk| &disk.device).or(suspended.map(|volume| &volume.device))?;
         Some(format!("I/O to {device} is blocked"))

@@ -108,8 +108,9 @@ pub struct WebServer {
 /// Parses `ADDRESS:PORT`, or a bare `PORT`, which means loopback.
 pub fn address(text: &str) -> Result<SocketAddr> {
     let port = text.parse::<u16>().map(|port| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse())
-        .map_err(|_| anyhow!("expected PORT or ADDRESS:PORT, such as 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443"))
+    port.or_else(|_| text.parse()).map_err(|_| {
+        anyhow!("expected PORT or ADDRESS:PORT, such as 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443")
+    })
 }
 
 impl WebServer {
@@ -118,7 +119,8 @@ impl WebServer {
         // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let requested = options.address;
-        let listener = TcpListener::bind(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
+        let listener =
+            TcpListener::bind(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
         listener.set_nonblocking(true)?;
         options.address = listener.local_addr()?;
         let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
@@ -178,7 +180,8 @@ fn now_ms() -> u64 {
 /// Generates a random 256-bit token in hex.
 fn token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("cannot get random bytes: {e}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|e| std::io::Error::other(format!("cannot get random bytes: {e}")))?;
     Ok(base::hex::encode(&bytes))
 }
 

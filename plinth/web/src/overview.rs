@@ -205,12 +205,21 @@ fn troubles(all: &Overview) -> Vec<Problem> {
     for side in
         all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == HealthLevel::Bad)
     {
-        let condition =
-            if side.suspended { "has suspended I/O" } else { "has no access to up-to-date data" };
-        add_problem(HealthLevel::Bad, Some(&side.machine), &side.explain, format!("{} {condition}", side.device));
+        let condition = if side.suspended { "has suspended I/O" } else { "has no access to up-to-date data" };
+        add_problem(
+            HealthLevel::Bad,
+            Some(&side.machine),
+            &side.explain,
+            format!("{} {condition}", side.device),
+        );
     }
     for group in all.volume_groups.iter().filter(|group| group.level == HealthLevel::Bad) {
-        add_problem(HealthLevel::Bad, None, &group.explain, format!("volume group {} is missing a physical volume", group.name));
+        add_problem(
+            HealthLevel::Bad,
+            None,
+            &group.explain,
+            format!("volume group {} is missing a physical volume", group.name),
+        );
     }
     for mount in all
         .file_systems
@@ -252,9 +261,17 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         );
     }
     for balancer in all.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {
-        let condition =
-            if balancer.level == HealthLevel::Bad { "has no available real server" } else { "has a real server that is down" };
-        add_problem(balancer.level, Some(&balancer.machine), &balancer.explain, format!("{} {condition}", balancer.name));
+        let condition = if balancer.level == HealthLevel::Bad {
+            "has no available real server"
+        } else {
+            "has a real server that is down"
+        };
+        add_problem(
+            balancer.level,
+            Some(&balancer.machine),
+            &balancer.explain,
+            format!("{} {condition}", balancer.name),
+        );
     }
     problems
 }

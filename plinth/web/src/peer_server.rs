@@ -139,11 +139,14 @@ async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &K
         };
         let answer = match serde_json::from_value(request) {
             Ok(request) => answer(cache, requester, request).await,
-            Err(e) => {
-                Err(anyhow!("the peer's plinthd {} does not support this request: {e}", env!("CARGO_PKG_VERSION")))
-            }
+            Err(e) => Err(anyhow!(
+                "the peer's plinthd {} does not support this request: {e}",
+                env!("CARGO_PKG_VERSION")
+            )),
         };
-        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from))).await.map_err(timed_out)??;
+        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from)))
+            .await
+            .map_err(timed_out)??;
     }
 }
 
@@ -216,9 +219,11 @@ fn verified(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
         return Ok(None);
     }
     match volumes.iter().find(|volume| volume.state.connection != ConnectionState::Connected) {
-        Some(interrupted) => {
-            Err(anyhow!("the verify was interrupted: {} is {}", interrupted.device, interrupted.state.connection))
-        }
+        Some(interrupted) => Err(anyhow!(
+            "the verify was interrupted: {} is {}",
+            interrupted.device,
+            interrupted.state.connection
+        )),
         None => Ok(volumes.iter().map(|volume| volume.out_of_sync_bytes).sum()),
     }
 }

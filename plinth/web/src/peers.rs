@@ -171,7 +171,8 @@ impl Peers {
             let addresses =
                 run_blocking(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
                     .await;
-            for address in addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
+            for address in
+                addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
                 match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {
                     Ok(channel) => return Ok(channel),
@@ -283,14 +284,15 @@ impl Peers {
             peer_server::answer(&self.cache, Requester::Own, request).await.map_err(PeerRefusal::from)
         } else {
             let peer = self.others().into_iter().find(|peer| peer.name == name);
-            let peer =
-                peer.ok_or_else(|| ApiError::NotFound(format!("unknown host {name:?}")))?;
+            let peer = peer.ok_or_else(|| ApiError::NotFound(format!("unknown host {name:?}")))?;
             let pending_reply = async {
                 let mut channel = self.call(&peer).await?;
                 let time_limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
                 anyhow::Ok(within(time_limit, exchange::<Value>(&mut channel, &request)).await?)
             };
-            pending_reply.await.map_err(|error| ApiError::Unavailable(format!("{name} is not responding: {error:#}")))?
+            pending_reply
+                .await
+                .map_err(|error| ApiError::Unavailable(format!("{name} is not responding: {error:#}")))?
         };
         serde_json::from_value(answer.map_err(|refusal| ApiError::Refused(refusal.to_string()))?)
             .map_err(|e| ApiError::Unavailable(format!("invalid reply from {name}: {e}")))

@@ -263,7 +263,7 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     // If the replicator is not running, the node has no replicas, and its status says why.
     let all: Vec<ResourceStatus> = match tool::request::<op::View>(&cache.options.root, &(), NO_TIMEOUT) {
         Err(CallError::Refused(_)) => Vec::new(),
-            reply => optional_reply(reply)?.unwrap_or_default(),
+        reply => optional_reply(reply)?.unwrap_or_default(),
     };
     for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
         let done = volume.done;
@@ -292,7 +292,9 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         facts.disk_read_block_reason()
     };
     let is_due = state.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
-    if block_reason.is_none() && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0)) {
+    if block_reason.is_none()
+        && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0))
+    {
         state.problem =
             volume_groups::read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
         state.failures = if state.problem.is_some() { (state.failures + 1).min(16) } else { 0 };

@@ -104,24 +104,21 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         }
         let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
         if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(caller.csrf.as_bytes())) {
-            return Err(ApiError::Forbidden("the X-Plinth-Csrf header must contain the session's `csrf` value"));
+            return Err(ApiError::Forbidden(
+                "the X-Plinth-Csrf header must contain the session's `csrf` value",
+            ));
         }
         Ok(caller)
     }
 }
 
 fn may_act(caller: &AuthenticatedUser) -> Result<(), ApiError> {
-    if caller.user.view_only {
-        Err(ApiError::Forbidden("this user has view-only access"))
-    } else {
-        Ok(())
-    }
+    if caller.user.view_only { Err(ApiError::Forbidden("this user has view-only access")) } else { Ok(()) }
 }
 
 async fn file(uri: Uri) -> RouteResult {
     let name = if uri.path() == "/" { "index.html" } else { uri.path().trim_start_matches('/') };
-    let (kind, content) =
-        assets::find(name).ok_or_else(|| ApiError::NotFound("page not found".into()))?;
+    let (kind, content) = assets::find(name).ok_or_else(|| ApiError::NotFound("page not found".into()))?;
     Ok(([(header::CONTENT_TYPE, kind)], content).into_response())
 }
 

@@ -88,7 +88,8 @@ impl LoginSessions {
     /// Removes and returns the plan that `token` confirms, so that each token works only once.
     pub fn redeem(&mut self, who: &AuthenticatedUser, token: &str, now: Instant) -> Option<(Action, Plan)> {
         let plans = &mut self.0.get_mut(&who.token)?.plans;
-        let (created_at, action, plan) = plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;
+        let (created_at, action, plan) =
+            plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;
         (now - created_at < PLAN_AGE_MAX).then_some((action, plan))
     }
 }

@@ -18,7 +18,8 @@ pub fn is_verifying(volume: &VolumeStatus) -> bool {
 
 fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> Side {
     let state = &volume.state;
-    let up_to_date_disks = [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
+    let up_to_date_disks =
+        [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
     let is_connected = state.connection == ConnectionState::Connected || is_verifying(volume);
     Side {
         machine: me.to_owned(),
@@ -89,7 +90,8 @@ pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
     let one = |mount: &MountStatus| {
         let why =
             mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("waiting for {what}")));
-        let why = why.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
+        let why =
+            why.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
         let level = match (&why, mount.mount_state()) {
             (Some(_), _) => HealthLevel::Bad,
             (None, Some(MountState::Mounted)) => HealthLevel::Ok,

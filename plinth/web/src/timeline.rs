@@ -178,8 +178,10 @@ pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
         let is_duplicate = |e: &Event| {
             seen.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))
         };
-        let new_events: Vec<Event> = events.into_iter().filter(|e| !(is_common(e) && is_duplicate(e))).collect();
-        new_events.iter()
+        let new_events: Vec<Event> =
+            events.into_iter().filter(|e| !(is_common(e) && is_duplicate(e))).collect();
+        new_events
+            .iter()
             .filter(|e| is_common(e))
             .for_each(|e| seen.entry(e.text.clone()).or_default().push(e.at_ms));
         all.extend(new_events.into_iter().map(|event| Event { machine: machine.clone(), ..event }));

@@ -31,9 +31,9 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
         }
     }
     let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&certificate).and_then(Iterator::collect);
-    let chain =
-        chain.map_err(|e| anyhow!("{}: {e}; expected a PEM certificate", certificate.display()))?;
-    let first = chain.first().with_context(|| format!("{}: no PEM certificate found", certificate.display()))?;
+    let chain = chain.map_err(|e| anyhow!("{}: {e}; expected a PEM certificate", certificate.display()))?;
+    let first =
+        chain.first().with_context(|| format!("{}: no PEM certificate found", certificate.display()))?;
     let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
     let secret = PrivateKeyDer::from_pem_file(&key)
         .map_err(|e| anyhow!("{}: {e}; expected a PEM private key without a passphrase", key.display()))?;
@@ -43,7 +43,9 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, secret)
-        .with_context(|| format!("cannot use certificate {} with key {}", certificate.display(), key.display()))?;
+        .with_context(|| {
+            format!("cannot use certificate {} with key {}", certificate.display(), key.display())
+        })?;
     Ok((Arc::new(config).into(), fingerprint.join(":")))
 }
 

@@ -62,7 +62,9 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(anyhow!("invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"))
+    Err(anyhow!(
+        "invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"
+    ))
 }
 
 /// Creates a user or changes a password. If `view_only` is `None`, an existing user's rights are unchanged, and a new user gets
@@ -70,7 +72,9 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool> {
     check_name(name)?;
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        bail!("the password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} bytes");
+        bail!(
+            "the password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} bytes"
+        );
     }
     let mut salt = [0; 16];
     getrandom::fill(&mut salt).map_err(|e| anyhow!("cannot get random bytes: {e}"))?;
@@ -106,7 +110,8 @@ pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<Us
     let Some(user) = read(root)?.remove(name) else {
         return hash(password, &[0; 16]).map(|_| None);
     };
-    let hash = PasswordHash::new(&user.hash).map_err(|e| anyhow!("{FILE}: invalid password hash for {name}: {e}"))?;
+    let hash = PasswordHash::new(&user.hash)
+        .map_err(|e| anyhow!("{FILE}: invalid password hash for {name}: {e}"))?;
     let is_correct = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
     Ok(is_correct.then_some(user))
 }

@@ -36,8 +36,9 @@ fn rows(cache: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>> {
     // Filter out warnings between the JSON lines, so that an unreadable group does not hide the others.
     let json: String =
         output.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
-    let reports: LvmReports = serde_json::from_str(&json)
-        .map_err(|_| anyhow!("`{command}` failed: {}", output.lines().next().unwrap_or("no output").trim()))?;
+    let reports: LvmReports = serde_json::from_str(&json).map_err(|_| {
+        anyhow!("`{command}` failed: {}", output.lines().next().unwrap_or("no output").trim())
+    })?;
     Ok(reports.report.into_iter().flat_map(BTreeMap::into_values).flatten().collect())
 }
 

@@ -52,8 +52,11 @@ impl LocalHost<'_> {
         wanted: Option<&str>,
     ) -> Result<&'r HostSection, PeerLookupError> {
         let local = self.host(resource);
-        let others: Vec<&HostSection> =
-            resource.hosts.iter().filter(|host| local.is_none_or(|local| !std::ptr::eq(local, *host))).collect();
+        let others: Vec<&HostSection> = resource
+            .hosts
+            .iter()
+            .filter(|host| local.is_none_or(|local| !std::ptr::eq(local, *host)))
+            .collect();
         let name = || resource.name.clone();
         match (others.as_slice(), wanted) {
             ([], _) => Err(PeerLookupError::Alone(name())),

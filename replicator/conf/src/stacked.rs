@@ -46,15 +46,15 @@ pub(crate) fn settle(
             };
             names.clone_from(&below.names);
             if host.explicit != below.explicit && !host.volumes.is_empty() && !below.devices.is_empty() {
-                problem(format!(
-                    "volumes are numbered in only one of {} and {lower}",
-                    resource.name
-                ));
+                problem(format!("volumes are numbered in only one of {} and {lower}", resource.name));
             }
             for volume in &mut host.volumes {
                 match below.devices.get(&volume.number) {
                     Some(device) => volume.disk.clone_from(device),
-                    None => problem(format!("cannot stack on volume {} of {lower}: no such volume", volume.number)),
+                    None => problem(format!(
+                        "cannot stack on volume {} of {lower}: no such volume",
+                        volume.number
+                    )),
                 }
                 volume.meta_disk = MetaDisk::Internal;
             }

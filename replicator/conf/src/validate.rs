@@ -78,8 +78,10 @@ impl<'c> ExclusiveItems<'c> {
             };
             for name in names {
                 if let Some(first) = hosts.insert(name, &host.place) {
-                    let message =
-                        format!("duplicate host {name} in resource {}; first defined at {first}", resource.name);
+                    let message = format!(
+                        "duplicate host {name} in resource {}; first defined at {first}",
+                        resource.name
+                    );
                     findings.problem(&host.place, message);
                     continue;
                 }
@@ -93,7 +95,13 @@ impl<'c> ExclusiveItems<'c> {
         }
     }
 
-    fn volumes(&mut self, name: &str, host: &HostSection, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+    fn volumes(
+        &mut self,
+        name: &str,
+        host: &HostSection,
+        owner: ItemOwner<'c>,
+        findings: &mut DiagnosticSink,
+    ) {
         for volume in &host.volumes {
             self.take(name, format!("minor {}", volume.device.minor), owner, findings);
             self.take(name, format!("the disk {}", volume.disk), owner, findings);
@@ -101,7 +109,12 @@ impl<'c> ExclusiveItems<'c> {
                 MetaDisk::Internal => {}
                 MetaDisk::Whole(disk) => self.take(name, format!("the disk {disk}"), owner, findings),
                 MetaDisk::Indexed(disk, index) => {
-                    self.take(name, format!("the disk {disk}"), ItemOwner { shares: true, ..owner }, findings);
+                    self.take(
+                        name,
+                        format!("the disk {disk}"),
+                        ItemOwner { shares: true, ..owner },
+                        findings,
+                    );
                     self.take(name, format!("metadata slot {index} of {disk}"), owner, findings);
                 }
             }
@@ -209,8 +222,7 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
                     .iter()
                     .any(|volume| number.is_none_or(|number| number == volume.number.to_string())) =>
                 {
-                    let message =
-                        format!("resync-after {after} has no effect: no such volume");
+                    let message = format!("resync-after {after} has no effect: no such volume");
                     findings.warn(&setting.place, message);
                 }
                 // A volume may wait for another volume of the same resource.
@@ -230,7 +242,10 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
             if !chain.insert(at) {
                 findings.problem(
                     &setting.place,
-                    format!("resync-after {}: circular dependency; {at} would wait for itself", setting.value),
+                    format!(
+                        "resync-after {}: circular dependency; {at} would wait for itself",
+                        setting.value
+                    ),
                 );
                 break;
             }
@@ -246,11 +261,15 @@ fn proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
         return;
     }
     if with < resource.hosts.len() {
-        let message =
-            format!("resource {} has a proxy on only one side; configure it on both sides or on neither", resource.name);
+        let message = format!(
+            "resource {} has a proxy on only one side; configure it on both sides or on neither",
+            resource.name
+        );
         findings.problem(&resource.place, message);
     }
-    let message =
-        format!("resource {} uses DRBD Proxy, which is a separate product and must be running", resource.name);
+    let message = format!(
+        "resource {} uses DRBD Proxy, which is a separate product and must be running",
+        resource.name
+    );
     findings.warn(&resource.place, message);
 }

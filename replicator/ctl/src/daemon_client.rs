@@ -32,8 +32,7 @@ impl From<CallError> for RequestFailure {
     fn from(e: CallError) -> RequestFailure {
         match &e {
             CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
-                let message =
-                    "the node daemon has no replicator; only commands that work on the configuration file or on metadata are available";
+                let message = "the node daemon has no replicator; only commands that work on the configuration file or on metadata are available";
                 RequestFailure {
                     disk_is_unattached: true,
                     ..ExitError::new(EXIT_OTHER_ERROR, message).into()

@@ -149,9 +149,7 @@ impl PersistedConfig {
 
     /// Whether a device is configured as primary.
     pub fn is_primary(&self, wanted: u32) -> bool {
-        let is_match = |request: &ReplicatorRequest| {
-            matches!(request, ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } if *minor == wanted)
-        };
+        let is_match = |request: &ReplicatorRequest| matches!(request, ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } if *minor == wanted);
         self.requests.iter().any(is_match)
     }
 

@@ -203,8 +203,11 @@ impl MetadataLayout {
         device_bytes: u64,
         stripes: LogStripes,
     ) -> Result<MetadataLayout, LayoutError> {
-        let begin =
-            if let MetadataLocation::Indexed(index) = location { u64::from(index) * INDEXED_BYTES } else { 0 };
+        let begin = if let MetadataLocation::Indexed(index) = location {
+            u64::from(index) * INDEXED_BYTES
+        } else {
+            0
+        };
         let end = device_bytes.min(begin + area_sectors * SECTOR_BYTES);
         let bitmap = begin + BLOCK_BYTES + stripes.log_bytes();
         let needed = (bitmap + BLOCK_BYTES).max(DEVICE_BYTES_MIN);

@@ -110,7 +110,8 @@ fn rebased_on(target: &Uuids, mut uuids: Uuids) -> Uuids {
 /// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
 /// does not detect this if `source` has started another generation since.
 fn missed_resync_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
-    let is_resync_base = |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
+    let is_resync_base =
+        |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
     let history_depth = if rules == ComparisonRules::Drbd { 1 } else { source.history.len() };
     source.history.iter().take(history_depth).position(is_resync_base)
 }
@@ -302,8 +303,12 @@ mod tests {
             (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
         assert_eq!(compare(&survivor, &crashed, plinth).relation, NEWER);
         assert_eq!(
-            compare(&survivor, &crashed, ComparisonRules::Plinth { survivor_has_all: false, knows_why: true })
-                .relation,
+            compare(
+                &survivor,
+                &crashed,
+                ComparisonRules::Plinth { survivor_has_all: false, knows_why: true }
+            )
+            .relation,
             OLDER
         );
         let mut marked = NodeGenerations { primary: true, ..survivor };
@@ -328,7 +333,8 @@ mod tests {
             let rules = ComparisonRules::Plinth { survivor_has_all, knows_why: true };
             assert_eq!(compare(&a, &b, rules).relation, compare(&b, &a, rules).relation.mirrored());
         }
-        let (local, remote) = (compare(&a, &b, ComparisonRules::Drbd), compare(&b, &a, ComparisonRules::Drbd));
+        let (local, remote) =
+            (compare(&a, &b, ComparisonRules::Drbd), compare(&b, &a, ComparisonRules::Drbd));
         assert_eq!(local.relation, remote.relation.mirrored());
         (local.relation, local.rule, remote.rule)
     }
@@ -442,7 +448,10 @@ mod tests {
             (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
         };
         // The target had finished when the link failed, or never learned that a resync started.
-        assert_eq!(compare_with(side(new, 0, [old + RESYNC_STEP, old])), (NEWER, Some((new, old + RESYNC_STEP))));
+        assert_eq!(
+            compare_with(side(new, 0, [old + RESYNC_STEP, old])),
+            (NEWER, Some((new, old + RESYNC_STEP)))
+        );
         assert_eq!(compare_with(side(old, 0, [0; 2])), (NEWER, Some((old, new))));
     }
 

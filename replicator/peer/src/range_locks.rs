@@ -166,7 +166,10 @@ mod tests {
         let mut ranges = RangeLocks::default();
         assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
         assert!(!ranges.take(RangeLockToken(2), 4..12, RangeLockKind::Write));
-        assert!(!ranges.take(RangeLockToken(3), 10..20, RangeLockKind::Write), "must queue behind the second lock");
+        assert!(
+            !ranges.take(RangeLockToken(3), 10..20, RangeLockKind::Write),
+            "must queue behind the second lock"
+        );
         assert!(ranges.take(RangeLockToken(4), 20..24, RangeLockKind::Write));
         assert_eq!(ranges.next_ready(), None);
         ranges.release(RangeLockToken(1), 0);

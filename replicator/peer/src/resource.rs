@@ -437,7 +437,8 @@ impl ReplicatedResource {
             }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
-                let reason = format!("received a packet for volume {volume}, which is not configured on this node");
+                let reason =
+                    format!("received a packet for volume {volume}, which is not configured on this node");
                 self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
             }
             packet => {
@@ -514,7 +515,8 @@ impl ReplicatedResource {
         link.heard = None;
         if link.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
             let seconds = self.patience.unwrap_or_default().as_secs();
-            let reason = format!("the peer did not reply to any request for {seconds} s (ko-count * timeout)");
+            let reason =
+                format!("the peer did not reply to any request for {seconds} s (ko-count * timeout)");
             self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
         }
     }

@@ -248,17 +248,35 @@ mod tests {
         };
         let (up_to_date, inconsistent) = (Disk::UpToDate, Disk::Inconsistent);
         // From recordings of a DRBD pair: before a resync, during it, and connected.
-        assert_eq!(settled(Conn::WFBitMapT, up_to_date, up_to_date), (Conn::WFBitMapT, Disk::Outdated, up_to_date));
-        assert_eq!(settled(Conn::WFBitMapS, up_to_date, up_to_date), (Conn::WFBitMapS, up_to_date, Disk::Consistent));
-        assert_eq!(settled(Conn::SyncTarget, Disk::Outdated, up_to_date), (Conn::SyncTarget, inconsistent, up_to_date));
-        assert_eq!(settled(Conn::Connected, Disk::Consistent, up_to_date), (Conn::Connected, up_to_date, up_to_date));
+        assert_eq!(
+            settled(Conn::WFBitMapT, up_to_date, up_to_date),
+            (Conn::WFBitMapT, Disk::Outdated, up_to_date)
+        );
+        assert_eq!(
+            settled(Conn::WFBitMapS, up_to_date, up_to_date),
+            (Conn::WFBitMapS, up_to_date, Disk::Consistent)
+        );
+        assert_eq!(
+            settled(Conn::SyncTarget, Disk::Outdated, up_to_date),
+            (Conn::SyncTarget, inconsistent, up_to_date)
+        );
+        assert_eq!(
+            settled(Conn::Connected, Disk::Consistent, up_to_date),
+            (Conn::Connected, up_to_date, up_to_date)
+        );
         // A disk failure ends a resync and leaves the target with the data that it had.
         assert_eq!(
             settled(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
             (Conn::Connected, inconsistent, Disk::Failed)
         );
-        assert_eq!(settled(Conn::PausedSyncS, Disk::Failed, up_to_date), (Conn::Connected, Disk::Failed, inconsistent));
-        assert_eq!(settled(Conn::SyncSource, Disk::Failed, inconsistent), (Conn::Connected, Disk::Failed, inconsistent));
+        assert_eq!(
+            settled(Conn::PausedSyncS, Disk::Failed, up_to_date),
+            (Conn::Connected, Disk::Failed, inconsistent)
+        );
+        assert_eq!(
+            settled(Conn::SyncSource, Disk::Failed, inconsistent),
+            (Conn::Connected, Disk::Failed, inconsistent)
+        );
     }
 
     #[test]
@@ -277,7 +295,10 @@ mod tests {
         let outdated = ReplicaState { peer_disk: Disk::Outdated, ..lost };
         assert!(!is_suspended(&settle(outdated, &rules)));
         let inconsistent = ReplicaState { disk: Disk::Inconsistent, ..lost };
-        assert!(!is_suspended(&settle(inconsistent, &rules)), "an inconsistent node must not fence the peer that has the data");
+        assert!(
+            !is_suspended(&settle(inconsistent, &rules)),
+            "an inconsistent node must not fence the peer that has the data"
+        );
         assert_eq!(check(&lost, &rules), Err(StateChangeReply::PRIMARY_NOP));
         assert_eq!(check(&outdated, &rules), Ok(()));
     }

@@ -122,7 +122,8 @@ impl CowChannel {
         let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.go_on())?;
         self.hold();
         let (snapshot, on_event) = (Arc::clone(snapshot), Box::new(on_event));
-        self.0.now.borrow_mut().next = Some(Some(ActiveSnapshot { snapshot, store, tell: on_event, has_lost: false }));
+        self.0.now.borrow_mut().next =
+            Some(Some(ActiveSnapshot { snapshot, store, tell: on_event, has_lost: false }));
         self.0.advance();
         Ok(())
     }
@@ -303,14 +304,20 @@ impl CowInner {
         if u64::from(*serial) != token >> 32 {
             return;
         }
-        let requests = current_batch.answered((token & u64::from(u32::MAX)) as usize, request, &active_snapshot.snapshot);
+        let requests = current_batch.answered(
+            (token & u64::from(u32::MAX)) as usize,
+            request,
+            &active_snapshot.snapshot,
+        );
         if !current_batch.is_over() {
             drop(state);
             return self.send(requests);
         }
         let (loses, cut_off, is_noted) = (current_batch.loses, current_batch.cut_off, current_batch.is_noted);
         *batch = None;
-        if let Some(error) = loses.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, loses.is_some())) {
+        if let Some(error) =
+            loses.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, loses.is_some()))
+        {
             (active_snapshot.tell)(SnapshotEvent::Loses(error));
         }
         if let Some(error) = cut_off {

@@ -76,7 +76,9 @@ pub enum StoreHeaderError {
         right: String,
     },
     /// The header is too large for its reserved space.
-    #[error("the disk's path is too long: the snapshot header would need {0} bytes, but the limit is {HEADER_BYTES}")]
+    #[error(
+        "the disk's path is too long: the snapshot header would need {0} bytes, but the limit is {HEADER_BYTES}"
+    )]
     TooLong(usize),
 }
 
@@ -123,8 +125,9 @@ impl StoreHeader {
     pub fn decode(bytes: &[u8]) -> Result<StoreHeader, StoreHeaderError> {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Damaged)?;
-        let invalid =
-            |what, found, expected: &str| Err(StoreHeaderError::Size { what, found, right: expected.to_owned() });
+        let invalid = |what, found, expected: &str| {
+            Err(StoreHeaderError::Size { what, found, right: expected.to_owned() })
+        };
         if !(512..=4096).contains(&header.block_bytes) || !header.block_bytes.is_power_of_two() {
             return invalid("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");
         }

@@ -130,8 +130,7 @@ fn parts(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
     let bitmap_max = dialect.bitmap_bytes_max() as u32;
     match command {
         Command::Data | Command::DataReply | Command::RsDataReply => {
-            let expected =
-                "24 bytes, a digest if data-integrity-alg is set, and whole sectors up to the maximum request size";
+            let expected = "24 bytes, a digest if data-integrity-alg is set, and whole sectors up to the maximum request size";
             with_data(len, 24, dialect, dialect.request_bytes_max(), expected)
         }
         Command::WriteSame => {

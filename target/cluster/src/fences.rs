@@ -277,8 +277,9 @@ impl FenceReplicator {
         self.revision += 1;
         let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
         let fenced_member = is_own.then_some(NodeId(entry.closed.node));
-        let request =
-            on_result.and_then(|on_result| self.request(PendingFenceChange { unconfirmed: None, fenced_member, told: on_result }));
+        let request = on_result.and_then(|on_result| {
+            self.request(PendingFenceChange { unconfirmed: None, fenced_member, told: on_result })
+        });
         self.send(&FenceMessage::Entry { entry, request }, outputs);
     }
 
@@ -299,7 +300,9 @@ impl FenceReplicator {
 
     pub fn hear(&mut self, me: NodeId, event: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
         match event {
-            GroupEvent::Active { life: incarnation, .. } => self.own_cluster = Some(incarnation.cluster.clone()),
+            GroupEvent::Active { life: incarnation, .. } => {
+                self.own_cluster = Some(incarnation.cluster.clone())
+            }
             GroupEvent::Members(members) => {
                 if self.members.is_empty() {
                     // A confirmation from an earlier membership of this node must not match a request of the current one.
@@ -310,7 +313,8 @@ impl FenceReplicator {
                     self.pending.values_mut().filter_map(|pending| pending.unconfirmed.as_mut())
                 {
                     // Invariant 2 covers a node that has rejoined.
-                    unconfirmed.retain(|&node| members.joined.iter().all(|incarnation| incarnation.node != node));
+                    unconfirmed
+                        .retain(|&node| members.joined.iter().all(|incarnation| incarnation.node != node));
                 }
                 for entry in self.table.entries.iter().filter(|_| !members.joined.is_empty()) {
                     self.send(&FenceMessage::Entry { entry: entry.clone(), request: None }, outputs);

@@ -20,7 +20,9 @@ const ROUNDS_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LedgerError {
     /// The LUN already has a server, and either that server or the new one is exclusive.
-    #[error("node {0} already serves this LUN; two nodes can serve it concurrently only if both use shared=NAME")]
+    #[error(
+        "node {0} already serves this LUN; two nodes can serve it concurrently only if both use shared=NAME"
+    )]
     Taken(NodeId),
     /// A LUN cannot be forgotten while it has a server.
     #[error("node {0} is serving this LUN")]
@@ -305,7 +307,8 @@ impl Ledger {
 
     fn dismiss(&mut self, node: NodeId, should_remove: fn(&ServingNode) -> bool) {
         self.round = self.round.wrapping_add(1);
-        for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(should_remove)) {
+        for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(should_remove))
+        {
             if unit.dismiss(node) {
                 unit.number = self.round;
             }

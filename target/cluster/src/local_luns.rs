@@ -239,7 +239,10 @@ impl LocalLuns {
         };
         let name = local.name.clone();
         let (op, requester) = match request {
-            ClusterRequest::Reserve(ReservationProposal { base, by, cause, registry, reserves }, on_verdict) => {
+            ClusterRequest::Reserve(
+                ReservationProposal { base, by, cause, registry, reserves },
+                on_verdict,
+            ) => {
                 local.proposals += 1;
                 let op = UnitOperation::Change { base, cause, registry, reserver: reserves.then_some(by.0) };
                 (op, Some(Requester::Proposer(lun_id, by, on_verdict)))
@@ -397,7 +400,10 @@ impl LocalLuns {
         if let Some(&lun_id) = self.seats.get(name) {
             self.reconcile_local_lun(lun_id, ledger, &finished_rounds);
         }
-        finished_rounds.iter().filter_map(|round| self.waiting.remove(round)).for_each(|requester| requester.tell(Ok(())));
+        finished_rounds
+            .iter()
+            .filter_map(|round| self.waiting.remove(round))
+            .for_each(|requester| requester.tell(Ok(())));
     }
 
     fn reconcile_local_lun(&mut self, lun_id: LocalLunId, ledger: &Ledger, finished_rounds: &[u64]) {

@@ -150,11 +150,15 @@ impl LedgerMachine {
     }
 
     fn no_ledger_reason(&self) -> String {
-        let advice = "`plinth unit accept` continues without the reservations and fences that are stored only there";
+        let advice =
+            "`plinth unit accept` continues without the reservations and fences that are stored only there";
         match self.stay.finding() {
             _ if self.stay.members.is_none() => "this node is not a cluster member".into(),
             Some(comparison) if !comparison.absent.is_empty() => {
-                format!("waiting for {}, which may have newer reservations; {advice}", nodes(&comparison.absent))
+                format!(
+                    "waiting for {}, which may have newer reservations; {advice}",
+                    nodes(&comparison.absent)
+                )
             }
             Some(comparison) if !comparison.damaged.is_empty() => {
                 format!(
@@ -174,7 +178,9 @@ impl LedgerMachine {
         let failed: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
             (LocalLunState::Wanted, Err(refusal)) => refusal.to_string(),
-            _ if !self.fences.is_enforced() => "this node has not persisted the list of fenced nodes yet".into(),
+            _ if !self.fences.is_enforced() => {
+                "this node has not persisted the list of fenced nodes yet".into()
+            }
             _ if !failed.is_empty() => format!("waiting for {} to be fenced", nodes(failed)),
             _ => "the other nodes have not acknowledged or persisted the change yet".into(),
         }

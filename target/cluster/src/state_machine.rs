@@ -166,7 +166,9 @@ impl LedgerMachine {
         self.servers.awaits_fences = !self.fences.is_enforced();
         let ledger = self.stay.ledger.as_ref();
         match event {
-            LedgerEvent::Fence(change, on_result) => self.fences.change(&change, on_result, &mut self.servers.outputs),
+            LedgerEvent::Fence(change, on_result) => {
+                self.fences.change(&change, on_result, &mut self.servers.outputs)
+            }
             LedgerEvent::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
             LedgerEvent::Enforced => {
                 self.fences.enforced();
@@ -246,7 +248,9 @@ impl LedgerMachine {
                 Some(LedgerMessage::Hello { place, have }) if current_sequence == Some(place) => {
                     drop(stay.files.insert(*from, have));
                 }
-                Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => stay.is_accepted = true,
+                Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => {
+                    stay.is_accepted = true
+                }
                 Some(LedgerMessage::Offer(to)) => {
                     let transfer =
                         LedgerTransfer { from: *from, bytes: Vec::new(), since: Vec::new(), weight: 0 };
@@ -321,7 +325,8 @@ impl LedgerMachine {
     }
 
     fn hand_on(&mut self, to: JoiningMembers) {
-        let encoded = self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
+        let encoded =
+            self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
         let mut parts: Vec<&[u8]> = encoded.chunks(PART_BYTES).collect();
         let last = parts.pop().unwrap_or_default();
         parts
@@ -375,7 +380,9 @@ impl LedgerMachine {
         let have = match &self.file {
             LedgerFile::Missing => LedgerFileStatus::Missing(self.configured.clone()),
             LedgerFile::Damaged => LedgerFileStatus::Damaged,
-            LedgerFile::Whole(persisted) => LedgerFileStatus::Whole(persisted.stamp, persisted.keepers.clone()),
+            LedgerFile::Whole(persisted) => {
+                LedgerFileStatus::Whole(persisted.stamp, persisted.keepers.clone())
+            }
         };
         self.send(&LedgerMessage::Hello { place: members.place, have });
         self.stay.has_sent_initial_state = true;
@@ -385,7 +392,9 @@ impl LedgerMachine {
         let stay = &mut self.stay;
         let (Some(comparison), Some(members)) = (stay.finding(), &stay.members) else { return };
         // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
-        if comparison.latest != self.me || !stay.feared.is_empty() || !(comparison.is_certain() || stay.is_accepted)
+        if comparison.latest != self.me
+            || !stay.feared.is_empty()
+            || !(comparison.is_certain() || stay.is_accepted)
         {
             return;
         }
@@ -394,8 +403,11 @@ impl LedgerMachine {
                 "using this node's last persisted reservations for the clustered LUNs, as accepted by an administrator"
             );
         }
-        let persisted =
-            if let LedgerFile::Whole(persisted) = &self.file { persisted.clone() } else { PersistedLedger::default() };
+        let persisted = if let LedgerFile::Whole(persisted) = &self.file {
+            persisted.clone()
+        } else {
+            PersistedLedger::default()
+        };
         // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
         let ledger = stay.ledger.insert(Ledger::resume(persisted, stay.epoch, self.me, members));
         stay.transfer = None;

@@ -26,9 +26,10 @@ const ACCOUNTS_MAX: usize = 65536;
 impl AccountBindings {
     fn bind(&mut self, user: &str, outgoing: bool) -> Result<(), MgmtError> {
         match (outgoing, &self.outgoing) {
-            (true, Some(other)) => {
-                Err(MgmtError::new(TgtError::OutgoingExists, format!("the current outgoing account is {other}")))
-            }
+            (true, Some(other)) => Err(MgmtError::new(
+                TgtError::OutgoingExists,
+                format!("the current outgoing account is {other}"),
+            )),
             (true, None) => {
                 self.outgoing = Some(user.to_owned());
                 Ok(())
@@ -77,7 +78,9 @@ impl AccountBindings {
             }
             "None" => false,
             "CHAP" => self.incoming.is_empty(),
-            _ => return Err(MgmtError::invalid(format!("invalid AuthMethod {method}: expected None or CHAP"))),
+            _ => {
+                return Err(MgmtError::invalid(format!("invalid AuthMethod {method}: expected None or CHAP")));
+            }
         };
         Ok(())
     }
@@ -90,8 +93,10 @@ impl ControlState {
 
     pub(super) fn account_request(&mut self, op: Op, request: &MgmtRequest) -> MgmtResponse {
         let user = || {
-            let at =
-                request.payload.find("user=").ok_or_else(|| MgmtError::invalid("missing user= in the request"))?;
+            let at = request
+                .payload
+                .find("user=")
+                .ok_or_else(|| MgmtError::invalid("missing user= in the request"))?;
             Ok::<_, MgmtError>(request.payload.get(at + 5..).unwrap_or_default())
         };
         match op {
@@ -137,8 +142,10 @@ impl ControlState {
 
     /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
     fn republish_for_account(&mut self, user: &str) -> Result<(), MgmtError> {
-        let uses_account = |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
-        let dependent = self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(uses_account));
+        let uses_account =
+            |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
+        let dependent =
+            self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(uses_account));
         let dependent: Vec<Tid> = dependent.map(|t| t.tid).collect();
         dependent.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
     }

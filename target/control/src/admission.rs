@@ -224,7 +224,8 @@ impl NodeFence {
         self.last.push((incarnation, epoch));
         if self.last.len() > FENCED_INCARNATIONS_MAX {
             // Both numbers increase over time, so there is more than one entry only briefly. Refusing more is safe.
-            let latest = self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
+            let latest =
+                self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
             self.last = vec![latest];
         }
     }
@@ -245,8 +246,7 @@ impl AdmissionTable {
             return Err(FenceTableError::NodeLimit);
         }
         let node = self.nodes.entry(key).or_default();
-        if node.initiators.union(&fence.initiators.iter().cloned().collect()).count()
-            > FENCED_INITIATORS_MAX
+        if node.initiators.union(&fence.initiators.iter().cloned().collect()).count() > FENCED_INITIATORS_MAX
         {
             return Err(FenceTableError::InitiatorLimit);
         }
@@ -398,13 +398,25 @@ mod tests {
             [FOREIGN, "iqn.2004-10.com.example:web2"].map(|n| IscsiName::parse(n).unwrap());
         assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator));
         assert_eq!(t.admits(None, &other), Ok(()));
-        assert_eq!(t.admits(Some(&incarnation("c/4/13/0")), &foreign), Ok(()), "a login that names an incarnation is judged only by it");
+        assert_eq!(
+            t.admits(Some(&incarnation("c/4/13/0")), &foreign),
+            Ok(()),
+            "a login that names an incarnation is judged only by it"
+        );
         assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Life));
         t.open(&incarnation("c/5/1/20"));
-        assert_eq!(t.admits(None, &foreign), Err(FencedReason::Initiator), "the rejoin of another node must not lift the fence");
+        assert_eq!(
+            t.admits(None, &foreign),
+            Err(FencedReason::Initiator),
+            "the rejoin of another node must not lift the fence"
+        );
         t.open(&incarnation("c/4/13/18"));
         assert_eq!(t.admits(None, &foreign), Ok(()));
-        assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Life), "a fenced incarnation stays refused");
+        assert_eq!(
+            t.admits(Some(&incarnation("c/4/12/17")), &foreign),
+            Err(FencedReason::Life),
+            "a fenced incarnation stays refused"
+        );
         assert!(FenceParams::new(&incarnation("c/4/12/17"), &["web\n1".to_owned()]).is_err());
     }
 
@@ -414,7 +426,9 @@ mod tests {
         assert!(t.refuses(&incarnation("c/4/5/0")).is_some());
         t.open(&incarnation("c/4/5/18"));
         assert_eq!(lasts(&t), [(5, 17)]);
-        assert!(t.refuses(&incarnation("c/4/6/0")).is_none() && t.refuses(&incarnation("c/4/5/17")).is_some());
+        assert!(
+            t.refuses(&incarnation("c/4/6/0")).is_none() && t.refuses(&incarnation("c/4/5/17")).is_some()
+        );
     }
 
     #[test]
@@ -441,7 +455,10 @@ mod tests {
         assert_eq!(reloaded, t);
         t.open(&incarnation("c/4/6/18"));
         assert_eq!(lasts(&t), [(6, 17)]);
-        assert!(t.refuses(&incarnation("c/4/7/17")).is_none(), "the fence must not cover incarnations after the rejoin");
+        assert!(
+            t.refuses(&incarnation("c/4/7/17")).is_none(),
+            "the fence must not cover incarnations after the rejoin"
+        );
     }
 
     #[test]
@@ -457,7 +474,11 @@ mod tests {
         for at in 0..bytes.len() {
             let mut corrupted = bytes.clone();
             corrupted[at] ^= 1;
-            assert!(AdmissionTable::from_bytes(&corrupted).is_err(), "{}", String::from_utf8_lossy(&corrupted));
+            assert!(
+                AdmissionTable::from_bytes(&corrupted).is_err(),
+                "{}",
+                String::from_utf8_lossy(&corrupted)
+            );
         }
         assert!(AdmissionTable::from_bytes(&bytes[..bytes.len() / 2]).is_err());
     }

@@ -476,7 +476,8 @@ impl TargetSnapshot {
         let mut visible = BTreeMap::new();
         for &(lun, handle) in mapped.into_iter().chain(plain) {
             let own = Some(MappedLun { lun, read_only: false });
-            if let Some(mapped_lun) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
+            if let Some(mapped_lun) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator))
+            {
                 visible.entry(mapped_lun.lun).or_insert((handle, mapped_lun));
             }
         }

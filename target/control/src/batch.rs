@@ -178,7 +178,9 @@ impl ControlState {
                 let op =
                     Op::from_wire(request.op).filter(|o| !matches!(o, Op::Show | Op::Stats | Op::Plinth));
                 let (Some(mode), Some(op)) = (mode, op) else {
-                    return Err(MgmtError::invalid("a batch may only contain requests that change the configuration"));
+                    return Err(MgmtError::invalid(
+                        "a batch may only contain requests that change the configuration",
+                    ));
                 };
                 control.check_driver(request, Some(mode))?;
                 texts.push(control.dispatch(mode, op, request, backend)?);
@@ -292,7 +294,10 @@ mod tests {
             // A deleted target is unpublished first, so that its sessions cannot reach a new target with the same ID.
             let deletes = |r: &MgmtRequest| r.mode == Mode::Target.to_wire() && r.op == Op::Delete.to_wire();
             let max_snapshots = 1 + usize::from(groups.iter().flatten().any(deletes));
-            assert!(self.backend.published <= before + max_snapshots, "an intermediate state was published to logins");
+            assert!(
+                self.backend.published <= before + max_snapshots,
+                "an intermediate state was published to logins"
+            );
             serde_json::from_str(&text).unwrap()
         }
 
@@ -348,7 +353,8 @@ mod tests {
         assert_eq!(d.failures(&[group]), "");
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
         // A LUN that was closed early for a group that then failed is reopened.
-        let failing = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b"), unit(Op::Update, 1, "zork=1")];
+        let failing =
+            vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b"), unit(Op::Update, 1, "zork=1")];
         assert!(d.failures(&[failing]).starts_with("0: "));
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
         let handles: Vec<_> = d.snapshot(1).luns.iter().map(|(_, handle)| *handle).collect();

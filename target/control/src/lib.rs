@@ -236,7 +236,10 @@ impl ControlState {
             return refused(refusal);
         }
         let (Some(mode), Some(op)) = (mode, op) else {
-            return refused(MgmtError::invalid(format!("unknown mode or operation: mode {}, op {}", request.mode, request.op)));
+            return refused(MgmtError::invalid(format!(
+                "unknown mode or operation: mode {}, op {}",
+                request.mode, request.op
+            )));
         };
         if matches!(op, Op::Show | Op::Stats) || (op == Op::Plinth && !batch::is_batch(request)) {
             let response = self.dispatch(mode, op, request, backend);
@@ -245,7 +248,9 @@ impl ControlState {
         let revision = self.revision;
         let response = match (mode, op) {
             (Mode::Plinth, Op::Plinth) => self.batch_request(request, backend, persist),
-            _ => self.change(backend, persist, |control, backend| control.dispatch(mode, op, request, backend)),
+            _ => {
+                self.change(backend, persist, |control, backend| control.dispatch(mode, op, request, backend))
+            }
         };
         let shutdown = response.is_ok() && (mode, op) == (Mode::System, Op::Delete);
         RequestOutcome { response, changed: self.revision != revision, shutdown }

@@ -388,7 +388,9 @@ mod tests {
             "mode_pages",
         ];
         let plain = LunSpec::new(1, DeviceType::Disk);
-        let Ok(Json::Object(mut fields)) = serde_json::to_value(&plain) else { panic!("a LunSpec must serialize as an object") };
+        let Ok(Json::Object(mut fields)) = serde_json::to_value(&plain) else {
+            panic!("a LunSpec must serialize as an object")
+        };
         fields.retain(|name, _| !others.contains(&name.as_str()));
         for parameter in LUN_PARAMETERS {
             let mut spec = plain.clone();

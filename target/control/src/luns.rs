@@ -44,7 +44,9 @@ impl ControlState {
             return Err(MgmtError::new(TgtError::Unsupported, reason));
         }
         if number >= LUNS_PER_TARGET_MAX as u64 {
-            return Err(MgmtError::invalid(format!("invalid LUN {number}: must be less than {LUNS_PER_TARGET_MAX}")));
+            return Err(MgmtError::invalid(format!(
+                "invalid LUN {number}: must be less than {LUNS_PER_TARGET_MAX}"
+            )));
         }
         let mut spec = parse_new(number, &request.payload)?;
         let name = target.name.clone();
@@ -92,7 +94,8 @@ impl ControlState {
         super::service_targets::reject_service_target(target)?;
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
-        let lun = lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))?;
+        let lun =
+            lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))?;
         // Parse and validate all changes before applying any.
         let mut steps = Vec::new();
         let mut spec = lun.spec.clone();
@@ -268,9 +271,9 @@ pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Mgm
         LunChange::Path(_) if spec.path.is_some() && spec.online => {
             Err(MgmtError::invalid("cannot change the path of an online LUN; set online=0 before path="))
         }
-        LunChange::Online(true) if disk && spec.path.is_none() => {
-            Err(MgmtError::invalid("the LUN has no backing store; set path= to add one and bring the LUN online"))
-        }
+        LunChange::Online(true) if disk && spec.path.is_none() => Err(MgmtError::invalid(
+            "the LUN has no backing store; set path= to add one and bring the LUN online",
+        )),
         LunChange::Path(_) | LunChange::Online(_) | LunChange::Removable(_) if !disk => {
             Err(MgmtError::invalid("a controller has no backing store"))
         }

@@ -132,7 +132,8 @@ fn parse(text: &str) -> Result<Vec<PortalOption>, MgmtError> {
         if let Some(PortalOption::Portal { tag, .. }) = options.last_mut()
             && word.bytes().all(|b| b.is_ascii_digit())
         {
-            let invalid = || MgmtError::invalid(format!("invalid portal group tag {word}: expected 1 to {TAG_MAX}"));
+            let invalid =
+                || MgmtError::invalid(format!("invalid portal group tag {word}: expected 1 to {TAG_MAX}"));
             *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(invalid)?;
             continue;
         }
@@ -211,7 +212,9 @@ mod tests {
             })
         };
         assert_eq!(tags("portal=a:1,2,portal=b"), Ok(vec![true, false]));
-        assert!(["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|invalid| tags(invalid).is_err()));
+        assert!(
+            ["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|invalid| tags(invalid).is_err())
+        );
         let all = parse("portal=a:1,nop_interval=5,nop_count=3,").unwrap();
         assert_eq!(all.get(1..), Some(&[PortalOption::NopInterval(5), PortalOption::NopCount(3)][..]));
     }

@@ -264,7 +264,10 @@ impl ControlState {
         for SavedLun(spec) in &saved.luns {
             let controller = spec.device_type == DeviceType::Controller;
             if controller != (spec.lun == 0) || target.luns.contains_key(&spec.lun) {
-                return Err(invalid(&format!("LUN {} is a duplicate or has the wrong device type", spec.lun)));
+                return Err(invalid(&format!(
+                    "LUN {} is a duplicate or has the wrong device type",
+                    spec.lun
+                )));
             }
             luns::check_spec(spec).map_err(|e| invalid(&format!("LUN {}: {}", spec.lun, e.detail)))?;
             let lun = self.restore_lun(&target.name, target.tid, spec, backend, warnings)?;
@@ -272,7 +275,8 @@ impl ControlState {
         }
         if !target.luns.contains_key(&0) {
             let result = self.add_controller(&mut target, backend);
-            result.map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
+            result
+                .map_err(|refusal| RestoreError::Engine { what: format!("{} LUN 0", saved.name), refusal })?;
         }
         self.conf.targets.insert(saved.tid, Arc::new(target));
         Ok(())
@@ -293,11 +297,13 @@ impl ControlState {
             Err(refusal) => refusal,
         };
         let path = spec.path.as_deref().unwrap_or("no path");
-        warnings.push(format!("cannot open {target} LUN {} ({path}): {refusal}; the LUN stays offline", spec.lun));
+        warnings.push(format!(
+            "cannot open {target} LUN {} ({path}): {refusal}; the LUN stays offline",
+            spec.lun
+        ));
         let offline_spec = LunSpec { path: None, online: false, ..spec.clone() };
-        let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| RestoreError::Engine {
-            what: format!("{target} LUN {}", spec.lun),
-            refusal,
+        let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| {
+            RestoreError::Engine { what: format!("{target} LUN {}", spec.lun), refusal }
         })?;
         Ok(Lun { spec, handle, missing: true })
     }

@@ -61,7 +61,9 @@ impl ServiceTarget {
 
     fn shape(&self, target: &mut Target) -> Result<(), MgmtError> {
         let duplicate = |rule: &str| MgmtError::invalid(format!("duplicate access rule {rule}"));
-        self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| duplicate(rule)))?;
+        self.addresses
+            .iter()
+            .try_for_each(|rule| target.acl.add_address(rule).map_err(|_| duplicate(rule)))?;
         self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| duplicate(rule)))?;
         for (name, value) in &self.parameters {
             if matches!(
@@ -89,7 +91,8 @@ impl ServiceTarget {
 pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
     let (listener, destination) = (portal.ip(), address.ip().to_canonical());
     portal.port() == address.port()
-        && (listener == destination || listener.is_unspecified() && listener.is_ipv4() == destination.is_ipv4())
+        && (listener == destination
+            || listener.is_unspecified() && listener.is_ipv4() == destination.is_ipv4())
 }
 
 /// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
@@ -100,7 +103,8 @@ pub fn service_lun_spec(
     parameters: &[String],
 ) -> Result<LunSpec, MgmtError> {
     if lun == 0 || lun >= LUNS_PER_TARGET_MAX as u64 {
-        let reason = format!("invalid LUN {lun}: expected 1 to {} (0 is the controller)", LUNS_PER_TARGET_MAX - 1);
+        let reason =
+            format!("invalid LUN {lun}: expected 1 to {} (0 is the controller)", LUNS_PER_TARGET_MAX - 1);
         return Err(MgmtError::invalid(reason));
     }
     let mut spec = luns::parse_new(lun, options)?;
@@ -154,10 +158,7 @@ pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
     if target.served.is_none() {
         return Ok(());
     }
-    Err(MgmtError::invalid(format!(
-        "{} is a cluster service; change it in cluster.conf",
-        target.name
-    )))
+    Err(MgmtError::invalid(format!("{} is a cluster service; change it in cluster.conf", target.name)))
 }
 
 impl ControlState {
@@ -196,10 +197,9 @@ impl ControlState {
             (ServiceTargetOp::NoTarget | ServiceTargetOp::NoUnit(_) | ServiceTargetOp::Closed, None) => {
                 Ok(())
             }
-            (ServiceTargetOp::Unit(_) | ServiceTargetOp::Open, None) => Err(MgmtError::new(
-                TgtError::NoTarget,
-                format!("target {name} is not running on this node"),
-            )),
+            (ServiceTargetOp::Unit(_) | ServiceTargetOp::Open, None) => {
+                Err(MgmtError::new(TgtError::NoTarget, format!("target {name} is not running on this node")))
+            }
             (ServiceTargetOp::NoTarget, Some(target)) => {
                 control.remove_service_target(target);
                 Ok(())
@@ -246,8 +246,10 @@ impl ControlState {
         let (name, all) = (&desired.name, &self.conf.targets);
         let conflicts = |t: &&Arc<Target>| same_name(&t.name, name) || desired.tid == Some(t.tid);
         if let Some(other) = all.values().find(conflicts) {
-            let reason =
-                format!("cannot create {name}: target {} ({}) on this node has the same name or tid", other.tid, other.name);
+            let reason = format!(
+                "cannot create {name}: target {} ({}) on this node has the same name or tid",
+                other.tid, other.name
+            );
             return Err(MgmtError::new(TgtError::TargetExists, reason));
         }
         let tid = desired.tid.or_else(|| (FIRST_TID..).find(|tid| !all.contains_key(tid)));
@@ -276,7 +278,8 @@ impl ControlState {
             Some(lun) if lun.spec == *spec => return Ok(()),
             Some(lun) => {
                 let path = lun.spec.path.as_deref().unwrap_or("nothing");
-                let reason = format!("{} already has a different LUN {}, backed by {path}", target.name, spec.lun);
+                let reason =
+                    format!("{} already has a different LUN {}, backed by {path}", target.name, spec.lun);
                 return Err(MgmtError::new(TgtError::LunExists, reason));
             }
             None => {}

@@ -34,7 +34,8 @@ impl ControlState {
 
     pub(super) fn lun_handle(&self, tid: Tid, number: u64) -> Result<LunHandle, MgmtError> {
         let lun = self.target(tid)?.luns.get(&number);
-        lun.map(|l| l.handle).ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))
+        lun.map(|l| l.handle)
+            .ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))
     }
 
     pub(super) fn stat_session(&self, sid: u64, backend: &dyn Backend) -> MgmtResponse {
@@ -90,7 +91,11 @@ impl ControlState {
             "target" | "system" => {
                 self.conf.targets.values().for_each(|t| extended_target(&mut out, t, backend));
             }
-            _ => return Err(MgmtError::invalid("extended statistics are only available in system, target and logicalunit mode")),
+            _ => {
+                return Err(MgmtError::invalid(
+                    "extended statistics are only available in system, target and logicalunit mode",
+                ));
+            }
         }
         Ok(out)
     }

@@ -53,7 +53,8 @@ impl ControlState {
             }
             "iSNSServerIP" if !value.is_empty() => self.conf.system.isns_server = value.to_owned(),
             "iSNSServerPort" => {
-                let port = value.parse().map_err(|_| MgmtError::invalid("iSNSServerPort must be a number"))?;
+                let port =
+                    value.parse().map_err(|_| MgmtError::invalid("iSNSServerPort must be a number"))?;
                 self.conf.system.isns_port = port;
             }
             "iSNSAccessControl" if !value.is_empty() => self.conf.system.isns_access_control = value == "On",

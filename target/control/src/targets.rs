@@ -65,7 +65,10 @@ impl ControlState {
             return Err(MgmtError::new(TgtError::TargetExists, format!("tid {tid} is already in use")));
         }
         if let Some(other) = self.conf.targets.values().find(|t| t.name == name) {
-            return Err(MgmtError::new(TgtError::TargetExists, format!("{name} already exists as target {}", other.tid)));
+            return Err(MgmtError::new(
+                TgtError::TargetExists,
+                format!("{name} already exists as target {}", other.tid),
+            ));
         }
         if self.conf.targets.len() >= TARGETS_MAX {
             return Err(MgmtError::new(
@@ -184,7 +187,11 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
             target.ready = match value {
                 "ready" => true,
                 "offline" => false,
-                _ => return Err(MgmtError::invalid(format!("invalid state {value}: expected ready or offline"))),
+                _ => {
+                    return Err(MgmtError::invalid(format!(
+                        "invalid state {value}: expected ready or offline"
+                    )));
+                }
             }
         }
         "AuthMethod" => target.bindings.require(value)?,

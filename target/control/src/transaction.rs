@@ -81,9 +81,9 @@ impl ConfigTransaction {
     /// Refuses a request that was planned against an earlier state of the target.
     pub fn check_revision(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
         match self.seen {
-            Some(seen) if target.changed > seen && target.changed <= revision => {
-                Err(MgmtError::invalid(format!("target {} was changed by another request in the meantime", target.tid)))
-            }
+            Some(seen) if target.changed > seen && target.changed <= revision => Err(MgmtError::invalid(
+                format!("target {} was changed by another request in the meantime", target.tid),
+            )),
             _ => Ok(()),
         }
     }
@@ -239,7 +239,8 @@ impl ControlState {
         let mut warnings = Vec::new();
         let restored = self.restore_lun(&target.name, tid, &unit.spec, backend, &mut warnings);
         warnings.into_iter().for_each(|text| tracing::error!("{text}"));
-        let restored = restored.inspect_err(|e| tracing::error!(tid, lun, error = %e, "cannot reopen the LUN")).ok()?;
+        let restored =
+            restored.inspect_err(|e| tracing::error!(tid, lun, error = %e, "cannot reopen the LUN")).ok()?;
         let handle = restored.handle;
         Arc::make_mut(self.conf.targets.get_mut(&tid)?).luns.insert(lun, Arc::new(restored));
         Some(handle)
@@ -257,7 +258,9 @@ impl ControlState {
             let released = self.let_go(backend);
             if released { backend.open_lun(tid, target, spec) } else { Err(refusal) }
         });
-        let opened = opened.inspect_err(|failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"))?;
+        let opened = opened.inspect_err(
+            |failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"),
+        )?;
         self.work.done.push(UndoStep::OpenedUnit(opened));
         Ok(opened)
     }

@@ -79,7 +79,9 @@ fn text(report: &LedgerReport) -> String {
         notes.extend(unit.unstored.iter().map(|node| {
             format!("{} is waiting for node {node} to store its latest change; run `plinth status` on that node for the cause\n", unit.name)
         }));
-        notes.extend(unit.waits.iter().map(|reason| format!("{} is not served on this node: {reason}\n", unit.name)));
+        notes.extend(
+            unit.waits.iter().map(|reason| format!("{} is not served on this node: {reason}\n", unit.name)),
+        );
         notes.extend(unit.delay().map(|delay| delay + "\n"));
     }
     notes.extend(report.trouble.iter().map(|error| format!("{error}\n")));

@@ -42,7 +42,8 @@ impl FenceStore {
 
     /// The persisted table. `None` if the file is corrupt, which is logged.
     pub fn read(&self) -> Option<FenceTable> {
-        let corrupt = |path: &Path| format!("{}: the table has too many entries, or invalid ones", path.display());
+        let corrupt =
+            |path: &Path| format!("{}: the table has too many entries, or invalid ones", path.display());
         let problem = match state::read::<FenceTable>(&self.path) {
             Ok(None) => return Some(FenceStore::empty()),
             Ok(Some(table)) if table.is_valid() => return Some(table),

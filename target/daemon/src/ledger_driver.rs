@@ -276,10 +276,11 @@ impl LedgerStore {
         // The requester may have timed out.
         put(&self.inbox, input(Box::new(move |result| result_tx.send(result).unwrap_or_default())));
         let is_member = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
-        result_rx.recv_timeout(
-            CLUSTER_REPLY_TIMEOUT * u32::from(is_member && !self.is_lease_lost.load(Ordering::Acquire)),
-        )
-        .ok()
+        result_rx
+            .recv_timeout(
+                CLUSTER_REPLY_TIMEOUT * u32::from(is_member && !self.is_lease_lost.load(Ordering::Acquire)),
+            )
+            .ok()
     }
 
     fn may_act(&self) -> bool {
@@ -318,12 +319,16 @@ impl LedgerStore {
         };
         let (lun_id, is_served) =
             (LocalLunId(self.seats.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
-        let link = || LedgerLink { keeper: Arc::clone(self), seat: lun_id, is_served: Arc::clone(&is_served) };
+        let link =
+            || LedgerLink { keeper: Arc::clone(self), seat: lun_id, is_served: Arc::clone(&is_served) };
         unit.tie(Box::new(link()), is_shared);
         let registration = LunRegistration { link: link(), name: name.to_owned() };
         let (name, unit) = (name.to_owned(), Arc::clone(unit));
         match self.ask(|on_result| {
-            DriverInput::Open(OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result }, engine)
+            DriverInput::Open(
+                OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result },
+                engine,
+            )
         }) {
             Some(Err(refusal)) => Err(LedgerStoreError::OpenRefused(refusal)),
             Some(Ok(())) | None => Ok(registration),
@@ -407,7 +412,10 @@ impl LedgerDriver {
     fn new(ledger: Arc<LedgerStore>) -> LedgerDriver {
         let read = state::read::<PersistedLedger>(&ledger.path).map_err(|e| e.to_string());
         let check = |persisted: PersistedLedger| {
-            persisted.check().map(|()| persisted).map_err(|cause| format!("{}: {cause}", ledger.path.display()))
+            persisted
+                .check()
+                .map(|()| persisted)
+                .map_err(|cause| format!("{}: {cause}", ledger.path.display()))
         };
         let file = match read.and_then(|persisted| persisted.map(check).transpose()) {
             Ok(persisted) => persisted.map_or(LedgerFile::Missing, LedgerFile::Whole),
@@ -431,8 +439,7 @@ impl LedgerDriver {
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
-            let timeout =
-                self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+            let timeout = self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
             match inputs.recv_timeout(timeout) {
                 Ok(input) => self.take(input),
                 Err(RecvTimeoutError::Timeout) if self.stay.is_none() => self.join(),
@@ -544,7 +551,8 @@ impl LedgerDriver {
 
     fn carry_out(&mut self, output: LedgerAction) {
         let dispatch = |lun_id, operation, done_event| {
-            let completion = Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(done_event))));
+            let completion =
+                Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(done_event))));
             self.engines.get(&lun_id).map(|engine| engine(operation, completion))
         };
         match output {
@@ -581,7 +589,11 @@ impl LedgerDriver {
 /// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
 type MembershipHandles = (Arc<dyn LedgerGroupMember>, Sender<DriverInput>, Arc<AtomicBool>);
 
-fn speak(membership: u64, outgoing: &Receiver<OutgoingMessage>, (member, inbox, has_ended): &MembershipHandles) {
+fn speak(
+    membership: u64,
+    outgoing: &Receiver<OutgoingMessage>,
+    (member, inbox, has_ended): &MembershipHandles,
+) {
     for item in outgoing.iter().take_while(|_| !has_ended.load(Ordering::Acquire)) {
         match item {
             OutgoingMessage::Released => member.released(),
@@ -619,7 +631,8 @@ fn enforce(ledger: &LedgerStore, table: &FenceTable) {
     let mut has_failed = false;
     while let Err(error) = ledger.fences.enforce(table) {
         if !std::mem::replace(&mut has_failed, true) {
-            let problem = format!("{error}; fencing at the cluster's targets is blocked until this is resolved");
+            let problem =
+                format!("{error}; fencing at the cluster's targets is blocked until this is resolved");
             tracing::error!("{problem}");
             put(&ledger.inbox, DriverInput::FenceTrouble(Some(problem)));
         }
@@ -634,7 +647,8 @@ fn store(ledger: &LedgerStore, persisted: &PersistedLedger) {
     let mut has_failed = false;
     while let Err(e) = state::write_reserved(&ledger.path, persisted, 0o600) {
         if !std::mem::replace(&mut has_failed, true) {
-            let problem = format!("{e}; reservation changes in the cluster are blocked until this is resolved");
+            let problem =
+                format!("{e}; reservation changes in the cluster are blocked until this is resolved");
             tracing::error!("{problem}");
             put(&ledger.inbox, DriverInput::Trouble(Some(problem)));
         }

@@ -91,9 +91,13 @@ impl Collector for UnitCollector {
         fences(&mut encoder, &self.0.admission())?;
         let sample = self.sample();
         gauge(&mut encoder, "sessions", "Number of initiator sessions", &sample.counts, |n| *n as i64)?;
-        gauge(&mut encoder, "unit_online", "State of the LUN: 1 if it is online and has a medium", &sample.state, |i| {
-            i.online.into()
-        })?;
+        gauge(
+            &mut encoder,
+            "unit_online",
+            "State of the LUN: 1 if it is online and has a medium",
+            &sample.state,
+            |i| i.online.into(),
+        )?;
         gauge(&mut encoder, "unit_size_bytes", "Size of the LUN", &sample.state, |i| i.size as i64)?;
         traffic(&mut encoder, "unit_", "per LUN", &sample.units)?;
         traffic(&mut encoder, "", "per session", &sample.sessions)

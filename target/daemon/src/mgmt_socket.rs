@@ -97,7 +97,10 @@ pub fn serve(
 ) -> io::Result<bool> {
     let peer = rustix::net::sockopt::socket_peercred(stream)?;
     if peer.uid != rustix::process::getuid() || peer.gid != rustix::process::getgid() {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the management client belongs to another user"));
+        return Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the management client belongs to another user",
+        ));
     }
     let request = read_request(&mut DeadlineStream::new(stream, CLIENT_TIMEOUT_SECONDS))?;
     let (response, must_exit) = apply(request);
@@ -211,7 +214,9 @@ pub fn call(path: &Path, request: &MgmtRequest) -> Result<ClientReply, ClientErr
     let mut received = 0;
     while let Some(unfilled) = header.get_mut(received..).filter(|r| !r.is_empty()) {
         match stream.read(unfilled) {
-            Ok(0) if received == 0 => return Err(sent.map_or_else(ClientError::Send, |()| ClientError::Closed)),
+            Ok(0) if received == 0 => {
+                return Err(sent.map_or_else(ClientError::Send, |()| ClientError::Closed));
+            }
             Ok(0) => return Err(ClientError::Receive(io::ErrorKind::UnexpectedEof.into())),
             Ok(n) => received += n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}

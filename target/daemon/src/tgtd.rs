@@ -68,7 +68,8 @@ pub struct TgtdOptions {
 /// Runs the daemon with `options`. `arguments` is the original command line, for starting the daemon in the background. Returns
 /// when the daemon has exited or moved to the background.
 pub fn run(options: TgtdOptions, arguments: &[OsString]) -> Result<()> {
-    let start_options = StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
+    let start_options =
+        StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
     service::run(start_options, |service| {
         let shutdown = ShutdownReceiver::default();
         let daemon = TargetDaemon::start(options, shutdown.teller())?;
@@ -121,8 +122,7 @@ impl TargetDaemon {
     ) -> Result<TargetDaemon> {
         let variable = std::env::var(PATH_VARIABLE).ok();
         let socket_path = mgmt_socket::path(&options.root, variable.as_deref(), options.control_port);
-        let socket =
-            MgmtSocket::bind(&socket_path).with_context(|| "cannot open the management socket")?;
+        let socket = MgmtSocket::bind(&socket_path).with_context(|| "cannot open the management socket")?;
         let instance = persist::instance_id(&options.root)?;
         let store = if options.persist {
             Some(ConfigStore::new(ConfigStore::default_path(&options.root, options.control_port))?)
@@ -151,7 +151,8 @@ impl TargetDaemon {
         if let Some(address) = options.metrics {
             let mut registry = Registry::with_prefix(METRICS_PREFIX);
             registry.register_collector(Box::new(UnitCollector(engine.backend())));
-            service::metrics::serve(address, registry).with_context(|| format!("cannot serve metrics on {address}"))?;
+            service::metrics::serve(address, registry)
+                .with_context(|| format!("cannot serve metrics on {address}"))?;
         }
         serve_management(socket, Arc::clone(&plane), shutdown)?;
         if let Some(path) = &options.pid_file {
@@ -232,15 +233,19 @@ pub struct TargetHandle {
 impl TargetHandle {
     /// Applies a tgtadm request. A request to stop the daemon takes effect only on the management socket.
     pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
-        let plane =
-            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
         apply(&plane, request).0
     }
 
     /// Applies an operation to the target called `name`, which is a cluster service.
     pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
-        let plane =
-            self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
         let mut guard = lock(&plane);
         let DaemonControl { manager, backend } = &mut *guard;
         manager.serve(name, operation, backend)?;

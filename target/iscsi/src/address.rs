@@ -30,7 +30,9 @@ pub struct TargetAddress {
 
 /// Why a string is not a TargetAddress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid TargetAddress ({0}): expected host[:port][,portal group tag], with an IPv6 address in brackets")]
+#[error(
+    "invalid TargetAddress ({0}): expected host[:port][,portal group tag], with an IPv6 address in brackets"
+)]
 pub struct AddressError(pub &'static str);
 
 impl TargetAddress {

@@ -148,6 +148,10 @@ mod tests {
         assert_eq!(found("TargetAddress=10.0.0.1:3260,1"), (0, 1), "an address before any name");
         assert_eq!(found("TargetName=disk 1"), (1, 0), "a nonstandard name");
         assert_eq!(found("TargetName=a\nb\0TargetAddress=10.0.0.1:3260,1"), (0, 1), "an invalid name");
-        assert_eq!(found("TargetName=a\0TargetAddress=::1"), (0, 1), "a target whose only address is invalid");
+        assert_eq!(
+            found("TargetName=a\0TargetAddress=::1"),
+            (0, 1),
+            "a target whose only address is invalid"
+        );
     }
 }

@@ -45,8 +45,11 @@ impl StagingBuffer {
     /// Lends out the free space for the next receive. Return it with [`StagingBuffer::give_back`].
     pub fn room(&mut self, pool: &Pool, with_direct_buffer: bool) -> Buf {
         let buffered = self.end - self.start;
-        let capacity =
-            if self.busy || buffered > QUIET_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { QUIET_BUFFER_BYTES };
+        let capacity = if self.busy || buffered > QUIET_BUFFER_BYTES / 2 {
+            BUSY_BUFFER_BYTES
+        } else {
+            QUIET_BUFFER_BYTES
+        };
         let mut buf = match self.buf.take() {
             Some(mut b) if b.capacity() == capacity || buffered > capacity => {
                 b.widen();

@@ -353,7 +353,9 @@ impl LogicalUnit {
     /// Sets the paths of all nodes, ordered by node index. A change raises a unit attention.
     pub fn set_paths(&self, paths: &[NodePath]) {
         let numbered = (0..).zip(paths).flat_map(|(node_index, path)| {
-            path.groups.iter().map(move |&group| (crate::config::port_number(node_index, group), path.is_usable))
+            path.groups
+                .iter()
+                .map(move |&group| (crate::config::port_number(node_index, group), path.is_usable))
         });
         let ports: Vec<(u16, bool)> = numbered.collect();
         let mut state = self.lock();

@@ -173,8 +173,11 @@ fn parse_list(
     if list.len() < header {
         return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
     }
-    let (descriptors, long) =
-        if is_ten_byte { (usize::from(be16(list, 6)), flag(list, 4, 0)) } else { (usize::from(list[3]), false) };
+    let (descriptors, long) = if is_ten_byte {
+        (usize::from(be16(list, 6)), flag(list, 4, 0))
+    } else {
+        (usize::from(list[3]), false)
+    };
     let mut at = header + descriptors;
     if at > list.len() {
         return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));

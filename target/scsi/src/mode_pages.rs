@@ -196,7 +196,9 @@ pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {
         return refuse("the page must not exceed 255 bytes");
     }
     match DISK_PAGES.iter().find(|b| b.0 == (page, subpage)) {
-        Some((_, b)) if b.len() != p.data.len() => refuse("the length differs from the standard length of this page"),
+        Some((_, b)) if b.len() != p.data.len() => {
+            refuse("the length differs from the standard length of this page")
+        }
         _ => Ok(()),
     }
 }

@@ -438,7 +438,9 @@ impl CommandJob for SanitizeJob {
             (SanitizeStage::Clear, TaskInput::Persisted(result)) => {
                 // The operation is complete even if that cannot be persisted. At worst, a restart reports it as failed.
                 if result.is_err() {
-                    tracing::error!("could not write the completion of a sanitize operation to stable storage");
+                    tracing::error!(
+                        "could not write the completion of a sanitize operation to stable storage"
+                    );
                 }
                 Ok(if self.immediate { TaskStep::Finished } else { TaskStep::Done(call.good()) })
             }

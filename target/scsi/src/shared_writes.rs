@@ -111,8 +111,11 @@ impl LogicalUnit {
     ///
     /// The caller must check *afterwards* that `last_seen` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
     pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, last_seen: Mono) -> Option<SharedWrite> {
-        let key =
-            lock(&self.shared_link()?.writes).writes.insert(WriteInFlight { bytes, heard: last_seen, barrier: None });
+        let key = lock(&self.shared_link()?.writes).writes.insert(WriteInFlight {
+            bytes,
+            heard: last_seen,
+            barrier: None,
+        });
         Some(SharedWrite(Arc::clone(self), key))
     }
 

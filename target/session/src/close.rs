@@ -27,7 +27,9 @@ impl SessionMachine {
         let previous_phase = conn.phase;
         conn.phase = ConnectionPhase::Closing;
         match ending {
-            CloseReason::Protocol(reason) | CloseReason::Dropped(reason) if previous_phase != ConnectionPhase::Closing => {
+            CloseReason::Protocol(reason) | CloseReason::Dropped(reason)
+                if previous_phase != ConnectionPhase::Closing =>
+            {
                 tracing::info!(conn = %id, peer = %conn.peer.peer, reason, "connection closed");
             }
             _ => {}

@@ -173,7 +173,8 @@ impl SessionMachine {
         if len > 0 {
             let all = len as usize;
             task.since = cx.now;
-            let fits_session = s.waiting.is_empty() && s.write_bytes + all <= self.config.session_write_bytes_max;
+            let fits_session =
+                s.waiting.is_empty() && s.write_bytes + all <= self.config.session_write_bytes_max;
             if fits_session && self.room.is_free(all, &self.config) {
                 task.write.granted = len;
                 (task.budget, task.room) = (all, all);

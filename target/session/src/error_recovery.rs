@@ -63,12 +63,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get(id) else { return };
         let bhs = *conn.rx.bhs();
         if !conn.keeps {
-            self.protocol_error(
-                cx,
-                id,
-                RejectReason::CommandNotSupported,
-                "SNACK at error recovery level 0",
-            );
+            self.protocol_error(cx, id, RejectReason::CommandNotSupported, "SNACK at error recovery level 0");
             return;
         }
         let done = match pdu.kind {

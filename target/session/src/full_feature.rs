@@ -53,7 +53,12 @@ impl SessionMachine {
                 }
             }
             RequestPdu::Login(_) => {
-                self.protocol_error(cx, id, RejectReason::ProtocolError, "Login Request in the full feature phase");
+                self.protocol_error(
+                    cx,
+                    id,
+                    RejectReason::ProtocolError,
+                    "Login Request in the full feature phase",
+                );
             }
             RequestPdu::Tmf(_) | RequestPdu::Logout(_) | RequestPdu::Snack(_) => {}
         }
@@ -98,7 +103,12 @@ impl SessionMachine {
                 self.deliver_held(cx, session);
             }
             CmdSnVerdict::Hold if s.held_bytes + data.len() > HELD_BYTES_MAX => {
-                self.protocol_error(cx, id, RejectReason::ProtocolError, "too much data received ahead of its CmdSN");
+                self.protocol_error(
+                    cx,
+                    id,
+                    RejectReason::ProtocolError,
+                    "too much data received ahead of its CmdSN",
+                );
             }
             CmdSnVerdict::Hold => {
                 self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));

@@ -183,7 +183,10 @@ impl SessionMachine {
         }
         if let Some(raw) = &mut login.raw {
             if raw.len() + data.len() > 2 * base::limits::TEXT_BYTES_MAX {
-                return refusal(LoginStatus::InitiatorError, "too much login text before the initiator and target names");
+                return refusal(
+                    LoginStatus::InitiatorError,
+                    "too much login text before the initiator and target names",
+                );
             }
             raw.extend_from_slice(&bhs);
             raw.extend_from_slice(data);
@@ -333,7 +336,13 @@ impl SessionMachine {
     }
 
     /// Ends a login with a status.
-    pub(crate) fn refuse(&mut self, cx: &mut MachineContext<'_>, id: ConnId, status: LoginStatus, reason: &str) {
+    pub(crate) fn refuse(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        status: LoginStatus,
+        reason: &str,
+    ) {
         self.refuse_with(cx, id, status, reason, &TextWriter::new());
     }
 
@@ -359,10 +368,22 @@ impl SessionMachine {
         match fenced {
             FenceScope::Life => {
                 text.pair(base::INCARNATION_KEY, base::INCARNATION_FENCED);
-                self.refuse_with(cx, id, LoginStatus::AuthorizationFailure, "this incarnation of the initiator's node is fenced", &text);
+                self.refuse_with(
+                    cx,
+                    id,
+                    LoginStatus::AuthorizationFailure,
+                    "this incarnation of the initiator's node is fenced",
+                    &text,
+                );
             }
             FenceScope::Initiator => {
-                self.refuse_with(cx, id, LoginStatus::ServiceUnavailable, "the initiator's node is fenced", &text);
+                self.refuse_with(
+                    cx,
+                    id,
+                    LoginStatus::ServiceUnavailable,
+                    "the initiator's node is fenced",
+                    &text,
+                );
             }
         }
     }

@@ -104,7 +104,11 @@ impl SessionMachine {
         };
         if let Some(refused) = full {
             let Some(other) = self.strangers.gives_way(origin, cx.now) else { return Err(refused) };
-            self.end_conn(cx, other, CloseReason::Dropped("evicted at the connection limit to admit a new connection"));
+            self.end_conn(
+                cx,
+                other,
+                CloseReason::Dropped("evicted at the connection limit to admit a new connection"),
+            );
         }
         let id = self.conns.insert_with(|_| Conn::new(peer, cx.now, login_by));
         let key = self.strangers.add(origin, id, cx.now);

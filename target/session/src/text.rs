@@ -42,7 +42,12 @@ impl SessionMachine {
         }
         let same = |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
         let Some(exchange) = conn.text.as_mut().filter(same) else {
-            self.protocol_error(cx, id, RejectReason::InvalidPduField, "Text Request for an unknown exchange");
+            self.protocol_error(
+                cx,
+                id,
+                RejectReason::InvalidPduField,
+                "Text Request for an unknown exchange",
+            );
             return;
         };
         if exchange.answer.is_some() {

@@ -142,8 +142,13 @@ impl SessionMachine {
         awaits_engine: bool,
     ) -> TmfId {
         let response = pdu::TmfResponse::Complete;
-        let job =
-            self.jobs.insert_with(|_| TmfJob { session, kind, waiting: Vec::new(), engine: awaits_engine, response });
+        let job = self.jobs.insert_with(|_| TmfJob {
+            session,
+            kind,
+            waiting: Vec::new(),
+            engine: awaits_engine,
+            response,
+        });
         let mut waiting = victims;
         // The job is not in the session's list yet, so it cannot complete before it is fully set up.
         waiting.retain(|task| !self.abort_task(cx, *task));

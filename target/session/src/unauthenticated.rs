@@ -96,7 +96,11 @@ mod tests {
         s.add(from("10.0.0.2"), ConnId(7), at(0));
         assert_eq!(s.gives_way(from("10.0.0.3"), at(5)), Some(ConnId(0)));
         assert_eq!(s.gives_way(from("10.0.0.2"), at(5)), Some(ConnId(0)));
-        assert_eq!(s.gives_way(from("10.0.0.1"), at(5)), None, "this origin already has the most connections");
+        assert_eq!(
+            s.gives_way(from("10.0.0.1"), at(5)),
+            None,
+            "this origin already has the most connections"
+        );
         s.remove(keys[0]);
         s.remove(keys[0]);
         assert_eq!((s.len(), s.gives_way(from("::ffff:10.0.0.3"), at(5))), (5, Some(ConnId(1))));

@@ -152,7 +152,11 @@ impl SessionMachine {
             let Some((session, _)) = self.longest_stalled_session(cx.now) else {
                 return self.arm_stall_check(cx.now);
             };
-            self.abort_session(cx, session, "the session held write buffers without progress while other sessions waited");
+            self.abort_session(
+                cx,
+                session,
+                "the session held write buffers without progress while other sessions waited",
+            );
         }
     }
 
@@ -164,7 +168,11 @@ impl SessionMachine {
             && let Some((session, held)) = self.longest_stalled_session(cx.now)
         {
             freed += held;
-            self.abort_session(cx, session, "the session held buffers without progress while other sessions needed them");
+            self.abort_session(
+                cx,
+                session,
+                "the session held buffers without progress while other sessions needed them",
+            );
         }
     }
 

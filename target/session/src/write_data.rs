@@ -267,7 +267,8 @@ impl WriteData {
         {
             return None;
         }
-        let range = R2tRange { r2t_sn: self.r2t_sn, offset: self.next, len: (end - self.next).min(max_burst) };
+        let range =
+            R2tRange { r2t_sn: self.r2t_sn, offset: self.next, len: (end - self.next).min(max_burst) };
         let ttt = tag(range.r2t_sn);
         self.asked.push(DataOutSequence {
             ttt,

@@ -139,8 +139,9 @@ fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> Com
         }
         if let Some(discards) = given.value("discards") {
             let found = Discards::ALL.into_iter().find(|known| known.name() == discards);
-            pool.discards =
-                found.ok_or_else(|| CommandError::failed("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
+            pool.discards = found.ok_or_else(|| {
+                CommandError::failed("Invalid discards mode. Use passdown, nopassdown or ignore.")
+            })?;
         }
     } else if given.has_any(&["zero", "discards", "errorwhenfull"]) {
         return Err(CommandError::failed(format!("Logical volume {path} is not a thin pool.")));

@@ -54,7 +54,9 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     if lv.flags.has(&Flags::LOCKED) {
-        return Err(CommandError::failed(format!("Command not permitted on LV {path}: its extents are being moved.")));
+        return Err(CommandError::failed(format!(
+            "Command not permitted on LV {path}: its extents are being moved."
+        )));
     }
     clvm_volume::unsupported::check(group, &name, "convert")?;
     let old = convert::images(group, &name).len().saturating_sub(1) as u32;
@@ -110,7 +112,9 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
 
 /// Returns the VG, updated with the node daemon's knowledge of which images of an active raid1 are current.
 fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
-    let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else { return group.clone() };
+    let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else {
+        return group.clone();
+    };
     let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none();
     let all = || (0..convert::images(group, name).len()).collect();
     match active.current_images.clone().or_else(|| is_healthy.then(all)) {
@@ -228,7 +232,8 @@ fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
             drop(locks);
             let origin = snapshot_of_cow_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
             let is_watched = !session.given.has("background") && !session.is_test();
-            if let Some(origin) = origin.filter(|origin| is_watched && inventory.states.active(origin).is_some())
+            if let Some(origin) =
+                origin.filter(|origin| is_watched && inventory.states.active(origin).is_some())
             {
                 watch(session, name, lv, &origin.name)?;
             }

@@ -124,8 +124,10 @@ fn pool_of_origin(
     group: &VolumeGroup,
     request: &LvCreateArgs,
 ) -> CommandResult<String> {
-    let origin =
-        request.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
+    let origin = request
+        .origin
+        .as_deref()
+        .ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
     match crate::operands::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::Thin(thin)) if request.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
             Ok(thin.pool.clone())
@@ -192,7 +194,10 @@ fn finish(
         .and_then(|next| session.commit(inventory, Some(group), Some(&next)));
     if let Err(undo_error) = undone {
         session.print_failure(undo_error);
-        session.warn(&format!("WARNING: Logical volume {}/{name} was created, but could not be removed after the failure.", group.name));
+        session.warn(&format!(
+            "WARNING: Logical volume {}/{name} was created, but could not be removed after the failure.",
+            group.name
+        ));
     }
     Err(error)
 }
@@ -294,7 +299,8 @@ fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> Comman
     {
         return Err(session.usage(refusal.to_string()));
     }
-    if given.has("virtualsize") && request.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"]) {
+    if given.has("virtualsize") && request.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"])
+    {
         return Err(session.usage("Please specify either size or virtual size (not both)."));
     }
     if given.value("mirrors").is_some_and(|count| count.starts_with('-')) {
@@ -348,7 +354,8 @@ fn amount(
             let part = u32::try_from((u64::from(origin) * u64::from(requested.number)).div_ceil(100))
                 .unwrap_or(u32::MAX);
             // Add space for the exception table.
-            let max_extents = snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
+            let max_extents =
+                snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
             SizeSpec::Extents(max_extents.saturating_sub(origin).saturating_add(part))
         }
         Some(_) => return Err(session.usage("Please express size as %FREE, %PVS, %VG or %ORIGIN.")),
@@ -475,7 +482,8 @@ fn new_pool(
         .value("discards")
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
     let discards = Discards::ALL.into_iter().find(|known| known.name() == discards);
-    let discards = discards.ok_or_else(|| session.usage("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
+    let discards = discards
+        .ok_or_else(|| session.usage("Invalid discards mode. Use passdown, nopassdown or ignore."))?;
     let set = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
     let default_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
         u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)

@@ -100,7 +100,8 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (_locks, inventory) = session.begin(&[&group])?;
     let group = session.group(&inventory, &group)?;
     if group.lv(&old).is_none() {
-        let message = format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
+        let message =
+            format!("Existing logical volume \"{old}\" not found in volume group \"{}\"", group.name);
         return Err(CommandError::failed(message));
     }
     let next = clvm_volume::rename::rename(group, &old, &new)?;

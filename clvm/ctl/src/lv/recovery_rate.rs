@@ -23,7 +23,9 @@ pub fn set(given: &ParsedArgs, lv: &mut LogicalVolume, path: &str) -> CommandRes
     for segment in &mut lv.segments {
         let SegmentKind::Raid(raid) = &mut segment.kind else { continue };
         is_raid = true;
-        for (rate, field) in [(min_rate, &mut raid.min_recovery_rate), (max_rate, &mut raid.max_recovery_rate)] {
+        for (rate, field) in
+            [(min_rate, &mut raid.min_recovery_rate), (max_rate, &mut raid.max_recovery_rate)]
+        {
             if let Some(rate) = rate {
                 *field = Some(rate).filter(|rate| *rate > 0);
             }

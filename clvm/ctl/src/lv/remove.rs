@@ -43,8 +43,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.check_change(&inventory, Some(group), Some(&plan.next))?;
         deactivate(session, &inventory, group, &plan.active)?;
         session.commit(&inventory, Some(group), Some(&plan.next))?;
-        plan
-            .gone
+        plan.gone
             .iter()
             .for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
         done
@@ -124,9 +123,9 @@ pub fn plan_lv_removals(
         known.clone().try_for_each(|lv| check_dm_extents_kept(inventory, group, lv))?;
         match remove(&plan.next, name) {
             Ok(next) => {
-                plan
-                    .active
-                    .extend(known.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()));
+                plan.active.extend(
+                    known.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()),
+                );
                 plan.next = next;
                 plan.gone.extend(all);
             }

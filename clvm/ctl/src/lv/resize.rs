@@ -309,7 +309,11 @@ fn wish(
     if let Some(text) = given.value("extents") {
         let requested = options::extents(text).map_err(|_| CommandError::said(3))?;
         let of_extents = |extents: u32| {
-            SizeSpec::Extents(whole_extents(requested.sign, u64::from(extents) * u64::from(requested.number), 100))
+            SizeSpec::Extents(whole_extents(
+                requested.sign,
+                u64::from(extents) * u64::from(requested.number),
+                100,
+            ))
         };
         let origin = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
             .and_then(|snapshot| group.lv(&snapshot.origin));

@@ -52,8 +52,9 @@ impl ExclusiveActivation {
         group: &VolumeGroup,
         lv: &LogicalVolume,
     ) -> CommandResult<Self> {
-        let request =
-            |share| crate::activate::request(session, inventory, group, std::slice::from_ref(&lv.name), share);
+        let request = |share| {
+            crate::activate::request(session, inventory, group, std::slice::from_ref(&lv.name), share)
+        };
         inventory.states.daemon.request::<api::Activate>(&request(ClusterActivation::Exclusive)).map_err(
             |e| {
                 let advice = "Resize it where it is mounted, or deactivate the volume on the other nodes.";

@@ -36,7 +36,9 @@ pub fn run(
         .is_some_and(|active| active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none())
     {
         let reason = "otherwise its first image may be out of date";
-        return Err(CommandError::failed(format!("{path} must be active and in sync before a resync: {reason}.")));
+        return Err(CommandError::failed(format!(
+            "{path} must be active and in sync before a resync: {reason}."
+        )));
     }
     if !session
         .is_sure(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))

@@ -16,7 +16,9 @@ pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeG
         let units = Units::usual();
         let chunk = u64::from(pool.chunk_size);
         let (chunk, max_size) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
-        session.say(&format!("Thin pool volume with chunk size {chunk} can address at most {max_size} of data."));
+        session.say(&format!(
+            "Thin pool volume with chunk size {chunk} can address at most {max_size} of data."
+        ));
     }
 }
 

@@ -57,7 +57,8 @@ fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.warn(&format!("Configuration setting \"{name}\" is not supported with this value: {hint}."));
     }
     for name in &unknown {
-        let reason = if name.contains('/') { "It is not an lvm2 setting." } else { "It's not part of any section." };
+        let reason =
+            if name.contains('/') { "It is not an lvm2 setting." } else { "It's not part of any section." };
         session.warn(&format!("Configuration setting \"{name}\" invalid. {reason}"));
     }
     if unknown.is_empty() && unsupported.is_empty() {

@@ -139,7 +139,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         (None, None) => {
-            t.complain(&format!("dmsetup: unsupported call, and the host has no dmsetup to pass it to\n{USAGE}"));
+            t.complain(&format!(
+                "dmsetup: unsupported call, and the host has no dmsetup to pass it to\n{USAGE}"
+            ));
             1
         }
     }

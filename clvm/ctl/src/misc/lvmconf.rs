@@ -15,14 +15,15 @@ const LOCKING_TYPE_SETTING: &str = "global/locking_type";
 /// `lvmconf`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let is_local = session.given.has_any(&["disable-cluster", "enable-halvm", "disable-halvm"]);
-    let kind =
-        match (session.given.has("enable-cluster"), is_local) {
-            (true, false) => 3,
-            (false, true) => 1,
-            _ => return Err(session.usage(
+    let kind = match (session.given.has("enable-cluster"), is_local) {
+        (true, false) => 3,
+        (false, true) => 1,
+        _ => {
+            return Err(session.usage(
                 "Specify one of --enable-cluster, --disable-cluster, --enable-halvm or --disable-halvm.",
-            )),
-        };
+            ));
+        }
+    };
     let path = session.given.value("file").map_or_else(|| session.conf.dir().join("lvm.conf"), PathBuf::from);
     let failed = |reason: &dyn std::fmt::Display| {
         CommandError::failed(format!("Cannot change {}: {reason}", path.display()))
@@ -36,7 +37,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     };
     let default_path = session.conf.dir().join("lvm.conf");
     if real == default_path.canonicalize().unwrap_or(default_path) {
-        check_local_override(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|reason| failed(&reason))?;
+        check_local_override(&session.conf.dir().join("lvmlocal.conf"), kind)
+            .map_err(|reason| failed(&reason))?;
     }
     // Map each byte to one character, which preserves any encoding.
     let new = with_locking_type(&old.iter().copied().map(char::from).collect::<String>(), kind);

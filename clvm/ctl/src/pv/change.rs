@@ -22,7 +22,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let found = crate::report::chosen(session, crate::report::ReportKind::Pvs, found)?;
     let named = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
         Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
-        None => (row.device.map(|at| inventory.looked.devices[at].name().to_owned()).unwrap_or_default(), None),
+        None => {
+            (row.device.map(|at| inventory.looked.devices[at].name().to_owned()).unwrap_or_default(), None)
+        }
     };
     let pvs: Vec<_> = found.iter().map(named).collect();
     drop(found);
@@ -60,7 +62,9 @@ fn alone(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandResult<bool> 
     let (Some(is_ignored), false) =
         (is_ignored, session.given.has_any(&["allocatable", "uuid-", "addtag", "deltag"]))
     else {
-        return Err(CommandError::failed("Cannot change these attributes of a PV that is not in a volume group. Add it to one first."));
+        return Err(CommandError::failed(
+            "Cannot change these attributes of a PV that is not in a volume group. Add it to one first.",
+        ));
     };
     let _lock = session.lock_global()?;
     let inventory = session.look()?;
@@ -80,7 +84,8 @@ fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandRe
     };
     let mut next = tag_pv(group, pv, &tags("addtag"), &tags("deltag"))?;
     if let Some(is_allocatable) = given.is_yes("allocatable") {
-        let was_allocatable = group.pvs.iter().any(|known| known.device == pv && known.flags.has(&Flags::ALLOCATABLE));
+        let was_allocatable =
+            group.pvs.iter().any(|known| known.device == pv && known.flags.has(&Flags::ALLOCATABLE));
         if was_allocatable == is_allocatable {
             let state = if was_allocatable { "allocatable" } else { "unallocatable" };
             session.warn(&format!("Physical volume \"{pv}\" is already {state}."));
@@ -90,7 +95,9 @@ fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandRe
         next = allow(&next, pv, is_allocatable)?;
     }
     if given.has("uuid-") {
-        return Err(CommandError::failed("Changing the UUID of a PV is not supported. Use pvcreate --uuid to create a PV with a given UUID."));
+        return Err(CommandError::failed(
+            "Changing the UUID of a PV is not supported. Use pvcreate --uuid to create a PV with a given UUID.",
+        ));
     }
     let is_ignored = given.is_yes("metadataignore");
     if let Some(is_ignored) = is_ignored {
@@ -135,7 +142,12 @@ fn check_ignored(
 }
 
 /// Sets or clears the ignore flag of a PV's metadata areas.
-fn ignore(session: &CommandSession<'_, '_>, inventory: &Inventory, pv: &str, is_ignored: bool) -> CommandResult {
+fn ignore(
+    session: &CommandSession<'_, '_>,
+    inventory: &Inventory,
+    pv: &str,
+    is_ignored: bool,
+) -> CommandResult {
     let Some(at) = inventory.looked.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
     let fresh = clvm_store::look(inventory.looked.devices.clone(), clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
     clvm_store::commit::ignore(&fresh, at, is_ignored).map_err(|e| CommandError::failed(format!("{pv}: {e}")))

@@ -37,7 +37,10 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
         Some("headers") => headers(session, device, &found),
         Some("metadata") => metadata(session, &found),
         Some("metadata_all" | "metadata_search") => history(session, device, &found),
-        Some(_) => Err(session.usage("Invalid --dump value. Use headers, metadata, metadata_all or metadata_search.")),
+        Some(_) => {
+            Err(session
+                .usage("Invalid --dump value. Use headers, metadata, metadata_all or metadata_search."))
+        }
     }
 }
 

@@ -204,7 +204,10 @@ fn check_free(name: &str) -> CommandResult {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
             let message = format!("Can't open {name} exclusively.  Mounted filesystem?");
-            Err(CommandError { code: 5, lines: vec![message, format!("Cannot use {name}: device is in use")] })
+            Err(CommandError {
+                code: 5,
+                lines: vec![message, format!("Cannot use {name}: device is in use")],
+            })
         }
         // The check fails for the node daemon's devices, which have no device file.
         _ => Ok(()),
@@ -233,7 +236,8 @@ pub fn plan(
     names.iter().try_for_each(|name| check_free(name))?;
     let mut planned = Vec::new();
     for name in names {
-        let at = inventory.looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
+        let at =
+            inventory.looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
         let device = &*inventory.looked.devices[at];
         let found = signatures::find(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
         // An existing PV label needs no wiping, because the new label overwrites it.

@@ -23,7 +23,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (device, _) = source(&operands[0], |name| inventory.looked.device(name).is_some());
     let at = inventory.looked.device(device);
     let at = at.ok_or_else(|| session.usage(format!("Cannot use {device}: device not found")))?;
-    let owner = inventory.looked.found[at].as_ref().and_then(|found| inventory.looked.owner(found.label.uuid));
+    let owner =
+        inventory.looked.found[at].as_ref().and_then(|found| inventory.looked.owner(found.label.uuid));
     let owner = owner
         .map(|group| group.name.clone())
         .ok_or_else(|| CommandError::failed("No extents available for allocation."))?;
@@ -158,7 +159,11 @@ fn alone(
     let inventory = Inventory {
         looked: fresh,
         passed_over: Vec::new(),
-        states: crate::inventory::ActivationStates::of(inventory.states.daemon.clone(), Vec::new(), Vec::new()),
+        states: crate::inventory::ActivationStates::of(
+            inventory.states.daemon.clone(),
+            Vec::new(),
+            Vec::new(),
+        ),
     };
     let moving = session.group(&inventory, &group.name)?;
     let name = moves(moving).pop().map(|found| found.name).unwrap_or_default();
@@ -194,7 +199,9 @@ fn copy(
     for segment in &lv.segments {
         let parts: Vec<Option<(usize, u64)>> = segment.parts().iter().map(locate).collect();
         let [Some((from, read_at)), Some((to, write_at))] = parts[..] else {
-            return Err(CommandError::failed(format!("Cannot move {name}: a PV that holds its extents is missing.")));
+            return Err(CommandError::failed(format!(
+                "Cannot move {name}: a PV that holds its extents is missing."
+            )));
         };
         let (from, to) = (&inventory.looked.devices[from], &inventory.looked.devices[to]);
         let bytes = u64::from(segment.extent_count) * extent_bytes;
@@ -231,7 +238,8 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, name: &str, device: 
             session.say(&moved(device, base::percent::HUNDRED_PERCENT));
             return Ok(());
         };
-        let of_daemon = group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
+        let of_daemon =
+            group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
         let percent = of_daemon.unwrap_or(base::share(found.moved.into(), found.extents.into()));
         if waited >= u64::from(seconds) && last != Some(percent) {
             session.say(&moved(device, percent));
@@ -256,7 +264,11 @@ fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandRe
         .iter()
         .flat_map(|found| moves(&found.group).into_iter().map(|one| (found.group.name.clone(), one)));
     let device = |uuid| {
-        inventory.looked.place(uuid).map(|at| inventory.looked.devices[at].name().to_owned()).unwrap_or_default()
+        inventory
+            .looked
+            .place(uuid)
+            .map(|at| inventory.looked.devices[at].name().to_owned())
+            .unwrap_or_default()
     };
     let all: Vec<(String, String, String)> =
         all.map(|(group, one)| (group, one.name, device(one.from))).collect();
@@ -282,9 +294,12 @@ fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandRe
                 let group = session.group(&inventory, &group)?;
                 let next = abort(group, &name)?;
                 session.commit(&inventory, Some(group), Some(&next))?;
-                session.say(&format!("{device}: Move aborted. Extents that were not moved remain on this PV."));
+                session
+                    .say(&format!("{device}: Move aborted. Extents that were not moved remain on this PV."));
             } else {
-                session.warn(&format!("{device}: The move is waiting for the node daemon. Use --abort to cancel it."));
+                session.warn(&format!(
+                    "{device}: The move is waiting for the node daemon. Use --abort to cancel it."
+                ));
             }
             continue;
         }

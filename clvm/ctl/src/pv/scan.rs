@@ -103,7 +103,8 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let Some(found) = found else { continue };
         if wanted.is_none() && (operands.is_empty() || operands.iter().any(|name| name == device.name())) {
             let pid = std::process::id();
-            let state = if inventory.looked.owner(found.label.uuid).is_some() { "online" } else { "not used" };
+            let state =
+                if inventory.looked.owner(found.label.uuid).is_some() { "online" } else { "not used" };
             session.say(&format!("pvscan[{pid}] PV {} {state}.", device.name()));
         }
     }

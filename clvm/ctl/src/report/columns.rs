@@ -98,7 +98,8 @@ fn columns(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportFie
     if name == SELECTED_FIELD.name {
         return Ok(vec![&SELECTED_FIELD]);
     }
-    let object_types = [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
+    let object_types =
+        [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
     let wanted = if name == "all" { kind.about().all() } else { name };
     if let Some(about) = object_types.into_iter().find(|about| about.all() == wanted) {
         return Ok(all().filter(|field| field.about == about).collect());
@@ -118,8 +119,7 @@ pub fn help() -> String {
         text.push_str(&format!("  {title}\n  {}\n", "-".repeat(title.len())));
         text.push_str(&format!("    {:<27} - {}\n", about.all(), "All fields in this section"));
         for field in all().filter(|field| field.about == about) {
-            let description =
-                if field.words.is_empty() { "Not supported by Plinth" } else { field.words };
+            let description = if field.words.is_empty() { "Not supported by Plinth" } else { field.words };
             text.push_str(&format!("    {:<27} - {description}\n", field.name));
         }
         text.push_str("   \n");

@@ -78,7 +78,8 @@ pub fn about(
             Ok(ObjectType::PvSegment)
         }
         _ if is_pv && is_lv => {
-            let message = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
+            let message =
+                format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
             Err(CommandError::failed(message))
         }
         _ if has(ObjectType::PvSegment) => Ok(ObjectType::PvSegment),

@@ -17,7 +17,9 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (names, mut done) = super::names(session, &inventory)?;
     let file = session.given.value("file").map(str::to_owned);
     if names.len() > 1 && file.as_ref().is_some_and(|file| !file.contains("%s")) {
-        return Err(CommandError::failed("To back up several volume groups, include %s in the --file name. It is replaced by the VG name."));
+        return Err(CommandError::failed(
+            "To back up several volume groups, include %s in the --file name. It is replaced by the VG name.",
+        ));
     }
     for (name, uuid) in names {
         session.meant = Some(uuid);
@@ -29,8 +31,10 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
             _ if session.is_test() => Ok(()),
             Some(file) => {
                 let description = format!("vgcfgbackup {name}");
-                let text = group
-                    .print(&CreationInfo { description, ..creation.clone() }, TextFormat::Backup(session.local));
+                let text = group.print(
+                    &CreationInfo { description, ..creation.clone() },
+                    TextFormat::Backup(session.local),
+                );
                 std::fs::write(file.replace("%s", &name), text)
             }
             // Write the backup even if automatic backups are disabled.
@@ -127,7 +131,10 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Finds a VG that has the name of `next` and shares PVs with it, which means that the VG was removed and recreated.
-fn find_recreated_vg<'w>(inventory: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
+fn find_recreated_vg<'w>(
+    inventory: &'w Inventory,
+    next: &VolumeGroup,
+) -> CommandResult<Option<&'w VolumeGroup>> {
     let named: Vec<&'w VolumeGroup> = inventory
         .looked
         .survey
@@ -139,8 +146,10 @@ fn find_recreated_vg<'w>(inventory: &'w Inventory, next: &VolumeGroup) -> Comman
     let is_shared = |pv: &PhysicalVolume| next.pvs.iter().any(|own| own.uuid == pv.uuid);
     let shares = named.iter().copied().find(|group| group.pvs.iter().any(is_shared));
     if let (None, Some(other)) = (shares, named.first()) {
-        let message =
-            format!("Another volume group named {} exists on other PVs, with UUID {}.", other.name, other.uuid);
+        let message = format!(
+            "Another volume group named {} exists on other PVs, with UUID {}.",
+            other.name, other.uuid
+        );
         let advice = format!("Rename it first: vgrename {} NAME", other.uuid);
         return Err(CommandError { code: 5, lines: vec![message, advice, "Restore failed.".to_owned()] });
     }

@@ -181,7 +181,9 @@ fn changed(
                 group.name
             )));
         }
-        return Err(CommandError::failed("Changing the UUID of a volume group is not supported. Use vgrename to change its name."));
+        return Err(CommandError::failed(
+            "Changing the UUID of a volume group is not supported. Use vgrename to change its name.",
+        ));
     }
     if let Some(sectors) = given.sectors("physicalextentsize", 'm') {
         next = resize_extents(&next, u32::try_from(sectors).unwrap_or(0))?;

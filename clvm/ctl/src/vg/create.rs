@@ -35,7 +35,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     check_unused_name(&inventory, &name)?;
     let (planned, pvs) = plan_pvs(session, &inventory)?;
     let options = CreateGroup {
-        extent_size: extent_size.map_or(default_extent_size, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX)),
+        extent_size: extent_size
+            .map_or(default_extent_size, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX)),
         max_lv: max_lv.unwrap_or(0),
         max_pv: max_pv.unwrap_or(0),
         allocation: policy,
@@ -76,9 +77,7 @@ fn check_unused_name(inventory: &Inventory, name: &str) -> CommandResult {
 /// The lock type is not supported, or the cluster's name cannot be read.
 pub fn lock_args(session: &CommandSession<'_, '_>, kind: &str) -> CommandResult<String> {
     if kind != "dlm" {
-        return Err(CommandError::failed(format!(
-            "Lock type {kind} is not supported. Use dlm or none."
-        )));
+        return Err(CommandError::failed(format!("Lock type {kind} is not supported. Use dlm or none.")));
     }
     let text = std::fs::read(session.t.root.join("/etc/cluster/cluster.conf"));
     let text = text.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -92,8 +91,8 @@ pub fn lock_args(session: &CommandSession<'_, '_>, kind: &str) -> CommandResult<
         .nth(1)
         .and_then(|rest| rest.split("name=\"").nth(1))
         .and_then(|rest| rest.split('"').next());
-    let name =
-        name.ok_or_else(|| CommandError::failed("Cannot find the cluster name in /etc/cluster/cluster.conf."))?;
+    let name = name
+        .ok_or_else(|| CommandError::failed("Cannot find the cluster name in /etc/cluster/cluster.conf."))?;
     Ok(format!("1.0.0:{name}"))
 }
 

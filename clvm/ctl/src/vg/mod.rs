@@ -34,7 +34,8 @@ pub fn names(
             }
         }
     }
-    let rows = found.into_iter().map(|view| crate::report::row::ReportRow::of(inventory, Some(view))).collect();
+    let rows =
+        found.into_iter().map(|view| crate::report::row::ReportRow::of(inventory, Some(view))).collect();
     let rows = crate::report::chosen(session, crate::report::ReportKind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
     let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();

@@ -148,7 +148,8 @@ struct WorkerJob {
 
 /// Performs a task that another node requested.
 fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(), VolumeError> {
-    let uuid = |text: &str| text.parse::<Uuid>().map_err(|e| VolumeError::new(format!("invalid UUID {text}: {e}")));
+    let uuid =
+        |text: &str| text.parse::<Uuid>().map_err(|e| VolumeError::new(format!("invalid UUID {text}: {e}")));
     match task {
         VolumeTask::Suspend { group, volumes: names } => {
             let names = names.iter().map(|name| uuid(name)).collect::<Result<Vec<Uuid>, VolumeError>>()?;
@@ -342,7 +343,9 @@ impl SharedVolumesDriver {
             let _ = self.suspend_jobs.try_send(WorkerJob { epoch, position, task: None });
         }
         let reason = match refused? {
-            TrySendError::Full(_) => format!("the task queue is full: {JOBS_MAX} tasks from other nodes are already waiting"),
+            TrySendError::Full(_) => {
+                format!("the task queue is full: {JOBS_MAX} tasks from other nodes are already waiting")
+            }
             TrySendError::Disconnected(_) => "a volume worker thread has exited".to_owned(),
         };
         tracing::error!(error = %reason, "cannot queue a volume task from another node");

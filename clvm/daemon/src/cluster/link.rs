@@ -160,7 +160,9 @@ impl VolumeClusterLink {
                 lock(&self.suspended).is_some_and(|since| since.elapsed() >= SUSPENSION_TIMEOUT);
             let error = match self.host.membership() {
                 ClusterMembership::NoCluster => return Ok(false),
-                ClusterMembership::NoQuorum(reason) if has_lost_quorum => return Err(JoinError::NoQuorum(reason)),
+                ClusterMembership::NoQuorum(reason) if has_lost_quorum => {
+                    return Err(JoinError::NoQuorum(reason));
+                }
                 ClusterMembership::NoQuorum(reason) => JoinError::NoQuorum(reason),
                 ClusterMembership::Quorate => JoinError::NotAdmitted,
             };

@@ -27,7 +27,8 @@ impl VolumeClusterLink {
         let manager = self.manager()?;
         let other_holders = || {
             let me = manager.me().0;
-            let mut holders = manager.why(lockspace, name).map(|contention| contention.holders).unwrap_or_default();
+            let mut holders =
+                manager.why(lockspace, name).map(|contention| contention.holders).unwrap_or_default();
             holders.retain(|party| (party.node, Some(party.lock)) != (me, own));
             holders
         };

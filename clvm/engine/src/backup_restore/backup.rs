@@ -60,7 +60,15 @@ impl<'a> BackupCoordinator<'a> {
         let vg = volumes.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(copy_lock.lv).is_some());
-        Ok(BackupCoordinator { turn: copy_lock, lvm, text: vg, name: name.to_owned(), id, was_active, reader: None })
+        Ok(BackupCoordinator {
+            turn: copy_lock,
+            lvm,
+            text: vg,
+            name: name.to_owned(),
+            id,
+            was_active,
+            reader: None,
+        })
     }
 
     /// Returns the volume's UUID.
@@ -112,13 +120,17 @@ impl<'a> BackupCoordinator<'a> {
     }
 
     /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
-    fn make_room(&self, requested_bytes: Option<u64>, default_bytes: u64) -> Result<Option<String>, VolumeError> {
+    fn make_room(
+        &self,
+        requested_bytes: Option<u64>,
+        default_bytes: u64,
+    ) -> Result<Option<String>, VolumeError> {
         let vg = self.turn.volumes.read_vg_by_name(&self.text.name)?;
         let (space, extent_bytes) = (ExtentMap::of(&vg), u64::from(vg.extent_size) * 512);
         let usable = vg.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
-        let extents =
-            requested_bytes.map_or(default_bytes.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
+        let extents = requested_bytes
+            .map_or(default_bytes.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
         if extents == 0 {
             return Ok(None);
         }
@@ -186,7 +198,8 @@ impl<'a> BackupCoordinator<'a> {
         self.check_local_snapshot(at)?;
         let (index, handles) =
             self.reader.as_mut().ok_or_else(|| VolumeError::new("the snapshot has not been taken yet"))?;
-        let read = index.read(at, len, &mut |request| handles.volume(request), &mut |request| handles.room(request));
+        let read =
+            index.read(at, len, &mut |request| handles.volume(request), &mut |request| handles.room(request));
         read.map_err(|e| VolumeError::new(e.to_string()))
     }
 
@@ -212,9 +225,9 @@ impl<'a> BackupCoordinator<'a> {
     pub fn end(mut self) -> Vec<String> {
         self.reader = None;
         let ended = self.turn.everywhere(BackupStep::End(self.id));
-        let removed = self
-            .remove_snapshot_stores()
-            .map_err(|e| format!("cannot remove the snapshot store, so it remains until the next backup: {e}"));
+        let removed = self.remove_snapshot_stores().map_err(|e| {
+            format!("cannot remove the snapshot store, so it remains until the next backup: {e}")
+        });
         let deactivated = if self.was_active { Ok(()) } else { self.turn.deactivate() };
         let deactivated = deactivated.map_err(|e| format!("cannot deactivate the volume on this node: {e}"));
         [ended.map_err(|e| e.words), removed, deactivated].into_iter().filter_map(Result::err).collect()

@@ -42,8 +42,7 @@ impl VolumeEngine {
     /// Reads a VG's metadata from its disks.
     pub(super) fn read_vg_by_name(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
-        let scan =
-            known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.look_at(known)))?;
+        let scan = known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.look_at(known)))?;
         if scan.named(group).next().is_none() {
             return Err(VolumeError::new(format!(
                 "Volume group \"{group}\" not found; run `vgs` to list the volume groups"
@@ -55,11 +54,7 @@ impl VolumeEngine {
 
 impl<'a> CopyLock<'a> {
     /// Takes the copy lock of an LV, by name.
-    pub fn of(
-        volumes: &'a VolumeEngine,
-        vg: &VolumeGroup,
-        name: &str,
-    ) -> Result<CopyLock<'a>, VolumeError> {
+    pub fn of(volumes: &'a VolumeEngine, vg: &VolumeGroup, name: &str) -> Result<CopyLock<'a>, VolumeError> {
         let lv = vg.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), vg.name.clone()))?;
         if backup_source_uuid(lv).is_some() {
             return Err(VolumeError::new(format!("{}/{name} is the snapshot store of a backup", vg.name)));
@@ -74,20 +69,19 @@ impl<'a> CopyLock<'a> {
         lv: Uuid,
         timeout: Duration,
     ) -> Result<CopyLock<'a>, VolumeError> {
-        let (peers, began) =
-            (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
+        let (peers, began) = (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
         while !lock(&volumes.copies.own).insert(lv) {
             if began.elapsed() >= timeout {
-                return Err(VolumeError::busy("a backup or restore of this volume is already running on this node"));
+                return Err(VolumeError::busy(
+                    "a backup or restore of this volume is already running on this node",
+                ));
             }
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
         let copy_lock = CopyLock { volumes, lv, others: peers };
         if copy_lock.others.is_some() {
             let taken = volumes.around.reserve(&right(lv), timeout);
-            taken.map_err(|error| {
-                VolumeError::busy(format!("its backup and restore lock is {error}"))
-            })?;
+            taken.map_err(|error| VolumeError::busy(format!("its backup and restore lock is {error}")))?;
         }
         Ok(copy_lock)
     }
@@ -114,7 +108,9 @@ impl<'a> CopyLock<'a> {
     ) -> Result<(), VolumeError> {
         let volumes = self.volumes;
         match volumes.reactivation_request(self.lv) {
-            Some(request) if is_clustered(vg) => volumes.activate(&ActivateRequest { share: mode, ..request }),
+            Some(request) if is_clustered(vg) => {
+                volumes.activate(&ActivateRequest { share: mode, ..request })
+            }
             Some(_) => Ok(()),
             None if is_clustered(vg) => volumes.activate(&ActivateRequest {
                 volumes: vec![name.to_owned()],
@@ -130,7 +126,9 @@ impl<'a> CopyLock<'a> {
     pub fn device_name(&self) -> Result<String, VolumeError> {
         let name = self.volumes.vg_of_active_lv(self.lv).and_then(|group| group.device_name(self.lv));
         name.filter(|name| self.volumes.devices.registry().get(name).is_some()).ok_or_else(|| {
-            VolumeError::new("the volume has no device on this node: it is a pool, or volume_list in lvm.conf excludes it")
+            VolumeError::new(
+                "the volume has no device on this node: it is a pool, or volume_list in lvm.conf excludes it",
+            )
         })
     }
 

@@ -62,7 +62,10 @@ impl BackupTable {
     }
 
     pub fn invalidate_snapshots(&self, reason: &str, only_clustered: bool) {
-        self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(reason));
+        self.all()
+            .values()
+            .filter(|one| one.is_clustered || !only_clustered)
+            .for_each(|one| one.spoil(reason));
     }
 
     /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
@@ -88,7 +91,8 @@ impl BackupTable {
             let extents = |vg| by_uuid(vg, lv).map(LogicalVolume::extents);
             let store = snapshot.share().and_then(|node_area| node_area.room).map(|(store, _)| store);
             let is_disturbed = |store: Uuid| {
-                !desired.wanted.contains_key(&store) || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
+                !desired.wanted.contains_key(&store)
+                    || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
             };
             snapshot.spoil(match (was, is) {
                 (false, true) => "the volume was activated",
@@ -120,7 +124,11 @@ impl VolumeEngine {
         let line = |(lv, snapshot): (Uuid, Arc<BackupSnapshot>)| {
             let name = snapshot.share().and(self.vg_of_active_lv(lv))?.device_name(lv)?;
             let (done, fill) = snapshot.figures();
-            Some(format!("{name}, {}% copied, this node's snapshot space is {}% full", done / 100, fill / 100))
+            Some(format!(
+                "{name}, {}% copied, this node's snapshot space is {}% full",
+                done / 100,
+                fill / 100
+            ))
         };
         self.copies.all().into_iter().filter_map(line).collect()
     }
@@ -164,7 +172,11 @@ impl VolumeEngine {
     /// Returns the request that would reactivate an LV in its current mode.
     pub(super) fn reactivation_request(&self, lv: Uuid) -> Option<ActivateRequest> {
         let persisted = PersistedGroup::of(&self.vg_of_active_lv(lv)?);
-        persisted.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| persisted.activate(volume))
+        persisted
+            .volumes
+            .iter()
+            .find(|volume| volume.uuid == lv.to_string())
+            .map(|volume| persisted.activate(volume))
     }
 
     pub(super) fn deactivate_locally(&self, group: &str, volume: &str) -> Result<(), VolumeError> {

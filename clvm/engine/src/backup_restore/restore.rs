@@ -43,8 +43,8 @@ impl<'a> RestoreCoordinator<'a> {
         let vg = volumes.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         // A snapshot is as large as its origin.
-        let sized = clvm_volume::snapshot::snapshot_of_cow_store(&vg, name)
-            .map_or(name, |snapshot| &snapshot.origin);
+        let sized =
+            clvm_volume::snapshot::snapshot_of_cow_store(&vg, name).map_or(name, |snapshot| &snapshot.origin);
         let extents = vg.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
         let size = extents * u64::from(vg.extent_size) * 512;
         if size < bytes {

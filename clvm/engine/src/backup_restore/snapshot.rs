@@ -173,7 +173,9 @@ impl BackupSnapshot {
         let mut index = SavedChunkIndex::new(node_area.layout);
         while let Some(chunks) = self.next() {
             let result =
-                index.keep(node_area.area, &chunks, &mut |request| handles.volume(request), &mut |request| handles.room(request));
+                index.keep(node_area.area, &chunks, &mut |request| handles.volume(request), &mut |request| {
+                    handles.room(request)
+                });
             result.map_err(|e| VolumeError::new(e.to_string()))?;
             let mut state = lock(&self.state);
             (state.busy_since, state.fill) = (None, index.fill(node_area.area));

@@ -180,7 +180,8 @@ pub(crate) fn begin(
         let stale = RegionBitmap::new(regions, !parameters.is_synced);
         return Ok((MirrorState::new(image_states, stale, regions, true), log));
     };
-    let mut log = RaidLog::new(parameters, found.len(), best.region_bytes().unwrap_or(parameters.region_bytes))?;
+    let mut log =
+        RaidLog::new(parameters, found.len(), best.region_bytes().unwrap_or(parameters.region_bytes))?;
     log.superblock.copy_from_slice(&best.bytes[..SECTOR as usize]);
     log.describe(parameters, found.len());
     log.events = best.events();

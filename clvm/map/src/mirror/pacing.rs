@@ -134,6 +134,10 @@ mod tests {
         pacer.is_used(now);
         assert_eq!(pacer.begin(now, ResyncRates::default(), 3, REGION), Err(None));
         assert_eq!(pacer.begin(now, ResyncRates::default(), 0, REGION), Ok(()));
-        assert_eq!(pacer.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION), Ok(()), "the device is idle again");
+        assert_eq!(
+            pacer.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION),
+            Ok(()),
+            "the device is idle again"
+        );
     }
 }

@@ -96,7 +96,12 @@ pub(crate) struct MirrorState {
 }
 
 impl MirrorState {
-    pub fn new(image_states: Vec<ImageState>, stale: RegionBitmap, regions: u32, has_log: bool) -> MirrorState {
+    pub fn new(
+        image_states: Vec<ImageState>,
+        stale: RegionBitmap,
+        regions: u32,
+        has_log: bool,
+    ) -> MirrorState {
         MirrorState {
             standings: image_states,
             regions,

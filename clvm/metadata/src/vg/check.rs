@@ -29,7 +29,9 @@ pub enum VgInconsistency {
     #[error("duplicate name or UUID {0}")]
     Twice(String),
     /// Segments leave a gap, overlap, or have no extents.
-    #[error("invalid segment in {lv}: {count} extents starting at {start}, expected a non-empty segment starting at {expected}")]
+    #[error(
+        "invalid segment in {lv}: {count} extents starting at {start}, expected a non-empty segment starting at {expected}"
+    )]
     Segment {
         /// The LV.
         lv: String,
@@ -174,7 +176,13 @@ impl VolumeGroup {
                         SegmentArea::Pv { pv, .. } => format!("pv{pv}"),
                         SegmentArea::Lv { name, .. } => name.clone(),
                     };
-                    return Err(VgInconsistency::Outside { lv: lv.name.clone(), on, start, end, most: extent_count });
+                    return Err(VgInconsistency::Outside {
+                        lv: lv.name.clone(),
+                        on,
+                        start,
+                        end,
+                        most: extent_count,
+                    });
                 }
             }
         }

@@ -91,8 +91,11 @@ impl Flags {
     /// not know about locks or system IDs find nothing writable.
     pub(super) fn words(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
         let is_write_locked = is_guarded && self.has(&Flags::WRITE);
-        let bits =
-            if is_write_locked { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };
+        let bits = if is_write_locked {
+            self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits
+        } else {
+            self.bits
+        };
         // The table is indexed by bit number.
         let rests = std::iter::successors(Some(bits), |bits| Some(bits & bits.wrapping_sub(1)));
         let known = rests

@@ -71,7 +71,10 @@ impl<'r, 't> SectionFields<'r, 't> {
         let number =
             if let Item::Value(Value::Int(number)) = item { T::try_from(*number).ok() } else { None };
         number.ok_or_else(|| {
-            self.error(format_args!("{key} is {}, expected an integer within the field's range", ItemDisplay(item)))
+            self.error(format_args!(
+                "{key} is {}, expected an integer within the field's range",
+                ItemDisplay(item)
+            ))
         })
     }
 
@@ -175,7 +178,9 @@ impl VolumeGroup {
                         "version" => version = Some(fields.number::<i64>(&key, &item)?),
                         "description" => creation_info.description = fields.text(&key, item)?,
                         "creation_host" => creation_info.host = fields.text(&key, item)?,
-                        "creation_host_system_id" => creation_info.host_system_id = Some(fields.text(&key, item)?),
+                        "creation_host_system_id" => {
+                            creation_info.host_system_id = Some(fields.text(&key, item)?)
+                        }
                         "creation_time" => creation_info.time = fields.number(&key, &item)?,
                         _ => {}
                     }

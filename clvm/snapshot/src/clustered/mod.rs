@@ -71,7 +71,9 @@ impl SnapshotLayout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidationCause {
     /// This node's area is full.
-    #[error("the snapshot store is full because too much data was overwritten; use `--room` to make it larger")]
+    #[error(
+        "the snapshot store is full because too much data was overwritten; use `--room` to make it larger"
+    )]
     Full,
     /// The volume cannot be read.
     #[error("cannot read the volume: {0}")]
@@ -171,7 +173,8 @@ impl SavedChunkIndex {
                 .map_err(InvalidationCause::Room)?;
         }
         let block = record::encode(RecordId { snapshot: layout.snapshot, area, number }, &entries);
-        store(StoreRequest::Write(layout.record_at(area, number), &block)).map_err(InvalidationCause::Room)?;
+        store(StoreRequest::Write(layout.record_at(area, number), &block))
+            .map_err(InvalidationCause::Room)?;
         (self.records[area as usize], self.slots) = (number + 1, next);
         self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
         Ok(())
@@ -199,7 +202,8 @@ impl SavedChunkIndex {
             let Some(&(area, entry)) = self.chunks.get(&chunk) else { continue };
             match entry.slot {
                 Some(slot) => {
-                    let old = store(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
+                    let old =
+                        store(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
                     bytes.copy_from_slice(&old.map_err(InvalidationCause::Room)?[..bytes.len()]);
                 }
                 None => bytes.fill(0),

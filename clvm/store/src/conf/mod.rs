@@ -304,7 +304,10 @@ mod tests {
         test_dir.put("/etc/lvm/lvm.conf", "tags { web { } }");
         test_dir.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
         test_dir.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
-        assert_eq!(LvmConf::read(test_dir.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
+        assert_eq!(
+            LvmConf::read(test_dir.root(), None, &[]).unwrap().list("activation/volume_list"),
+            ["root"]
+        );
     }
 
     #[test]

@@ -103,7 +103,9 @@ impl LoopDevice {
         let deadline = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
         let stored = self.tools.keeper.keep(&self.record.id, fds);
-        stored.map_err(|e| AttachError::system("start the helper process that holds devices across a restart", e))?;
+        stored.map_err(|e| {
+            AttachError::system("start the helper process that holds devices across a restart", e)
+        })?;
         let serving = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
         let first = serving.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
         self.serving = Some(serving);
@@ -114,7 +116,8 @@ impl LoopDevice {
                 return Err(AttachError::system("receive the kernel's first FUSE request", timed_out));
             }
             Err(RecvTimeoutError::Disconnected) => {
-                let reason = "this kernel's FUSE is too old for block devices (Linux 5.8 or later is required)";
+                let reason =
+                    "this kernel's FUSE is too old for block devices (Linux 5.8 or later is required)";
                 return Err(AttachError::Unsupported(reason.into()));
             }
         };

@@ -194,7 +194,9 @@ impl HolderClient {
             let keeper = HolderClient(shared);
             let mut state = keeper.lock();
             let Some(first) = state.kept.keys().next().cloned() else { return };
-            tracing::warn!("the helper process that holds attached devices across a restart has exited; starting a new one");
+            tracing::warn!(
+                "the helper process that holds attached devices across a restart has exited; starting a new one"
+            );
             if let Err(e) = keeper.hand_over(&mut state, &first) {
                 tracing::error!(error = %e, "cannot restart the helper process; attached devices will not survive a daemon restart");
             }

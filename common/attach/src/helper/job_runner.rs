@@ -52,9 +52,9 @@ impl HelperJob {
             Some(("errno", errno)) => {
                 Err(errno.parse().map_or_else(io::Error::other, io::Error::from_raw_os_error))
             }
-            _ => {
-                Err(io::Error::other(format!("this binary lacks the {COMMAND} command, which is required to attach devices")))
-            }
+            _ => Err(io::Error::other(format!(
+                "this binary lacks the {COMMAND} command, which is required to attach devices"
+            ))),
         }
     }
 

@@ -48,8 +48,7 @@ fn tell(mut talk: &UnixStream, result: &io::Result<JobOutput>) -> bool {
         Err(e) => format!("errno {}\n", e.raw_os_error().unwrap_or(libc::EIO)),
     };
     let mut ack = String::new();
-    talk.write_all(line.as_bytes()).is_ok()
-        && BufReader::new(talk).read_line(&mut ack).is_ok_and(|n| n > 0)
+    talk.write_all(line.as_bytes()).is_ok() && BufReader::new(talk).read_line(&mut ack).is_ok_and(|n| n > 0)
 }
 
 fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<JobOutput> {

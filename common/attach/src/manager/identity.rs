@@ -16,7 +16,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The device and inode numbers of a file, or the number of a block device.
 pub fn of(path: &str) -> Option<(u64, u64)> {
     let metadata = std::fs::metadata(path).ok()?;
-    Some(if metadata.file_type().is_block_device() { (metadata.rdev(), 0) } else { (metadata.dev(), metadata.ino()) })
+    Some(if metadata.file_type().is_block_device() {
+        (metadata.rdev(), 0)
+    } else {
+        (metadata.dev(), metadata.ino())
+    })
 }
 
 fn failed(name: String, device: &str, failure: String) -> Probe {
@@ -29,8 +33,9 @@ fn failed(name: String, device: &str, failure: String) -> Probe {
 /// The health failure for an attachment whose device has left the registry.
 pub fn lost(attachment: &Attachment) -> Probe {
     let (path, name) = (attachment.path.display(), shown(&attachment.name));
-    let failure =
-        format!("its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device");
+    let failure = format!(
+        "its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device"
+    );
     failed(format!("{path} has lost {name}"), &attachment.name, failure)
 }
 

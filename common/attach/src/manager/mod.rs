@@ -394,7 +394,9 @@ impl AttachmentManager {
                 self.create_links(&Attachment { name: new.to_owned(), ..existing });
                 tracing::info!(%old, %new, "attached device renamed");
             }
-            Err(e) => tracing::error!(%old, %new, error = %e, "the device was renamed, but its attachment cannot be renamed"),
+            Err(e) => {
+                tracing::error!(%old, %new, error = %e, "the device was renamed, but its attachment cannot be renamed")
+            }
         }
     }
 
@@ -576,7 +578,10 @@ mod tests {
             .map_err(|e| e.to_string())
         };
         assert!(check(true, None, true, false).is_ok() && check(false, None, false, false).is_ok());
-        assert!(check(true, None, false, true).is_ok(), "an inherently read-only disk must match a read-write request");
+        assert!(
+            check(true, None, false, true).is_ok(),
+            "an inherently read-only disk must match a read-write request"
+        );
         let refused = check(true, None, false, false).unwrap_err();
         assert!(
             refused.contains("read-only already, as /dev/loop3; `plinth detach /dev/loop3`"),

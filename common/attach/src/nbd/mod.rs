@@ -77,7 +77,8 @@ fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
 
 /// Creates a socket pair: our end, then the kernel's.
 fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (server_end, kernel_end) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let (server_end, kernel_end) =
+        socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     for end in [&server_end, &kernel_end] {
         // A smaller buffer is only slower.
         let _ = sockopt::set_socket_send_buffer_size_force(end, SOCKET_BYTES);

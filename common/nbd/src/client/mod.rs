@@ -324,7 +324,8 @@ impl NbdClient {
     fn fail(&mut self, kind: IoErrorKind, is_expired: impl Fn(&UserRequest) -> bool) {
         let expired: Vec<usize> =
             self.users.iter().filter(|(_, user)| is_expired(user)).map(|(key, _)| key).collect();
-        expired.into_iter()
+        expired
+            .into_iter()
             .for_each(|key| self.completions.push(self.users.remove(key).request, Err(kind.into())));
         self.queue
             .retain(|command| matches!(command.owner, CommandOrigin::User(key) if self.users.contains(key)));

@@ -95,7 +95,8 @@ impl NbdClient {
             scatter(request, (start - request.offset) as usize + received, consumed);
         }
         self.incoming.copy.iter_mut().for_each(|copy| copy.extend_from_slice(consumed));
-        self.incoming.data = Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
+        self.incoming.data =
+            Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
         if self.incoming.data.is_none() {
             let overtaken =
                 self.incoming.copy.take().and_then(|copy| self.doubts.judge(start, &copy, cookie));

@@ -200,7 +200,10 @@ mod tests {
         );
         by_one.write(4096, &[1; 4096], false).unwrap();
         one.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
-        assert!(by_other.flush().is_err() && by_other.flush().is_err(), "a loss must affect every open file of the disk");
+        assert!(
+            by_other.flush().is_err() && by_other.flush().is_err(),
+            "a loss must affect every open file of the disk"
+        );
         drop((by_one, by_other, one, other));
         let again = open();
         let by_again = BlockingDevice::open(again.clone() as _).unwrap();

@@ -63,7 +63,11 @@ pub fn check_write_and_read(path: &Path) -> Result<(), OcfError> {
         let mut file = File::create(path)?;
         file.write_all(TEXT)?;
         file.sync_all()?;
-        if fs::read(path)? == TEXT { Ok(()) } else { Err(io::Error::other("the data read back differs from the data written")) }
+        if fs::read(path)? == TEXT {
+            Ok(())
+        } else {
+            Err(io::Error::other("the data read back differs from the data written"))
+        }
     };
     check().map_err(|e| generic(format!("{}: {e}", path.display())))
 }

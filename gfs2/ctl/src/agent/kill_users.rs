@@ -60,7 +60,8 @@ impl UserTermination {
 
     /// Signals the users that have not received the current signal yet. Returns `reason` with the names of all users appended.
     pub fn evict(&mut self, users: &[Process], reason: String, t: &mut Terminal<'_>) -> String {
-        let reason = users.iter().fold(reason, |reason, user| format!("{reason} Process {user} is using it."));
+        let reason =
+            users.iter().fold(reason, |reason, user| format!("{reason} Process {user} is using it."));
         let is_early = self.began.elapsed() < self.patience / 2;
         let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
         for user in users {

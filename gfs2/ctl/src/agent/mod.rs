@@ -99,13 +99,15 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 
 /// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
 fn working(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
-    let mount =
-        online::mount_point::Gfs2MountPoint(entry.clone()).mount(t).map_err(|error| generic(error.message))?;
+    let mount = online::mount_point::Gfs2MountPoint(entry.clone())
+        .mount(t)
+        .map_err(|error| generic(error.message))?;
     match mount.mount_state() {
         Some(MountState::Mounted | MountState::Frozen) => Ok(mount),
-        Some(MountState::Unresponsive) => {
-            Err(generic(format!("{}: the daemon's thread for this mount is not responding", entry.at.display())))
-        }
+        Some(MountState::Unresponsive) => Err(generic(format!(
+            "{}: the daemon's thread for this mount is not responding",
+            entry.at.display()
+        ))),
         _ => {
             let reason = mount.why.map(|reason| format!(": {reason}")).unwrap_or_default();
             Err(generic(format!("{} is {}{reason}", entry.at.display(), mount.state)))

@@ -170,7 +170,9 @@ impl Parameters {
         }
         let force = DESCRIPTION.given(t, "force_unmount");
         if ends_users(&force).is_none() {
-            return Err(wrong(format!("invalid force_unmount '{force}': expected true, safe, move or false")));
+            return Err(wrong(format!(
+                "invalid force_unmount '{force}': expected true, safe, move or false"
+            )));
         }
         match p.run_fsck.as_str() {
             "force" if p.is_shared => {

@@ -153,7 +153,8 @@ fn branches(
     let span = (target.geometry.pointers() as u64).saturating_pow((tree.height - level - 1).into());
     for (number, (slot, to)) in pointers(bytes).into_iter().enumerate() {
         let logical_block = first.saturating_add(slot.saturating_mul(span));
-        let (byte, indent) = (logical_block.saturating_mul(target.geometry.bytes()), "   ".repeat(level.into()));
+        let (byte, indent) =
+            (logical_block.saturating_mul(target.geometry.bytes()), "   ".repeat(level.into()));
         let (unit, shift) = [('T', 40), ('G', 30), ('M', 20)]
             .into_iter()
             .find(|(_, shift)| byte > 1 << shift)

@@ -53,10 +53,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
         let superblock = Superblock::read(&sector);
         let geometry = superblock.geometry().filter(|_| MetaType::Superblock.is(&sector));
         let geometry = geometry.ok_or_else(|| {
-            ExitError::new(
-                255,
-                "no GFS2 superblock at byte 65536; fsck.gfs2 can rebuild a lost superblock",
-            )
+            ExitError::new(255, "no GFS2 superblock at byte 65536; fsck.gfs2 can rebuild a lost superblock")
         })?;
         Ok(InspectedFs {
             blocks: device.size_bytes() / geometry.bytes(),
@@ -129,8 +126,11 @@ impl<'a, 't> InspectedFs<'a, 't> {
         let all = self.groups()?;
         let found = usize::try_from(number).ok().and_then(|number| all.get(number)).copied();
         found.ok_or_else(|| {
-            format!("resource group {number} does not exist: the file system has {}, numbered from 0", all.len())
-                .into()
+            format!(
+                "resource group {number} does not exist: the file system has {}, numbered from 0",
+                all.len()
+            )
+            .into()
         })
     }
 }

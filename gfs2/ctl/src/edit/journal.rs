@@ -76,8 +76,10 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
             }
             Some(MetaType::LogDescriptor) => {
                 let Descriptor { kind, length, count } = Descriptor::read(&block);
-                let type_names = [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
-                let label = type_names.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, label)| label);
+                let type_names =
+                    [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
+                let label =
+                    type_names.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, label)| label);
                 let max_entries = (count as usize).saturating_mul(if kind == log::CONTENT { 2 } else { 1 });
                 let mut entries = Vec::new();
                 for (index, number) in

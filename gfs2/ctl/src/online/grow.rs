@@ -111,8 +111,9 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
 fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let number = |letter: char, range: std::ops::RangeInclusive<u64>| {
         let read = |text: &str| {
-            let invalid =
-                || format!("invalid value {text:?} for -{letter}: expected {} to {}", range.start(), range.end());
+            let invalid = || {
+                format!("invalid value {text:?} for -{letter}: expected {} to {}", range.start(), range.end())
+            };
             let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
             number.filter(|number| range.contains(number)).ok_or_else(invalid)
         };
@@ -129,8 +130,11 @@ fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitE
     // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
     if free < needed {
-        let remedy = format!("extend {}, then run `gfs2_grow {}`", mount.options.device, mount_point.at.display());
-        return Err(format!("not enough space: {needed} MB are needed and {free} MB are free; {remedy}").into());
+        let remedy =
+            format!("extend {}, then run `gfs2_grow {}`", mount.options.device, mount_point.at.display());
+        return Err(
+            format!("not enough space: {needed} MB are needed and {free} MB are free; {remedy}").into()
+        );
     }
     let mut journals = old.len();
     for _ in 0..count {

@@ -122,7 +122,11 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     match std::fs::metadata(&path) {
         Ok(metadata) if metadata.is_dir() => {}
         Ok(_) => return Err(failed(format!("mount point {at} is not a directory"))),
-        Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount the file system that is mounted there first"))),
+        Err(e) => {
+            return Err(failed(format!(
+                "mount point {at}: {e}; unmount the file system that is mounted there first"
+            )));
+        }
     }
     let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
     let source = gfs2_fs::autoclear_backing_file(&source).unwrap_or(source);

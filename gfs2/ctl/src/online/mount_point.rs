@@ -64,14 +64,19 @@ impl Gfs2MountPoint {
         done.and_then(parse).map_err(|e| format!("{}: {e}", self.at.display()).into())
     }
 
-    pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, command: AdminCommand) -> Result<T, ExitError> {
+    pub fn order<T: DeserializeOwned>(
+        &self,
+        t: &Terminal<'_>,
+        command: AdminCommand,
+    ) -> Result<T, ExitError> {
         self.request_with_progress(t, command, |_| ())
     }
 
     /// The daemon's status of this mount.
     pub fn mount(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
         let all = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
-        let reason = "the node daemon has restarted and no longer serves this mount; unmount it and mount it again";
+        let reason =
+            "the node daemon has restarted and no longer serves this mount; unmount it and mount it again";
         let found = all.into_iter().rfind(|mount| mount.number == Some(self.number));
         found.ok_or_else(|| format!("{}: {reason}", self.at.display()).into())
     }

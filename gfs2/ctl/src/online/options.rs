@@ -85,10 +85,21 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     ("ignore_local_fs localcaching upgrade rgrplvb norgrplvb loccookie noloccookie", Ignored),
     ("data=writeback", Warning("data is always written before the transaction that references it")),
     ("nobarrier", Warning("the device's cache is always flushed")),
-    ("errors=panic", Warning("an error withdraws this mount, and other nodes continue without fencing this one")),
-    ("statfs_percent statfs_percent=", Warning("statfs totals are shared with other nodes every statfs_quantum seconds")),
+    (
+        "errors=panic",
+        Warning("an error withdraws this mount, and other nodes continue without fencing this one"),
+    ),
+    (
+        "statfs_percent statfs_percent=",
+        Warning("statfs totals are shared with other nodes every statfs_quantum seconds"),
+    ),
     ("loop loop=", Warning("image files are mounted directly")),
-    ("meta", Rejected("the metadata file system is not supported; use `gfs2_edit -p master` to inspect system files")),
+    (
+        "meta",
+        Rejected(
+            "the metadata file system is not supported; use `gfs2_edit -p master` to inspect system files",
+        ),
+    ),
 ];
 
 /// The parsed `-o` options.
@@ -145,7 +156,9 @@ impl ParsedMountOptions {
                     set(&mut options, value.trim_matches('"')).with_context(|| option.to_owned())?;
                 }
                 Some(Ignored) => {}
-                Some(Warning(behavior)) => options.warnings.push(format!("{option} has no effect: {behavior}")),
+                Some(Warning(behavior)) => {
+                    options.warnings.push(format!("{option} has no effect: {behavior}"))
+                }
                 Some(Rejected(reason)) => bail!("{option}: {reason}"),
                 None if is_sloppy => options.warnings.push(format!("ignoring unknown option {option:?}")),
                 None => bail!("unknown option {option:?}; `mount.gfs2 -h` lists the options"),

@@ -171,7 +171,11 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
     let action = match &given.operands[..] {
         [action] if ACTIONS.contains(&action.as_str()) => action,
-        _ => return Err(format!("expected one of these actions: {}; use -h for help", ACTIONS.join(", ")).into()),
+        _ => {
+            return Err(
+                format!("expected one of these actions: {}; use -h for help", ACTIONS.join(", ")).into()
+            );
+        }
     };
     // `reset -u anna` must not remove everybody's limits.
     let takes = |letter| match letter {

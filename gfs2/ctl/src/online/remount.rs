@@ -23,7 +23,10 @@ fn apply(
     // The caller has reported unknown options.
     let new = ParsedMountOptions::read(text, old.clone(), true).map_err(crate::cli_common::exit_with(1))?;
     match new.changed_immutable_option(&old, mount_point.number.1) {
-        Some(name) => Err(format!("{at}: cannot change {name} while the file system is mounted; unmount it first").into()),
+        Some(name) => {
+            Err(format!("{at}: cannot change {name} while the file system is mounted; unmount it first")
+                .into())
+        }
         None => Ok((old, new)),
     }
 }

@@ -98,9 +98,10 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         }
         ["unfreeze", path] => {
             if !mount_point(path)?.order::<bool>(t, AdminCommand::Thaw)? {
-                return Err(
-                    format!("{path}: not frozen by this node; unfreeze it on the node that froze it").into()
-                );
+                return Err(format!(
+                    "{path}: not frozen by this node; unfreeze it on the node that froze it"
+                )
+                .into());
             }
         }
         ["sync", path] => mount_point(path)?.order(t, AdminCommand::Sync)?,
@@ -119,9 +120,11 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
         }
         _ => {
-            return Err(
-                format!("unknown action or wrong arguments: {:?}; use -h for help", operands.join(" ")).into()
-            );
+            return Err(format!(
+                "unknown action or wrong arguments: {:?}; use -h for help",
+                operands.join(" ")
+            )
+            .into());
         }
     }
     Ok(())
@@ -257,14 +260,16 @@ fn why(why: &PathLockInfo) -> String {
             "this node has been waiting for mode {target} for {:.0} s, with {} requests queued",
             glock.seconds, glock.waiters
         )),
-        None => line(format!("this node holds it in mode {} and has released it {} times", glock.state, glock.moves)),
+        None => line(format!(
+            "this node holds it in mode {} and has released it {} times",
+            glock.state, glock.moves
+        )),
     }
     let holders = cluster.holders.iter().filter(|party| party.mode.is_some_and(|mode| mode.name() != "NL"));
     holders.for_each(|party| line(format!("held {} by {party}", mode(party.mode.map(|mode| mode.name())))));
-    cluster
-        .waiters
-        .iter()
-        .for_each(|party| line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name())))));
+    cluster.waiters.iter().for_each(|party| {
+        line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name()))))
+    });
     cluster
         .waits_for
         .iter()
@@ -274,19 +279,20 @@ fn why(why: &PathLockInfo) -> String {
 }
 
 fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), ExitError> {
-    let flag =
-        match name {
-            "jdata" | "inherit_jdata" => IFlags::JOURNALING,
-            "immutable" => IFlags::IMMUTABLE,
-            "appendonly" => IFlags::APPEND,
-            "noatime" => IFlags::NOATIME,
-            "sync" => IFlags::SYNC,
-            "topdir" => IFlags::TOPDIR,
-            _ => return Err(format!(
+    let flag = match name {
+        "jdata" | "inherit_jdata" => IFlags::JOURNALING,
+        "immutable" => IFlags::IMMUTABLE,
+        "appendonly" => IFlags::APPEND,
+        "noatime" => IFlags::NOATIME,
+        "sync" => IFlags::SYNC,
+        "topdir" => IFlags::TOPDIR,
+        _ => {
+            return Err(format!(
                 "unrecognized flag {name}; expected jdata, immutable, appendonly, noatime, sync or topdir"
             )
-            .into()),
-        };
+            .into());
+        }
+    };
     let set = || {
         let file =
             rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;

@@ -25,7 +25,9 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-flrv]";
     if given.has('h') || given.has('V') {
-        let help = format!("{usage}\n\nUnmount a GFS2 file system, and wait until all changes are written to the device.\n");
+        let help = format!(
+            "{usage}\n\nUnmount a GFS2 file system, and wait until all changes are written to the device.\n"
+        );
         t.print(&if given.has('h') { help } else { cli_common::version("umount.fuse.gfs2") });
         return 0;
     }
@@ -38,7 +40,8 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
 fn sync_with_timeout(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
-    let (root, request) = (t.root.clone(), AdminRequest { number: mount_point.number, order: AdminCommand::Sync });
+    let (root, request) =
+        (t.root.clone(), AdminRequest { number: mount_point.number, order: AdminCommand::Sync });
     let (sender, finished) = sync_channel(1);
     let sync = move || {
         let result = tool::request::<api::Administer>(&root, &request, SYNC_TIMEOUT);
@@ -52,9 +55,7 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
     let (mount_point, _) = Gfs2MountPoint::of(at)?;
     let status = mount_point.mount(t).ok();
     if given.has('f') && status.is_some() && !sync_with_timeout(&mount_point, t) {
-        t.complain(&format!(
-            "umount: warning: {at} is not responding; unsynced changes may be lost\n"
-        ));
+        t.complain(&format!("umount: warning: {at} is not responding; unsynced changes may be lost\n"));
     }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));

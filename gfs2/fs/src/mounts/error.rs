@@ -34,11 +34,15 @@ pub enum MountSetupError {
         "not a GFS2 file system: no superblock at byte {SUPERBLOCK_AT}; if the device had one, fsck.gfs2 can rebuild it"
     )]
     NoSuperblock,
-    #[error("the file system is unreadable, corrupt, or larger than its device (run `fsck.gfs2 -n` to find out which): {0}")]
+    #[error(
+        "the file system is unreadable, corrupt, or larger than its device (run `fsck.gfs2 -n` to find out which): {0}"
+    )]
     Unreadable(MountError),
     #[error(transparent)]
     FileSystem(#[from] MountError),
-    #[error("the file system's block size ({block_bytes} bytes) is smaller than the device's sector size ({sector_bytes} bytes)")]
+    #[error(
+        "the file system's block size ({block_bytes} bytes) is smaller than the device's sector size ({sector_bytes} bytes)"
+    )]
     SectorSize { block_bytes: u32, sector_bytes: u32 },
     #[error("unknown lock protocol {0:?}: expected lock_dlm or lock_nolock")]
     UnknownProtocol(String),
@@ -59,9 +63,7 @@ pub enum MountSetupError {
     ForeignCluster { cluster: String, own: String, name: String },
     #[error("lockspace {0}: {1}")]
     Lockspace(String, LockManagerError),
-    #[error(
-        "already mounted at {0}, possibly in another mount namespace, or still in use after `umount -l`"
-    )]
+    #[error("already mounted at {0}, possibly in another mount namespace, or still in use after `umount -l`")]
     AlreadyMounted(String),
     #[error("{device} has the same lock table and is mounted at {path}")]
     LockTableInUse { device: String, path: String },

@@ -183,7 +183,11 @@ impl MountManager {
         mut options: MountRequest,
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
-        if options.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(client_namespace, daemon_namespace)| client_namespace != daemon_namespace)
+        if options
+            .pid_namespace
+            .take()
+            .zip(api::pid_namespace())
+            .is_some_and(|(client_namespace, daemon_namespace)| client_namespace != daemon_namespace)
         {
             return Err(MountSetupError::PidNamespace);
         }
@@ -208,7 +212,11 @@ impl MountManager {
             None => device::open(&options.device, DeviceSharing::Unknown, true)?.0,
         };
         let canonical_path = || Some(std::fs::canonicalize(&options.device).ok()?.to_str()?.to_owned());
-        options.device = registered.as_ref().map(|(name, _)| name.clone()).or_else(canonical_path).unwrap_or(options.device);
+        options.device = registered
+            .as_ref()
+            .map(|(name, _)| name.clone())
+            .or_else(canonical_path)
+            .unwrap_or(options.device);
         let registered = registered.map(|(_, device)| device);
         let mut disk = BlockingDisk::open(read_only_device, || None)?;
         let superblock = superblock(&mut disk)?;
@@ -355,7 +363,8 @@ impl MountManager {
     /// Runs an administrative request on a mount. `report` receives progress reports.
     fn administer(&self, request: AdminRequest, report: &mut dyn FnMut(u64)) -> Result<Value, AdminError> {
         // Take the newest match, because the kernel reuses the device number of a mount that has ended.
-        let mounted = lock(&self.all).iter().rfind(|mount| mount.state().number == Some(request.number)).cloned();
+        let mounted =
+            lock(&self.all).iter().rfind(|mount| mount.state().number == Some(request.number)).cloned();
         admin::run(mounted.as_ref().ok_or(AdminError::UnknownMount)?, request.order, report)
     }
 

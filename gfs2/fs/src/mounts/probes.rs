@@ -47,7 +47,9 @@ impl MountProbes {
             glocks: probe(
                 format!("the lock manager of the GFS2 at {path}"),
                 FailureScope::Report,
-                format!("run `gfs2_tool lockdump {path}` and `plinth dlm explain` to see who holds the glock"),
+                format!(
+                    "run `gfs2_tool lockdump {path}` and `plinth dlm explain` to see who holds the glock"
+                ),
             ),
         }
     }

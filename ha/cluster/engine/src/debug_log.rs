@@ -44,7 +44,9 @@ pub(super) fn output(output: &NodeOutput) {
 /// Formats an output. Returns `None` for outputs that are logged anyway.
 fn line(output: &NodeOutput) -> Option<String> {
     let text = match output {
-        NodeOutput::Persist { number, .. } => format!("[TOTEM] state {number} is being written to stable storage"),
+        NodeOutput::Persist { number, .. } => {
+            format!("[TOTEM] state {number} is being written to stable storage")
+        }
         NodeOutput::Remember { number, memory } => {
             format!("qdiskd: writing state {number} ({} bytes) to the quorum device", memory.len())
         }
@@ -71,9 +73,12 @@ fn line(output: &NodeOutput) -> Option<String> {
 
 fn happened(event: &NodeEvent) -> Option<String> {
     let text = match event {
-        NodeEvent::Interrupted => "[TOTEM] the view is being replaced: new operations are suspended".to_owned(),
+        NodeEvent::Interrupted => {
+            "[TOTEM] the view is being replaced: new operations are suspended".to_owned()
+        }
         NodeEvent::Fenced { node, incarnation, epoch } => {
-            let incarnations = incarnation.map_or_else(|| "all incarnations".to_owned(), |i| format!("incarnation {}", i.0));
+            let incarnations =
+                incarnation.map_or_else(|| "all incarnations".to_owned(), |i| format!("incarnation {}", i.0));
             format!("fenced: node {node} is fenced ({incarnations} up to epoch {})", epoch.0)
         }
         NodeEvent::Unfenced { node, incarnation, epoch } => {
@@ -110,8 +115,11 @@ fn links(node: &Node) -> Vec<String> {
         if let Some(deadtime) = l.deadtime {
             let _ = write!(text, ", dead after {} ms", deadtime.as_millis());
         }
-        let _ =
-            write!(text, ", {} bytes queued, {} datagrams retransmitted", l.waiting_bytes, l.retransmit_count);
+        let _ = write!(
+            text,
+            ", {} bytes queued, {} datagrams retransmitted",
+            l.waiting_bytes, l.retransmit_count
+        );
         text
     };
     node.links().into_iter().map(link).collect()

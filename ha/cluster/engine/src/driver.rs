@@ -278,7 +278,11 @@ impl Driver {
                 NodeOutput::Configure(job) => {
                     let number = job.number;
                     if self.files.try_send(job).is_err() {
-                        self.node.configured(cx, number, Err("too many configuration writes are queued".into()));
+                        self.node.configured(
+                            cx,
+                            number,
+                            Err("too many configuration writes are queued".into()),
+                        );
                     }
                 }
                 NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
@@ -362,8 +366,10 @@ impl Driver {
     /// Refreshes the report for a status request.
     pub fn look_around(&mut self) {
         self.report.device = self.device.as_ref().map(|device| device.status());
-        let store =
-            self.store.trouble().map(|error| format!("{error}; this node cannot agree to a new view until the write succeeds"));
+        let store = self
+            .store
+            .trouble()
+            .map(|error| format!("{error}; this node cannot agree to a new view until the write succeeds"));
         let absent = self.device.iter().flat_map(|device| device.absent_members());
         let absent = absent.filter_map(|id| self.node.conf().node(id)).map(|node| {
             let name = &node.name;

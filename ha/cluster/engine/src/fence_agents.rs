@@ -390,7 +390,9 @@ mod tests {
 
         let metadata_script = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
                     </parameters><actions><action name='metadata'/></actions></resource-agent>\nX";
-        let AgentProbe::Told(metadata) = agents.known(metadata_script) else { panic!("the agent must return its metadata") };
+        let AgentProbe::Told(metadata) = agents.known(metadata_script) else {
+            panic!("the agent must return its metadata")
+        };
         assert_eq!((metadata.name.as_str(), metadata.parameters.len()), ("fence_case", 1));
         let mark = agents.0.path("mark");
         assert_eq!(agents.known(&format!("touch {}", mark.display())), AgentProbe::Silent);

@@ -230,7 +230,10 @@ impl Group {
     }
 
     /// Starts a thread that calls `on_event` for each event until the group ends.
-    pub fn listen(self, mut on_event: impl FnMut(&Group, GroupEvent) + Send + 'static) -> io::Result<task::Task> {
+    pub fn listen(
+        self,
+        mut on_event: impl FnMut(&Group, GroupEvent) + Send + 'static,
+    ) -> io::Result<task::Task> {
         let body = move || {
             while let Some(event) = self.next(Duration::MAX) {
                 on_event(&self, event);
@@ -260,7 +263,9 @@ mod tests {
     #[test]
     fn member_that_stops_reading_is_removed_from_group() {
         let (mail, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
-        memberships.0.insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
+        memberships
+            .0
+            .insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
         memberships.renew(Some(Mono::NEVER));
         let event = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
         for _ in 0..UNREAD_BYTES_MAX >> 20 {

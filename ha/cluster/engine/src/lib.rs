@@ -297,7 +297,11 @@ impl Engine {
         self.go(timeout, Node::resign)
     }
 
-    fn go(&self, timeout: Duration, start_leaving: fn(&mut Node, &mut Cx<'_>)) -> Result<(), NodeUnavailable> {
+    fn go(
+        &self,
+        timeout: Duration,
+        start_leaving: fn(&mut Node, &mut Cx<'_>),
+    ) -> Result<(), NodeUnavailable> {
         if self.start.give_up() {
             return Ok(());
         }

@@ -136,7 +136,8 @@ impl NodeAddresses {
     /// Returns the node whose addresses are all local to this host, if there is exactly one.
     pub fn sole_local_node(&self) -> Option<NodeId> {
         let is_local = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
-        let mut local_nodes = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(is_local));
+        let mut local_nodes =
+            self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(is_local));
         local_nodes.next().filter(|_| local_nodes.next().is_none()).map(|(&id, _)| id)
     }
 }

@@ -413,7 +413,8 @@ impl QdiskWorker {
         let is_absent_from_disk =
             |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
         let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
-        self.absent_since = self.side.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
+        self.absent_since =
+            self.side.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
         // A new member has to find the disk, and write `tko_up` times before it counts.
         let Quorumd { interval, tko, tko_up, .. } = self.settings;
         let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);

@@ -218,10 +218,7 @@ mod tests {
             dir.put(&format!("/loop3/{name}"), format!("{text}\n"));
         }
         let disk = rustix::fs::makedev(7, 3);
-        assert_eq!(
-            DiskExtent::read(&dir.path("/loop3")),
-            Some(DiskExtent { disk, offset: 0, bytes: 32768 })
-        );
+        assert_eq!(DiskExtent::read(&dir.path("/loop3")), Some(DiskExtent { disk, offset: 0, bytes: 32768 }));
         let extent = DiskExtent::read(&dir.path("/loop3/p1")).unwrap();
         assert_eq!(extent, DiskExtent { disk, offset: 4096, bytes: 1024 });
 

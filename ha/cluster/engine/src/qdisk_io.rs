@@ -59,7 +59,9 @@ pub(super) enum QdiskIoError {
     Unreadable(DiskLocation, QuorumDeviceError),
     #[error("{0} is not a quorum disk: {1}; format it with `mkqdisk -c {0} -l LABEL`")]
     NotFormatted(DiskLocation, BlockError),
-    #[error("{location} was formatted for a different sector size than the {sector} bytes that it has on this node")]
+    #[error(
+        "{location} was formatted for a different sector size than the {sector} bytes that it has on this node"
+    )]
     SectorSize { location: DiskLocation, sector: u32 },
     #[error("{location} is too small: it has {size} bytes, and a quorum disk needs {needed}")]
     TooSmall { location: DiskLocation, size: u64, needed: u64 },

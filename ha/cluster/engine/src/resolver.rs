@@ -165,11 +165,19 @@ mod tests {
         result_tx.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
         let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
         while names.find("web1", SHORT).is_err() {}
-        assert_eq!(names.find("web1", SHORT).unwrap(), found, "the cached addresses are used while a lookup hangs");
+        assert_eq!(
+            names.find("web1", SHORT).unwrap(),
+            found,
+            "the cached addresses are used while a lookup hangs"
+        );
         result_tx.send(Err(io::Error::other("no such name"))).unwrap();
         while names.known().0["web1"].error.is_none() {
             std::thread::sleep(SHORT);
         }
-        assert_eq!(names.find("web1", SHORT).unwrap(), found, "the cached addresses are used after a lookup fails");
+        assert_eq!(
+            names.find("web1", SHORT).unwrap(),
+            found,
+            "the cached addresses are used after a lookup fails"
+        );
     }
 }

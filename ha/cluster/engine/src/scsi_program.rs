@@ -374,7 +374,9 @@ fi"#;
                 Ok(())
             };
             let keys = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
-            KernelDisks::with_reader(&run, sg_persist.clone())?.fence(&keys, remove).map(|()| requested.take())
+            KernelDisks::with_reader(&run, sg_persist.clone())?
+                .fence(&keys, remove)
+                .map(|()| requested.take())
         };
         dir.put("a.type", "Write Exclusive, registrants only");
         assert!(matches!(fence("", "", true), Err(KernelDiskError::NotReserved(_))));

@@ -37,10 +37,14 @@ pub enum SetupError {
     #[error("{0}: {1}")]
     Configuration(PathBuf, String),
     /// There is no cluster.conf.
-    #[error("{0} does not exist; copy it from another node, or create it with `plinth cluster init` if this is the first node")]
+    #[error(
+        "{0} does not exist; copy it from another node, or create it with `plinth cluster init` if this is the first node"
+    )]
     NoConfiguration(PathBuf),
     /// There is no key.
-    #[error("{0} does not exist; copy it from another node, or create it with `plinth keygen` if this is the first node")]
+    #[error(
+        "{0} does not exist; copy it from another node, or create it with `plinth keygen` if this is the first node"
+    )]
     NoKey(PathBuf),
     /// The key file is invalid.
     #[error("{0}: a cluster key must be 32 bytes long; `plinth keygen` creates one")]

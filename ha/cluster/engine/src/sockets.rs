@@ -55,7 +55,9 @@ impl Sockets {
                 match self.near(path, peer) {
                     Ok(socket) => self.peers.push((path, peer, socket)),
                     // The peer's datagrams still arrive on the unconnected socket.
-                    Err(e) => tracing::warn!(%peer, error = %e, "cannot create a dedicated UDP socket for the peer"),
+                    Err(e) => {
+                        tracing::warn!(%peer, error = %e, "cannot create a dedicated UDP socket for the peer")
+                    }
                 }
             }
         }

@@ -366,7 +366,11 @@ mod tests {
         let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
         assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
         assert_eq!((&stored.knowledge[..3], stored.views.len()), (&[24, 3, 3][..], 35));
-        assert_eq!(serde_json::to_value(LastPeerState::Race).unwrap(), "feud", "the stored name must match earlier releases");
+        assert_eq!(
+            serde_json::to_value(LastPeerState::Race).unwrap(),
+            "feud",
+            "the stored name must match earlier releases"
+        );
         let later = VERSION_0.replace("{\"life", "{\"version\":2,\"life");
         assert!(read(later.as_bytes()).unwrap_err().to_string().contains("a later release wrote it"));
     }

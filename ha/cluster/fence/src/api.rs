@@ -197,9 +197,7 @@ pub enum FenceRefusal {
     #[error("cannot fence {0} while it is joining the cluster: try again in a moment")]
     Joining(String),
     /// No other member would be left to fence the node.
-    #[error(
-        "cannot fence {0}: fencing requires another member that is not being fenced itself"
-    )]
+    #[error("cannot fence {0}: fencing requires another member that is not being fenced itself")]
     NobodyLeft(String),
     /// A drill is already running.
     #[error("a fence drill is already running; wait for it to finish")]

@@ -33,8 +33,10 @@ impl Fence {
                 |w| matches!(w, FenceBroadcast::Lost { lives, .. } if lives.iter().any(|l| (l.0, l.1) == (id, life))),
             )
         };
-        let departed =
-            shared.members.iter().filter(|(id, k)| !is_present(**id, k.life.incarnation) && !is_reported(**id, k.life));
+        let departed = shared
+            .members
+            .iter()
+            .filter(|(id, k)| !is_present(**id, k.life.incarnation) && !is_reported(**id, k.life));
         let mut lives: Vec<_> =
             departed.map(|(&id, k)| (id, k.life, self.clean.contains(&(id, k.life)))).collect();
         lives.extend(self.strangers());
@@ -194,7 +196,9 @@ impl Fence {
                     Some(None) => format!("waiting for {name}, which is absent and may still be running"),
                     Some(_) => format!("{name} is absent and has no fence method that powers it off"),
                 };
-                self.log(format!("{reason}; make sure that it is powered off, then run: fence_ack_manual {name}"));
+                self.log(format!(
+                    "{reason}; make sure that it is powered off, then run: fence_ack_manual {name}"
+                ));
                 JobStage::Pause(Mono::NEVER, DelayReason::Manual)
             }
             FenceCause::Unseen => match patience {
@@ -236,7 +240,8 @@ impl Fence {
     /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
     fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
         let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
-        let Some(&slow_start) = self.slower.get(&node).filter(|reason| waits && since + reason.patience() > cx.now)
+        let Some(&slow_start) =
+            self.slower.get(&node).filter(|reason| waits && since + reason.patience() > cx.now)
         else {
             return JobStage::Pause(cx.now, DelayReason::PostJoin);
         };
@@ -349,7 +354,9 @@ impl Fence {
         let (post_fail, post_join) =
             (self.conf.fence_daemon.post_fail_delay, self.conf.fence_daemon.post_join_delay);
         let reason = match victim.cause {
-            FenceCause::Requested(by) => format!("fencing of {name} was requested manually on {}", self.name(by)),
+            FenceCause::Requested(by) => {
+                format!("fencing of {name} was requested manually on {}", self.name(by))
+            }
             FenceCause::Lost(_) if pause == DelayReason::PostFail => {
                 format!("{name} not a cluster member after {post_fail} sec post_fail_delay")
             }
@@ -480,7 +487,8 @@ impl Fence {
         }
         self.off.extend(late.wake.clone().map(|method| (late.node, method)));
         let took = u64::try_from(cx.now.since(late.begun).as_millis()).unwrap_or(u64::MAX);
-        let record = self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
+        let record =
+            self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
         self.send_broadcast(FenceBroadcast::Done { life: late.life, record, wake: late.wake.clone() });
     }
 
@@ -506,7 +514,9 @@ impl Fence {
     /// Describes the fencing node, and the job's current method and devices.
     pub(crate) fn by(&self, node: NodeId) -> String {
         let method_plan = self.jobs.get(&node).and_then(FenceJob::current);
-        method_plan.map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices())).unwrap_or_default()
+        method_plan
+            .map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices()))
+            .unwrap_or_default()
     }
 
     fn failed(&mut self, cx: Cx, node: NodeId, reason: &str) {
@@ -520,7 +530,9 @@ impl Fence {
             let is_power_on_step = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
             job.succeed(cx.now);
             if is_power_on_step {
-                self.log(format!("{name:?} may still be powered off: it could not be powered on again: {reason}"));
+                self.log(format!(
+                    "{name:?} may still be powered off: it could not be powered on again: {reason}"
+                ));
             }
             return;
         }

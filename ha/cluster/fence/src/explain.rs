@@ -124,7 +124,9 @@ impl Fence {
             );
         }
         let Some(carrier) = victim.carrier else { return "waiting for a member to start fencing".into() };
-        let Some(job) = self.jobs.get(&node) else { return format!("being fenced by {}", self.name(carrier)) };
+        let Some(job) = self.jobs.get(&node) else {
+            return format!("being fenced by {}", self.name(carrier));
+        };
         let seconds_until = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
         match job.stage {
             JobStage::Pause(until, DelayReason::PostFail) => {
@@ -134,23 +136,37 @@ impl Fence {
                 format!("waiting {} s more for it to join", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::Unseen => {
-                format!("waiting {} s more for it to join; if it is powered off, run fence_ack_manual {name}", seconds_until(until))
+                format!(
+                    "waiting {} s more for it to join; if it is powered off, run fence_ack_manual {name}",
+                    seconds_until(until)
+                )
             }
             JobStage::Pause(until, DelayReason::PostJoin) => {
-                format!("waiting {} s more for it to rejoin, because other nodes just did (post_join_delay)", seconds_until(until))
+                format!(
+                    "waiting {} s more for it to rejoin, because other nodes just did (post_join_delay)",
+                    seconds_until(until)
+                )
             }
             JobStage::Pause(until, DelayReason::Delay) => {
                 let device = job.next_step().map_or("", |s| &s.device);
                 format!("waiting {} s more before running {device} (delay)", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::Asked) => {
-                format!("waiting up to {} s for an earlier fence device request to complete", seconds_until(until))
+                format!(
+                    "waiting up to {} s for an earlier fence device request to complete",
+                    seconds_until(until)
+                )
             }
             JobStage::Pause(until, DelayReason::Waking) => {
-                format!("waiting {} s because the power-on after the previous fence may still be in progress", seconds_until(until))
+                format!(
+                    "waiting {} s because the power-on after the previous fence may still be in progress",
+                    seconds_until(until)
+                )
             }
             JobStage::Pause(_, DelayReason::Manual) => {
-                format!("waiting for manual confirmation; once it is powered off, run fence_ack_manual {name}")
+                format!(
+                    "waiting for manual confirmation; once it is powered off, run fence_ack_manual {name}"
+                )
             }
             JobStage::Pause(until, DelayReason::Retry) => {
                 format!("all fence methods failed; retrying in {} s", seconds_until(until))
@@ -198,11 +214,15 @@ impl Fence {
                 lines.push(format!("{name} is a member and is waiting to be unfenced by its devices."));
             }
             None if !shared.seen.contains(&node) && self.conf.fence_daemon.clean_start => {
-                lines.push(format!("{name} has never been seen and is assumed to be powered off (clean_start)."));
+                lines.push(format!(
+                    "{name} has never been seen and is assumed to be powered off (clean_start)."
+                ));
             }
             None if !shared.seen.contains(&node) && !shared.screened => {
                 let delay = self.conf.fence_daemon.post_join_delay;
-                lines.push(format!("{name} has not been seen yet; it has {delay} s to join (post_join_delay)."));
+                lines.push(format!(
+                    "{name} has not been seen yet; it has {delay} s to join (post_join_delay)."
+                ));
                 lines.push(format!("If it is powered off, run `fence_ack_manual {name}` to skip the wait."));
             }
             None => lines.push(format!("{name} is not a member and does not need to be fenced.")),
@@ -247,7 +267,8 @@ mod tests {
             why: Some(text.into()),
             took_ms: 1,
         };
-        let (bad, good) = (record("\u{1b}[2Jred\u{7}\nfence web2 success"), record("red; fence web2 success"));
+        let (bad, good) =
+            (record("\u{1b}[2Jred\u{7}\nfence web2 success"), record("red; fence web2 success"));
         let failed = |record| FenceBroadcast::Failed { life: None, record };
         assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
         let state = |record| {

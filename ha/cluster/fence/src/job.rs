@@ -133,8 +133,9 @@ impl FenceJob {
 
     /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
     pub fn power_restore_method(&self) -> Option<String> {
-        let method_plan =
-            self.current().filter(|method_plan| !self.unfences && self.step > 0 && self.step < method_plan.steps.len())?;
+        let method_plan = self
+            .current()
+            .filter(|method_plan| !self.unfences && self.step > 0 && self.step < method_plan.steps.len())?;
         method_plan.wakes()
     }
 
@@ -194,7 +195,11 @@ impl FenceJob {
     /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
     pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
         let JobStage::Asked { id, .. } = self.stage else { return None };
-        let method_plan = self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
-        Some((id, AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: method_plan.wakes() }))
+        let method_plan =
+            self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
+        Some((
+            id,
+            AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: method_plan.wakes() },
+        ))
     }
 }

@@ -62,7 +62,9 @@ impl Fence {
                 match job.stage {
                     JobStage::Pause(until, _) | JobStage::Asked { until, .. } if cx.now < until => break,
                     JobStage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
-                    JobStage::Pause(..) | JobStage::Ready | JobStage::Finished => self.run_offline_step(cx, node),
+                    JobStage::Pause(..) | JobStage::Ready | JobStage::Finished => {
+                        self.run_offline_step(cx, node)
+                    }
                 }
             }
         }
@@ -103,7 +105,9 @@ impl Fence {
     fn offline_step_ended(&mut self, cx: Cx, node: NodeId, result: Result<(), String>) {
         let (own_name, name) = (self.name(self.me), self.name(node));
         let Some((job, _)) = self.offline.jobs.get_mut(&node) else { return };
-        let by = job.current().map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
+        let by = job
+            .current()
+            .map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
         // The members power a node on again once it is listed in `off`.
         let (has_ended, wake) = if result.is_ok() {

@@ -118,7 +118,11 @@ fn step(
 
 /// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
 /// counts as fenced once the last supply is off, without waiting for the remaining steps.
-fn plan_method(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, MethodError> {
+fn plan_method(
+    conf: &ClusterConf,
+    node: &ClusterNode,
+    method: &ha_conf::Method,
+) -> Result<MethodPlan, MethodError> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
@@ -146,7 +150,9 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Metho
     let methods = node.methods.iter().filter(is_applicable);
     let faulty =
         |name: &str, fault| MethodPlan { name: name.to_owned(), fault: Some(fault), ..MethodPlan::default() };
-    methods.map(|m| plan_method(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string()))).collect()
+    methods
+        .map(|m| plan_method(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string())))
+        .collect()
 }
 
 /// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
@@ -158,7 +164,9 @@ pub(crate) fn uses_only_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool
             && !step.parameters.contains_key("initiator")
             && step.parameters.get("ipaddr").and_then(host) == witness
     };
-    conf.nodes.len() == 2 && witness.is_some() && ways.iter().flat_map(|method_plan| &method_plan.steps).all(targets_witness)
+    conf.nodes.len() == 2
+        && witness.is_some()
+        && ways.iter().flat_map(|method_plan| &method_plan.steps).all(targets_witness)
 }
 
 /// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
@@ -230,7 +238,8 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
 
 /// Returns the attributes that distinguish two outlets of one device.
 fn port(device: &MethodDevice) -> Parameters {
-    let identifies_outlet = |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
+    let identifies_outlet =
+        |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
     device.parameters.iter().filter(identifies_outlet).map(|(k, v)| (k.clone(), v.clone())).collect()
 }
 

@@ -22,7 +22,9 @@ impl Fence {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
                     let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
-                    let is_off = job.and_then(|job| job.current()).map(|method_plan| method_plan.powers_node_off(unfence));
+                    let is_off = job
+                        .and_then(|job| job.current())
+                        .map(|method_plan| method_plan.powers_node_off(unfence));
                     if record.proof == FenceProof::Acknowledged || is_off == Some(true) {
                         proofs.push(broadcast.clone());
                     } else {

@@ -340,7 +340,10 @@ impl Fence {
 
     fn hear(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
         let (Some(mut broadcast), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
-            self.log(format!("cannot decode a message from {}; it may be running a different version", self.name(from)));
+            self.log(format!(
+                "cannot decode a message from {}; it may be running a different version",
+                self.name(from)
+            ));
             return;
         };
         if from == self.me
@@ -369,7 +372,8 @@ impl Fence {
         }
         let Some(shared) = &mut self.shared else { return };
         self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
-        let requests_state = matches!(broadcast, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
+        let requests_state =
+            matches!(broadcast, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
         match &broadcast {
             FenceBroadcast::Unfenced { life, config_version } => {
                 self.unfencing.report(from, *life, *config_version);

@@ -134,10 +134,17 @@ impl Fence {
 
     /// Marks the methods that could remove an outdated key as faulty.
     pub(crate) fn reject_stale_key_methods(&self, ways: &mut [MethodPlan]) {
-        for method_plan in ways.iter_mut().filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan)) {
+        for method_plan in ways
+            .iter_mut()
+            .filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan))
+        {
             let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
-            *method_plan = MethodPlan { name: method_plan.name.clone(), fault: Some(fault.into()), ..MethodPlan::default() };
+            *method_plan = MethodPlan {
+                name: method_plan.name.clone(),
+                fault: Some(fault.into()),
+                ..MethodPlan::default()
+            };
         }
     }
 
@@ -176,9 +183,7 @@ impl Fence {
 
     /// Starts this node's unfencing, unless it is running or its result is being broadcast.
     pub(crate) fn unfence(&mut self, cx: Cx, life: MemberIncarnation) {
-        let is_result = |broadcast: &FenceBroadcast| {
-            matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life)
-        };
+        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life);
         if self.flight.iter().any(is_result) || self.jobs.contains_key(&self.me) {
             return;
         }

@@ -133,7 +133,12 @@ impl Peer {
                     HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
                 if let Some((begun, noise)) = shared.secret.begin(cx.entropy, context, own) {
                     self.begun = Some((begun, *token));
-                    shared.send_handshake(self.id, path, to, &HandshakePacket::Begin { token: *token, noise });
+                    shared.send_handshake(
+                        self.id,
+                        path,
+                        to,
+                        &HandshakePacket::Begin { token: *token, noise },
+                    );
                     self.wait(cx.now, shared);
                 }
             }
@@ -150,11 +155,18 @@ impl Peer {
                     let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
                     let new = Association::new(cx.now, *token, self.id, keys, peer_hello, path, paths);
                     self.candidate = Some(Box::new(new));
-                    shared.send_handshake(self.id, path, to, &HandshakePacket::Accept { token: *token, noise });
+                    shared.send_handshake(
+                        self.id,
+                        path,
+                        to,
+                        &HandshakePacket::Accept { token: *token, noise },
+                    );
                 }
             }
             (HandshakePacket::Accept { token, noise }, true) => {
-                let Some((begun, _)) = self.begun.take_if(|(_, pending_token)| pending_token == token) else { return };
+                let Some((begun, _)) = self.begun.take_if(|(_, pending_token)| pending_token == token) else {
+                    return;
+                };
                 let Some((keys, peer_hello)) = begun.finish(noise) else { return };
                 if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
@@ -254,7 +266,9 @@ impl Peer {
             }
             CloseCause::Breach => ("the peer violated the link protocol".into(), Some(CloseReason::Breach)),
             CloseCause::Said(CloseReason::Closing) => ("the peer closed the connection".into(), None),
-            CloseCause::Said(CloseReason::Unheard) => ("the peer receives no heartbeats from this node".into(), None),
+            CloseCause::Said(CloseReason::Unheard) => {
+                ("the peer receives no heartbeats from this node".into(), None)
+            }
             CloseCause::Said(CloseReason::Removed) => {
                 ("this node is not in the peer's configuration".into(), None)
             }

@@ -21,8 +21,10 @@ pub fn release_evicted<E: Display>(
     delay: Duration,
     release: impl Fn() -> Result<(), E>,
 ) {
-    tracing::warn!("this node was evicted from its cluster; ending its iSCSI sessions and forcibly detaching their disks, so file systems on them \
-         will get errors");
+    tracing::warn!(
+        "this node was evicted from its cluster; ending its iSCSI sessions and forcibly detaching their disks, so file systems on them \
+         will get errors"
+    );
     // The others may be taking over already, so a node that cannot release its disks must not count as healthy.
     let probe = Probe::new(ProbeSubject {
         name: "the release of this evicted node's disks".into(),

@@ -81,7 +81,9 @@ pub struct ClusterMember(Mutex<EngineState>);
 fn watcher(membership: Arc<Membership>) -> EventWatcher {
     Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &NodeEvent| match event {
         NodeEvent::Evicted { why: reason } => membership.end(node.life(), reason),
-        NodeEvent::Unfenced { node: unfenced, .. } if *unfenced == node.me() => membership.begin(&node.life()),
+        NodeEvent::Unfenced { node: unfenced, .. } if *unfenced == node.me() => {
+            membership.begin(&node.life())
+        }
         NodeEvent::Left => membership.leave(),
         _ => {}
     })
@@ -116,7 +118,9 @@ impl ClusterMember {
             // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.
             match engine.life() {
                 Some(incarnation) => membership.begin(&incarnation),
-                None => tracing::error!("this node has not been identified yet, so sessions that are created now cannot be fenced"),
+                None => tracing::error!(
+                    "this node has not been identified yet, so sessions that are created now cannot be fenced"
+                ),
             }
             *state = EngineState::Running(Arc::new(engine));
         }
@@ -190,9 +194,10 @@ impl ClusterMember {
     pub fn status(&self) -> MembershipStatus {
         match self.query(|node, report, _| report.cluster(node)) {
             Err(failure) if failure.kind == NOT_JOINED => MembershipStatus::Out,
-            Err(failure) => {
-                MembershipStatus::NoQuorum(format!("no quorum as far as this node knows: {}", failure.message))
-            }
+            Err(failure) => MembershipStatus::NoQuorum(format!(
+                "no quorum as far as this node knows: {}",
+                failure.message
+            )),
             Ok(cluster) if !cluster.quorum.quorate => {
                 MembershipStatus::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
             }
@@ -235,8 +240,10 @@ impl ClusterMember {
         let engine = self.engine()?;
         let mounted = host.shared_mounts();
         if !mounted.is_empty() && !request.force {
-            let message =
-                format!("a GFS2 file system of the cluster is mounted at {}; unmount it first", mounted.join(", "));
+            let message = format!(
+                "a GFS2 file system of the cluster is mounted at {}; unmount it first",
+                mounted.join(", ")
+            );
             return Err(Failure::new(Failure::BUSY, message));
         }
         self.hand_over_quorum_disk(MASTER_HANDOVER_TIMEOUT);
@@ -248,7 +255,9 @@ impl ClusterMember {
     /// Hands over the role of quorum disk master; see [`Engine::give_way`].
     pub fn hand_over_quorum_disk(&self, timeout: Duration) {
         if self.engine().is_ok_and(|engine| !engine.give_way(timeout)) {
-            tracing::warn!("qdiskd: no new master yet; nodes that need the quorum disk's votes must wait for one");
+            tracing::warn!(
+                "qdiskd: no new master yet; nodes that need the quorum disk's votes must wait for one"
+            );
         }
     }
 

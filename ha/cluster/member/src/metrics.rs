@@ -96,7 +96,9 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
     let votes = votes.into_iter().chain(quorum.device.map(|d| ("device", d)));
     let votes = votes.map(|(kind, n)| (vec![("kind", kind.to_owned())], f64::from(n))).collect();
     let members = cluster.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
-    let paths = || cluster.nodes.iter().filter(|n| n.id != cluster.me).flat_map(|n| n.paths.iter().map(move |p| (n, p)));
+    let paths = || {
+        cluster.nodes.iter().filter(|n| n.id != cluster.me).flat_map(|n| n.paths.iter().map(move |p| (n, p)))
+    };
     let labels = |n: &ha_node::api::NodeStatus, p: &ha_node::api::NodePathStatus| {
         vec![("node", n.name.clone()), ("address", p.address.to_string())]
     };
@@ -107,7 +109,11 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
     let seconds = |metric| Metric { unit: Some(Unit::Seconds), ..metric };
     vec![
         one("cluster_quorate", "Whether this node's partition has quorum", flag(quorum.quorate)),
-        metric("cluster_votes", "Votes: expected, present, needed for quorum, and those of the quorum device", votes),
+        metric(
+            "cluster_votes",
+            "Votes: expected, present, needed for quorum, and those of the quorum device",
+            votes,
+        ),
         one("cluster_members", "Number of cluster members", members as f64),
         one("cluster_epoch", "Epoch of the current view", cluster.generation as f64),
         one("cluster_config_version", "Active config_version on this node", cluster.config_version as f64),
@@ -116,7 +122,11 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
             "Time from the last heartbeat of the most recently failed node to the first view without it",
             failover.into_iter().collect(),
         )),
-        seconds(one("cluster_failover_budget", "Upper bound on the time to detect a failed node and agree on a view without it", budget_ms as f64 / 1e3)),
+        seconds(one(
+            "cluster_failover_budget",
+            "Upper bound on the time to detect a failed node and agree on a view without it",
+            budget_ms as f64 / 1e3,
+        )),
         metric(
             "cluster_link_up",
             "Whether this node is connected to the peer on any path",
@@ -140,7 +150,11 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
                 snapshot.links.iter().map(|(name, _, bytes, _)| (node(name), *bytes as f64)).collect(),
             )
         },
-        one("cluster_messages_waiting", "Messages from this node that have not been delivered yet", snapshot.waiting as f64),
+        one(
+            "cluster_messages_waiting",
+            "Messages from this node that have not been delivered yet",
+            snapshot.waiting as f64,
+        ),
         one("cluster_fence_victims", "Nodes that are waiting to be fenced", snapshot.victims as f64),
     ]
 }
@@ -150,22 +164,31 @@ type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
 fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
     let one = |n| vec![(Vec::new(), n)];
-    let retransmit_count = snapshot.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
+    let retransmit_count =
+        snapshot.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
     vec![
         ("cluster_view_changes", "Views installed on this node", one(snapshot.counts.views)),
         ("cluster_messages", "Messages delivered to this node in total order", one(snapshot.counts.messages)),
+        ("cluster_link_repetitions", "Datagrams retransmitted on the current link", retransmit_count),
         (
-            "cluster_link_repetitions",
-            "Datagrams retransmitted on the current link",
-            retransmit_count,
+            "cluster_foreign_datagrams",
+            "Datagrams received from senders that are not nodes of this cluster",
+            one(snapshot.foreign),
         ),
-        ("cluster_foreign_datagrams", "Datagrams received from senders that are not nodes of this cluster", one(snapshot.foreign)),
         (
             "cluster_handshakes",
             "Handshakes computed with nodes that have the cluster key",
             one(snapshot.handshakes),
         ),
-        ("cluster_fence_attempts", "Fence device requests made by this node", one(snapshot.counts.fence_attempts)),
-        ("cluster_fence_failures", "Fence device requests made by this node that failed", one(snapshot.counts.fence_failures)),
+        (
+            "cluster_fence_attempts",
+            "Fence device requests made by this node",
+            one(snapshot.counts.fence_attempts),
+        ),
+        (
+            "cluster_fence_failures",
+            "Fence device requests made by this node that failed",
+            one(snapshot.counts.fence_failures),
+        ),
     ]
 }

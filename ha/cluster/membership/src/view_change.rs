@@ -73,7 +73,8 @@ impl Membership {
         let checks_join_wait = waits
             && stays
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        let join_deadline = self.meets.filter(|_| checks_join_wait).map_or(Mono::NEVER, |since| since + self.config.join);
+        let join_deadline =
+            self.meets.filter(|_| checks_join_wait).map_or(Mono::NEVER, |since| since + self.config.join);
         deaf.min(join_deadline).min(self.store_deadline()).min(match &self.phase {
             ViewChangePhase::Operational => Mono::NEVER,
             // A leaving node no longer proposes, and a waiting node does not propose yet.
@@ -295,7 +296,8 @@ impl Membership {
     pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
         let mut updated = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
-            let is_current = |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
+            let is_current =
+                |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
             let known = self.rows.get(&row.node);
             let has_capacity = known.is_some() || self.rows.len() < NODES_MAX;
             if row.node != self.config.me && has_capacity && !known.is_some_and(is_current) {
@@ -736,7 +738,10 @@ impl Membership {
         self.publish_reachability();
         let own = (self.config.me, self.config.incarnation);
         let incarnations = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
-        if incarnations.filter(|member| *member != own).any(|(id, incarnation)| self.links.get(&id) != Some(&incarnation)) {
+        if incarnations
+            .filter(|member| *member != own)
+            .any(|(id, incarnation)| self.links.get(&id) != Some(&incarnation))
+        {
             // A member was lost while the view was being agreed on.
             self.broken = true;
             self.interrupt();

@@ -72,7 +72,8 @@ fn decode(bytes: &[u8]) -> ArbiterState {
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
     let is_valid = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
-    stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if is_valid(&knowledge))
+    stored.is_empty()
+        || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if is_valid(&knowledge))
 }
 
 fn encode(knowledge: &ArbiterState) -> Vec<u8> {

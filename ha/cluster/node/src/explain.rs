@@ -36,7 +36,9 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
     let member = node.view().and_then(|v| v.member(id));
     let peer = name(node, id);
     if member.is_some_and(|m| m.standing == MemberStanding::Stale) {
-        return Some(format!("{peer} is present with stale state, and becomes active once it has discarded that state."));
+        return Some(format!(
+            "{peer} is present with stale state, and becomes active once it has discarded that state."
+        ));
     }
     if member.is_some() || id == node.me() {
         return None;
@@ -134,6 +136,9 @@ fn explain_own_fencing(node: &Node, id: NodeId) -> Option<String> {
             known.name
         )
     } else {
-        format!("The other nodes would fence it with {}; test this with `plinth fence --drill`.", methods.join(", then "))
+        format!(
+            "The other nodes would fence it with {}; test this with `plinth fence --drill`.",
+            methods.join(", then ")
+        )
     })
 }

@@ -237,7 +237,9 @@ impl Groups {
     pub fn part(&mut self, group: &str) {
         let Some(known) = self.all.get_mut(group).filter(|g| !g.parts) else { return };
         (known.parts, known.holds) = (true, false);
-        let waits = |(name, operation): &(String, PendingGroupOp)| name == group && *operation == PendingGroupOp::Join;
+        let waits = |(name, operation): &(String, PendingGroupOp)| {
+            name == group && *operation == PendingGroupOp::Join
+        };
         if self.wishes.iter().any(waits) {
             // The join was never announced.
             self.drop_pending_group_ops(group);
@@ -261,7 +263,8 @@ impl Groups {
 
     /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
     pub fn next_op(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
-        let waits = self.wishes.front().is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
+        let waits =
+            self.wishes.front().is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
         if waits { None } else { self.wishes.pop_front() }
     }
 
@@ -336,7 +339,8 @@ impl Groups {
             before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
             // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
-            let stays = |incarnation: &NodeIncarnation| fencing.alive(incarnation.node).as_ref() == Some(incarnation);
+            let stays =
+                |incarnation: &NodeIncarnation| fencing.alive(incarnation.node).as_ref() == Some(incarnation);
             let left: Vec<NodeIncarnation> =
                 group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
             group.members.retain(|_, incarnation| !left.contains(incarnation));
@@ -432,7 +436,10 @@ impl JoinedGroup {
         }
         let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !fenced.contains(l));
         events.extend(
-            fenced.iter().chain(left).map(|incarnation| (name.to_owned(), GroupEvent::Harmless(incarnation.clone()))),
+            fenced
+                .iter()
+                .chain(left)
+                .map(|incarnation| (name.to_owned(), GroupEvent::Harmless(incarnation.clone()))),
         );
     }
 }
@@ -494,7 +501,10 @@ mod tests {
         let mut groups = Groups::new(me);
         groups.fenced(known, PLACE);
         groups.join("g").unwrap();
-        assert_eq!((groups.next_op(false), groups.next_op(true)), (None, Some(("g".into(), PendingGroupOp::Join))));
+        assert_eq!(
+            (groups.next_op(false), groups.next_op(true)),
+            (None, Some(("g".into(), PendingGroupOp::Join)))
+        );
         groups.changed(known, PLACE, "g", all, (&[me], &[]));
         let feared: Vec<NodeIncarnation> = known.feared.values().cloned().collect();
         assert_eq!(news(&mut groups), [members(all, &[me], &[], &feared)]);
@@ -583,7 +593,10 @@ mod tests {
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
         groups.part("g");
-        assert!(groups.is_empty() && groups.is_told() && groups.flight == (0, 0), "the join was never announced");
+        assert!(
+            groups.is_empty() && groups.is_told() && groups.flight == (0, 0),
+            "the join was never announced"
+        );
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
         assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)));
@@ -616,7 +629,11 @@ mod tests {
         groups.release("g");
         assert!(!groups.hold());
         groups.reset();
-        assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)), "the node rejoins as a new member");
+        assert_eq!(
+            groups.next_op(true),
+            Some(("g".into(), PendingGroupOp::Join)),
+            "the node rejoins as a new member"
+        );
         groups.changed(&known, PLACE, "g", &[ME], (&[ME], &[]));
         groups.act(now, own);
         assert_eq!(news(&mut groups).len(), 2);

@@ -215,7 +215,8 @@ impl Node {
     pub fn unheard(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.check_leases(cx);
         self.links.refused(&mut link_cx(cx), path, to);
-        if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to)) {
+        if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to))
+        {
             self.fence.expect(*node, SlowStartReason::Boots);
         }
         self.go_on(cx);
@@ -341,7 +342,10 @@ impl Node {
         self.groups.end("this node is leaving the cluster");
         let waits: Vec<&str> = self.groups.used().collect();
         if !waits.is_empty() {
-            self.log(format!("[CPG] waiting to leave these groups before leaving the cluster: {}", waits.join(", ")));
+            self.log(format!(
+                "[CPG] waiting to leave these groups before leaving the cluster: {}",
+                waits.join(", ")
+            ));
         }
         self.go_on(cx);
     }
@@ -457,7 +461,10 @@ impl Node {
                 self.agreed(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
                 self.fenced(cx, output);
-            } else if !self.send_queued_broadcast(cx) && !self.submit_next_group_op(cx) && !self.advance_leave_stage(cx) {
+            } else if !self.send_queued_broadcast(cx)
+                && !self.submit_next_group_op(cx)
+                && !self.advance_leave_stage(cx)
+            {
                 break;
             }
         }
@@ -492,7 +499,10 @@ impl Node {
                 true
             }
             LeaveStage::Asked(until) if until <= cx.now => {
-                self.log("[CMAN] timed out waiting for the other members; leaving without their acknowledgement".into());
+                self.log(
+                    "[CMAN] timed out waiting for the other members; leaving without their acknowledgement"
+                        .into(),
+                );
                 self.depart(cx);
                 true
             }

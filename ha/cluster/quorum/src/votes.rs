@@ -98,8 +98,8 @@ impl Quorum {
         let is_fenced_or_left = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
         let survives = alone && self.rules.votes.keys().filter(missing).all(is_fenced_or_left);
         // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
-        let counts =
-            !(is_incomplete_start && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
+        let counts = !(is_incomplete_start
+            && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
         let enough = survives || counts && self.has_enough_votes(&known, case.members, device);
         // A device's votes alone do not form a quorate view.
         let quorate = !case.members.is_empty() && enough;
@@ -301,7 +301,8 @@ impl Quorum {
             return Err(ExpectedVotesError { total: all });
         }
         let present_votes = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
-        self.known.by_hand = Some(ExpectedOverride { expected: expected.max(present_votes), decides: !self.quorate });
+        self.known.by_hand =
+            Some(ExpectedOverride { expected: expected.max(present_votes), decides: !self.quorate });
         Ok(())
     }
 
@@ -343,7 +344,9 @@ impl Quorum {
                 ));
             }
             for id in &self.known.forgot {
-                why.push_str(&format!("; node {id} has no stored state, and too few other nodes know the last agreed membership"));
+                why.push_str(&format!(
+                    "; node {id} has no stored state, and too few other nodes know the last agreed membership"
+                ));
             }
             if self.rules.two_node && self.present.len() == 1 {
                 why.push_str("; this node continues once its peer has joined or been fenced");

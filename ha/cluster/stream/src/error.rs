@@ -61,9 +61,7 @@ pub enum SecureStreamError {
     #[error("{0} rejected this node: {1}")]
     Refused(String, String),
     /// The peer's handshake message is malformed.
-    #[error(
-        "{0} violated the encryption protocol; install the same Plinth release on both nodes"
-    )]
+    #[error("{0} violated the encryption protocol; install the same Plinth release on both nodes")]
     Malformed(String),
     /// A record is not the next one that the peer encrypted.
     #[error("data on the encrypted connection was modified in transit")]

@@ -155,7 +155,12 @@ fn read(noise: &mut HandshakeState, body: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Builds both directions of a stream from a completed handshake.
-fn establish(mut noise: HandshakeState, peer: NodeIdentity, cipher: Cipher, called: bool) -> EstablishedStream {
+fn establish(
+    mut noise: HandshakeState,
+    peer: NodeIdentity,
+    cipher: Cipher,
+    called: bool,
+) -> EstablishedStream {
     let (initiator_key, responder_key) = noise.dangerously_get_raw_split();
     let (own, remote) = if called { (initiator_key, responder_key) } else { (responder_key, initiator_key) };
     let (sealer, opener) =
@@ -273,7 +278,9 @@ impl StreamHandshake {
         };
         stream.opener.put(&self.bytes);
         match stream.opener.verify_first_record()? {
-            Some(reason) => Err(SecureStreamError::Refused(params.name(), readable(&reason, REASON_BYTES_MAX))),
+            Some(reason) => {
+                Err(SecureStreamError::Refused(params.name(), readable(&reason, REASON_BYTES_MAX)))
+            }
             None => Ok(HandshakeStep::Met(stream)),
         }
     }

@@ -35,12 +35,17 @@ impl Cipher {
     /// Returns the ciphers that are fast on this host, fastest first.
     pub fn preferred_on_this_host() -> &'static [Cipher] {
         #[cfg(target_arch = "x86_64")]
-        let has_aes_instructions = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
+        let has_aes_instructions =
+            std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
         #[cfg(target_arch = "aarch64")]
         let has_aes_instructions = std::arch::is_aarch64_feature_detected!("aes");
         #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         let has_aes_instructions = false;
-        if has_aes_instructions { &[Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305] } else { &[Cipher::ChaCha20Poly1305] }
+        if has_aes_instructions {
+            &[Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305]
+        } else {
+            &[Cipher::ChaCha20Poly1305]
+        }
     }
 }
 

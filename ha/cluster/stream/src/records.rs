@@ -186,7 +186,9 @@ impl Opener {
 
     /// Appends bytes that were received elsewhere, such as the first record.
     pub(crate) fn put(&mut self, bytes: &[u8]) {
-        if let Some(free_space) = self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len())) {
+        if let Some(free_space) =
+            self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len()))
+        {
             free_space.copy_from_slice(bytes);
             self.end += bytes.len();
         }
@@ -259,7 +261,8 @@ impl Opener {
             let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;
             let (sealed, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at(whole.len);
             let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
-            let buffers = InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
+            let buffers =
+                InOutBuf::new(sealed, &mut to[..whole.len]).map_err(|_| SecureStreamError::Changed)?;
             if !self.keys.open(&whole.head, buffers, code) {
                 return Err(SecureStreamError::Changed);
             }

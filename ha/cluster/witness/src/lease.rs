@@ -217,12 +217,20 @@ mod tests {
         let mut lease = settled();
         let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
         lease.claim(at(0), &long).unwrap();
-        assert_eq!(lease.claim(at(1), &old), busy(1, 10_199), "the old request arrived late on another connection");
+        assert_eq!(
+            lease.claim(at(1), &old),
+            busy(1, 10_199),
+            "the old request arrived late on another connection"
+        );
         lease.let_go(at(1), who(1, 1), old.number);
         assert!(!lease.remember(at(1), who(1, 1), old.number, vec![1]));
         assert_eq!(lease.claim(at(1), &claim(2)), busy(1, 10_199));
         assert_eq!(lease.claim(at(100), &renewal(1)), Ok(false));
-        assert_eq!(lease.claim(at(100), &claim(2)), busy(1, 1020), "the holder has already adopted the shorter lease");
+        assert_eq!(
+            lease.claim(at(100), &claim(2)),
+            busy(1, 1020),
+            "the holder has already adopted the shorter lease"
+        );
     }
 
     #[test]
@@ -245,7 +253,11 @@ mod tests {
         assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
         assert_eq!(lease.claim(at(3), &claim(2)), busy(1, 1019));
-        assert_eq!(lease.claim(at(3), &renewal(2)), busy(1, 1019), "the renewal contradicts the known holder");
+        assert_eq!(
+            lease.claim(at(3), &renewal(2)),
+            busy(1, 1019),
+            "the renewal contradicts the known holder"
+        );
         let mut lease = VoteLease::new(at(0), kept());
         assert_eq!(lease.claim(at(5100), &claim(2)), Ok(false));
     }

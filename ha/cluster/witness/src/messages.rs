@@ -28,7 +28,11 @@ pub struct IncarnationId {
 
 impl From<&NodeIncarnation> for IncarnationId {
     fn from(incarnation: &NodeIncarnation) -> IncarnationId {
-        IncarnationId { node: incarnation.node, incarnation: incarnation.incarnation, epoch: incarnation.epoch }
+        IncarnationId {
+            node: incarnation.node,
+            incarnation: incarnation.incarnation,
+            epoch: incarnation.epoch,
+        }
     }
 }
 

@@ -147,7 +147,8 @@ impl Element {
         out.extend([self.gap.as_str(), ">"]);
         let elements = self.items.iter().filter(|item| matches!(item.body, ItemBody::Element(_)));
         let sibling_indent = elements.filter_map(|item| item.lead.indent()).next();
-        let step = sibling_indent.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
+        let step =
+            sibling_indent.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
         let inner = sibling_indent.map_or_else(|| format!("{indent}{step}"), str::to_owned);
         for ChildItem { lead, body } in &self.items {
             lead.write(out, end, &inner);

@@ -100,7 +100,8 @@ impl Draft {
                 )
                 .push(new());
         }
-        let apply_parameters = |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
+        let apply_parameters =
+            |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
         fence
             .children_mut()
             .flat_map(Element::children_mut)

@@ -60,8 +60,10 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
     let with = if score == Score::ALWAYS { needed(reader, &with) } else { with.start };
     if reader.rm.resources[resource].service == reader.rm.resources[with].service {
         let service = &reader.rm.service_of(with).name;
-        let message =
-            format!("both resources belong to {}, which always runs on one node; remove this colocation", shown(service));
+        let message = format!(
+            "both resources belong to {}, which always runs on one node; remove this colocation",
+            shown(service)
+        );
         reader.found.problem(start(node), message);
         return None;
     }

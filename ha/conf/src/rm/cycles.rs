@@ -22,7 +22,11 @@ pub(super) fn check(reader: &mut RmReader) {
     let event = |resource: usize, role: Role| 2 * resource + usize::from(role == Role::Promoted);
     let mut order_edges = Vec::new();
     for (index, resource) in rm.resources.iter().enumerate() {
-        order_edges.push(Edge { from: event(index, Role::Started), to: event(index, Role::Promoted), line: None });
+        order_edges.push(Edge {
+            from: event(index, Role::Started),
+            to: event(index, Role::Promoted),
+            line: None,
+        });
         if resource.needs.is_some() {
             let edge = |role| Edge { from: event(index - 1, role), to: event(index, role), line: None };
             order_edges.extend([Role::Started, Role::Promoted].map(edge));
@@ -33,7 +37,8 @@ pub(super) fn check(reader: &mut RmReader) {
         to: event(order.then.start, order.then_role),
         line: Some(order.line),
     }));
-    let (services, events) = (sorted(rm.services.len(), &colocation_edges), sorted(2 * rm.resources.len(), &order_edges));
+    let (services, events) =
+        (sorted(rm.services.len(), &colocation_edges), sorted(2 * rm.resources.len(), &order_edges));
     if let Err(lines) = services {
         refuse(reader, &lines, "colocations", "none of its services can be placed first");
     }
@@ -50,7 +55,8 @@ fn refuse(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) {
     const LISTED_MAX: usize = 10;
     let listed: Vec<String> = lines.iter().take(LISTED_MAX).map(u32::to_string).collect();
     let at = lines.last().map_or(0, |line| reader.begin(*line));
-    let message = format!("cycle of {kind} (line {}): {reason}; remove one of these constraints", listed.join(", "));
+    let message =
+        format!("cycle of {kind} (line {}): {reason}; remove one of these constraints", listed.join(", "));
     reader.found.problem(at, message);
 }
 

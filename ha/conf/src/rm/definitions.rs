@@ -100,7 +100,10 @@ pub(super) fn shared<'a, 'i>(
         if let Some(child) = elements(node).find(|child| tag(*child) != "action") {
             reader.found.warn(
                 start(child),
-                format!("{} has no effect here: resources can be nested only in a service", shown(tag(child))),
+                format!(
+                    "{} has no effect here: resources can be nested only in a service",
+                    shown(tag(child))
+                ),
             );
         }
         define(reader, catalog, node, false);
@@ -131,8 +134,10 @@ pub(super) fn define<'a, 'i>(
         return None;
     }
     if catalog.index.contains_key(&(element, name)) {
-        let message =
-            format!("duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"", shown(name));
+        let message = format!(
+            "duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"",
+            shown(name)
+        );
         reader.found.problem(start(node), message);
         return None;
     }

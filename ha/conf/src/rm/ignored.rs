@@ -63,7 +63,10 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
 pub(super) const META: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: &["stop_start"],
-        ..idle(&["multiple-active"], "a resource that is active more than once is always stopped, and then started once")
+        ..idle(
+            &["multiple-active"],
+            "a resource that is active more than once is always stopped, and then started once",
+        )
     },
     IgnoredAttributes {
         matching_values: &["fencing"],
@@ -85,7 +88,10 @@ pub(super) const OP: &[IgnoredAttributes] = &[
     },
     IgnoredAttributes {
         matching_values: &["0", "0s"],
-        ..idle(&["start-delay", "interval-origin"], "monitor intervals always count from the resource's start")
+        ..idle(
+            &["start-delay", "interval-origin"],
+            "monitor intervals always count from the resource's start",
+        )
     },
     IgnoredAttributes {
         matching_values: ON,

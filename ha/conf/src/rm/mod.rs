@@ -166,7 +166,9 @@ fn policy(reader: &mut RmReader, rm: Xml) {
         &[ignored::PROPERTIES, ignored::META],
     );
     LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has a single log"));
-    TUNING.iter().for_each(|name| reader.unused(rm, name, "it configures a daemon that Plinth does not have"));
+    TUNING
+        .iter()
+        .for_each(|name| reader.unused(rm, name, "it configures a daemon that Plinth does not have"));
     reader.unused(rm, "central_processing", "event scripts are not run");
     let policies = [
         ("stop", NoQuorum::Stop),

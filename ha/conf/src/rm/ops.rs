@@ -82,7 +82,10 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     );
     let name = reader.found.required(node, "name")?;
     if UNUSED_ACTIONS.contains(&name) {
-        reader.found.note(place(node, "name"), format!("op {name} has no effect: agents are never called with this action"));
+        reader.found.note(
+            place(node, "name"),
+            format!("op {name} has no effect: agents are never called with this action"),
+        );
         return None;
     }
     let operation =
@@ -99,9 +102,17 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     match (operation, role, on_fail) {
         (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
-        (Stop, ..) => reader.wrong(node, "on-fail", "fence or block, because a resource that failed to stop may still be running"),
+        (Stop, ..) => reader.wrong(
+            node,
+            "on-fail",
+            "fence or block, because a resource that failed to stop may still be running",
+        ),
         (Demote, _, Some(OnFail::Ignore)) => {
-            reader.wrong(node, "on-fail", "restart, because a resource that failed to demote may still be promoted");
+            reader.wrong(
+                node,
+                "on-fail",
+                "restart, because a resource that failed to demote may still be promoted",
+            );
         }
         (Promote, ..) | (Monitor, Role::Promoted, _) => {}
         (.., Some(OnFail::Demote)) => {

@@ -64,7 +64,8 @@ fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
     if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
         reader.unused(node, "priority", "only the priority of the outermost element is used");
     }
-    let (id, meta, children) = (id(reader, node), meta(reader, node, inherited), reader.children(node, inner));
+    let (id, meta, children) =
+        (id(reader, node), meta(reader, node, inherited), reader.children(node, inner));
     let begin = reader.rm.resources.len();
     match (tag(node), children.as_slice()) {
         ("primitive", _) => primitive(reader, node, &children, meta, first),
@@ -72,7 +73,9 @@ fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
             children.iter().for_each(|child| element(reader, *child, meta, first));
         }
         ("group", []) => reader.found.problem(start(node), "group requires a primitive"),
-        (clone, _) => reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group")),
+        (clone, _) => {
+            reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group"))
+        }
     }
     if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {
         reader.declare(place(node, "id"), id, begin..reader.rm.resources.len());
@@ -195,7 +198,9 @@ fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
         reader.unused(node, "notify", "instances are not notified about each other");
     }
     if !promotable {
-        PROMOTABLE.iter().for_each(|name| reader.unused(node, name, "the clone does not have promotable=\"1\""));
+        PROMOTABLE
+            .iter()
+            .for_each(|name| reader.unused(node, name, "the clone does not have promotable=\"1\""));
     }
     CloneSettings {
         max: max.unwrap_or(reader.rm.hosts.len()),

@@ -64,7 +64,7 @@ impl RmReader {
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
             let hint = self.found.hint(a.name(), accepted());
-            let summary = format!("{} has no {}{hint}", tag(node), shown(a.name()));
+            let summary = format!("{} has no attribute {}{hint}", tag(node), shown(a.name()));
             let names =
                 if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { String::new() };
             self.found.problem_with_list(a.range().start, summary, &names);
@@ -86,7 +86,8 @@ impl RmReader {
         let all = elements(node).filter(|child| !skip(*child));
         let (good, bad): (Vec<_>, Vec<_>) = all.partition(|child| known.contains(&tag(*child)));
         for child in bad {
-            let expected = if known.is_empty() { "no child elements".into() } else { list(known.iter().copied(), "or") };
+            let expected =
+                if known.is_empty() { "no child elements".into() } else { list(known.iter().copied(), "or") };
             let message =
                 format!("unexpected element {} in {}; expected {expected}", shown(tag(child)), tag(node));
             self.found.problem(start(child), message);
@@ -98,7 +99,8 @@ impl RmReader {
     pub fn name<'a>(&mut self, node: Xml<'a, '_>, attribute: &str) -> Option<&'a str> {
         let name = self.found.required(node, attribute)?;
         if name.len() > NAME_BYTES_MAX {
-            let message = format!("{attribute} is {} bytes long; the maximum is {NAME_BYTES_MAX}", name.len());
+            let message =
+                format!("{attribute} is {} bytes long; the maximum is {NAME_BYTES_MAX}", name.len());
             self.found.problem(place(node, attribute), message);
             return None;
         }
@@ -116,7 +118,8 @@ impl RmReader {
     pub fn parameters(&mut self, node: Xml) -> Vec<(String, String)> {
         let bytes: usize = node.attributes().map(|a| a.name().len() + a.value().len()).sum();
         if bytes > PARAMETERS_BYTES_MAX {
-            let message = format!("the attributes total {bytes} bytes; the maximum is {PARAMETERS_BYTES_MAX}");
+            let message =
+                format!("the attributes total {bytes} bytes; the maximum is {PARAMETERS_BYTES_MAX}");
             self.found.problem(start(node), message);
             return Vec::new();
         }
@@ -179,8 +182,7 @@ impl RmReader {
         let host = self.rm.host(name);
         if host.is_none() {
             let hint = self.found.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
-            self.found
-                .problem(place(node, attribute), format!("unknown clusternode {}{hint}", shown(name)));
+            self.found.problem(place(node, attribute), format!("unknown clusternode {}{hint}", shown(name)));
         }
         host
     }

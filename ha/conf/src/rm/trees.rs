@@ -73,7 +73,11 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
     let recovery = reader.choice(node, "recovery", recoveries).unwrap_or(Recovery::Restart);
     let restarts = restarts(reader, node, "max_restarts", "restart_expire_time");
     if restarts.max.is_some() && matches!(recovery, Recovery::Relocate | Recovery::Disable) {
-        reader.unused(node, "max_restarts", "this recovery policy never restarts the service on the same node");
+        reader.unused(
+            node,
+            "max_restarts",
+            "this recovery policy never restarts the service on the same node",
+        );
     }
     reader.unused(node, "hardrecovery", "a node on which a stop fails is always fenced");
     reader.unused(node, "priority", "it is only for event scripts, which are not run");
@@ -145,18 +149,22 @@ fn resolve<'a, 'i>(
     let Some(name) = node.attribute("ref") else { return define(reader, catalog, node, true) };
     let element = tag(node);
     for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
-        let message =
-            format!("{} has no effect together with ref; set it on the {element} in resources", shown(a.name()));
+        let message = format!(
+            "{} has no effect together with ref; set it on the {element} in resources",
+            shown(a.name())
+        );
         reader.found.warn(a.range().start, message);
     }
     let definitions = &reader.rm.definitions;
     let Some(&index) = catalog.index.get(&(element, name)).filter(|&&index| !definitions[index].inline)
     else {
-        let same_type = definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
+        let same_type =
+            definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
         let hint = reader.found.hint(name, same_type);
-        reader
-            .found
-            .problem(place(node, "ref"), format!("{element} {} is not defined in resources{hint}", shown(name)));
+        reader.found.problem(
+            place(node, "ref"),
+            format!("{element} {} is not defined in resources{hint}", shown(name)),
+        );
         return None;
     };
     if definitions[index].kind.once && definitions[index].uses > 0 {
@@ -226,10 +234,9 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
         node.attributes().filter(|a| a.name().starts_with("__") && !POSITION_ATTRIBUTES.contains(&a.name()))
     {
         let hint = reader.near(a.name(), POSITION_ATTRIBUTES.iter().copied());
-        reader.found.warn(
-            a.range().start,
-            format!("{} has no effect: unknown attribute{hint}", shown(a.name())),
-        );
+        reader
+            .found
+            .warn(a.range().start, format!("{} has no effect: unknown attribute{hint}", shown(a.name())));
     }
     reader.unused(node, "__enforce_timeouts", "an operation that times out always counts as failed");
     for name in ["__max_failures", "__failure_expire_time"] {

@@ -43,7 +43,9 @@ pub enum ExclusiveLockError {
     #[error("unavailable: this node has {0}")]
     Inquorate(String),
     /// The cluster has not admitted the node yet.
-    #[error("unavailable: this node has not been admitted to the cluster yet; run `fence_tool ls` to see which fencing is pending")]
+    #[error(
+        "unavailable: this node has not been admitted to the cluster yet; run `fence_tool ls` to see which fencing is pending"
+    )]
     NotAdmitted,
     /// The other members did not report their locks in time.
     #[error("unavailable: the other nodes have not reported their locks yet")]
@@ -160,7 +162,10 @@ impl LockService {
         };
         let held = held.map_err(|error| match error {
             LockManagerError::Busy(_) => {
-                let holders = manager.why(LOCKSPACE, &request.name).map(|contention| contention.holders).unwrap_or_default();
+                let holders = manager
+                    .why(LOCKSPACE, &request.name)
+                    .map(|contention| contention.holders)
+                    .unwrap_or_default();
                 holders.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
                     node: party.node,
                     seconds: party.seconds,

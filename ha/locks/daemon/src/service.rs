@@ -45,7 +45,8 @@ impl LockService {
             ManagerState::Stopped => return Err(Failure::new(NOT_JOINED, "the daemon is stopping")),
         }
         let link = Arc::new(ClusterLink::new(Arc::clone(host)));
-        let locks = Arc::new(LockManager::start(link).map_err(|error| Failure::new(api::LOCK_FAILED, error))?);
+        let locks =
+            Arc::new(LockManager::start(link).map_err(|error| Failure::new(api::LOCK_FAILED, error))?);
         *state = ManagerState::Running(Arc::clone(&locks));
         Ok(locks)
     }

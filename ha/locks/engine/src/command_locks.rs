@@ -67,7 +67,8 @@ impl Driver {
         let (writes, queues) = (polled.writes, wanted.patience_ms > 0);
         let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), None);
         let watched = Arc::clone(&is_lost);
-        let claim = CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell: waker };
+        let claim =
+            CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell: waker };
         self.claims.insert(ticket, claim);
         let inbox = self.inbox.clone();
         if let Err(e) =
@@ -136,8 +137,12 @@ impl Driver {
     /// Drops all claims in a lockspace. Returns references that stay alive for as long as users of the granted locks exist.
     pub fn drop_claims(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
         let removed = self.claims.extract_if(|_, claim| claim.lockspace == lockspace);
-        let is_granted = |claim: &CommandLock| claim.done.is_some_and(|done| done.status == LockStatus::Granted);
-        removed.filter(|(_, claim)| is_granted(claim)).map(|(_, claim)| Arc::downgrade(&claim.is_lost)).collect()
+        let is_granted =
+            |claim: &CommandLock| claim.done.is_some_and(|done| done.status == LockStatus::Granted);
+        removed
+            .filter(|(_, claim)| is_granted(claim))
+            .map(|(_, claim)| Arc::downgrade(&claim.is_lost))
+            .collect()
     }
 }
 
@@ -146,7 +151,8 @@ impl LockManager {
     pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
         let wanted = &polled.wanted;
         if !self.enter(&wanted.lockspace, 0)? {
-            let reason = format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
+            let reason =
+                format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
             return Ok(PolledLockState::Later(reason));
         }
         let open = |number| processes::pipe(wanted.pid, number);

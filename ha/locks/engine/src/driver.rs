@@ -299,8 +299,10 @@ impl Driver {
         let body = move || {
             std::thread::sleep(delay);
             let established = links::connect(&*cluster, peer);
-            let _ = inbox
-                .send(established.map_or_else(|reason| DriverInput::NotMade(peer, reason.to_string()), DriverInput::Made));
+            let _ = inbox.send(
+                established
+                    .map_or_else(|reason| DriverInput::NotMade(peer, reason.to_string()), DriverInput::Made),
+            );
         };
         if task::detach("lock-call", body).is_ok() {
             self.calling.insert(peer, reason);
@@ -315,7 +317,8 @@ impl Driver {
         }
         let number = self.number();
         let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
-        let on_message = move |kind, body| message_inbox.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
+        let on_message =
+            move |kind, body| message_inbox.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
         let on_close = move |reason| drop(close_inbox.send(DriverInput::Ended { peer, number, why: reason }));
         match established.start(number, on_message, on_close) {
             Ok(link) => {
@@ -400,6 +403,10 @@ impl Driver {
 
     /// The members that are not connected, each with the reason.
     pub fn unreached(&self) -> Vec<(NodeId, String)> {
-        self.calling.iter().filter(|(_, reason)| !reason.is_empty()).map(|(id, reason)| (*id, reason.clone())).collect()
+        self.calling
+            .iter()
+            .filter(|(_, reason)| !reason.is_empty())
+            .map(|(id, reason)| (*id, reason.clone()))
+            .collect()
     }
 }

@@ -35,7 +35,9 @@ pub enum LockManagerError {
     #[error("{0} is in use")]
     Busy(String),
     /// The request was chosen as a deadlock victim.
-    #[error("deadlock: the request for {0} was chosen as the victim; run `plinth dlm explain` to see the processes involved")]
+    #[error(
+        "deadlock: the request for {0} was chosen as the victim; run `plinth dlm explain` to see the processes involved"
+    )]
     Deadlock(String),
     /// The state machine refused the request.
     #[error(transparent)]

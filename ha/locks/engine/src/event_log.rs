@@ -56,16 +56,24 @@ impl LockEventLog {
 
 /// Describes a cycle of waits. The first wait is the victim.
 pub(crate) fn deadlock(cycle: &[WaitEdge]) -> String {
-    let describe_process = |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
+    let describe_process =
+        |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
     let describe_wait = |WaitEdge { waits, holds, name, .. }: &WaitEdge| {
         let name = String::from_utf8_lossy(name);
-        format!("{} requests {name} in mode {} and waits for {}", describe_process(waits), waits.mode.name(), describe_process(holds))
+        format!(
+            "{} requests {name} in mode {} and waits for {}",
+            describe_process(waits),
+            waits.mode.name(),
+            describe_process(holds)
+        )
     };
     let mut all: Vec<String> = cycle.iter().take(WAITS_MAX).map(describe_wait).collect();
     if cycle.len() > WAITS_MAX {
         all.push(format!("{} more waits omitted", cycle.len() - WAITS_MAX));
     }
-    all.extend(cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waits))));
+    all.extend(
+        cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waits))),
+    );
     format!("deadlock: {}", all.join("; "))
 }
 

@@ -82,14 +82,17 @@ impl Driver {
             GroupEvent::Members(group) => {
                 let (all, left) =
                     (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
-                let [joined, feared] =
-                    [&group.joined, &group.feared].map(|incarnations| list(&mut incarnations.iter().map(|incarnation| incarnation.node)));
+                let [joined, feared] = [&group.joined, &group.feared]
+                    .map(|incarnations| list(&mut incarnations.iter().map(|incarnation| incarnation.node)));
                 self.diary
                     .note(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
                 self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
             }
             GroupEvent::Harmless(incarnation) => {
-                self.diary.note(name, format!("node {} was fenced or has left: its locks are released", incarnation.node));
+                self.diary.note(
+                    name,
+                    format!("node {} was fenced or has left: its locks are released", incarnation.node),
+                );
             }
             _ => {}
         }
@@ -105,7 +108,10 @@ impl Driver {
                 let (ms, (count, ..)) = (now.since(since).as_millis(), locks.counts());
                 self.diary.note(
                     name,
-                    format!("recovery from membership change {} finished after {ms} ms, with {count} locks", change.sequence.0),
+                    format!(
+                        "recovery from membership change {} finished after {ms} ms, with {count} locks",
+                        change.sequence.0
+                    ),
                 );
             }
         }

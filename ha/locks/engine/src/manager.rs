@@ -197,7 +197,13 @@ impl LockManager {
                 return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
             }
             let flags = Flags::VALBLK.with(queue_flags);
-            let request = LockRequest { name: owned_request.name.as_bytes(), mode: owned_request.mode, flags, pid, token };
+            let request = LockRequest {
+                name: owned_request.name.as_bytes(),
+                mode: owned_request.mode,
+                flags,
+                pid,
+                token,
+            };
             let space = driver.dlm.lockspace(&owned_request.lockspace).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.lock(now, &request)?))
         });
@@ -258,7 +264,8 @@ impl LockManager {
         let space = lockspace.to_owned();
         // The lock may have been granted just now, so wait for the actual result.
         self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
-        receiver.recv_timeout(DRIVER_REPLY_TIMEOUT)
+        receiver
+            .recv_timeout(DRIVER_REPLY_TIMEOUT)
             .map_err(|_| LockFailure::MasterTimeout(name.to_owned()).into())
     }
 

@@ -21,7 +21,9 @@ pub(crate) fn command(pid: u32) -> String {
     let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
     let after = |at: Option<usize>| arguments.get(at? + 1).filter(|argument| !argument.is_empty());
     let program = match own.trim_ascii_end() {
-        b"plinth" if arguments.contains(&&b"lock"[..]) => after(arguments.iter().position(|argument| *argument == b"--")),
+        b"plinth" if arguments.contains(&&b"lock"[..]) => {
+            after(arguments.iter().position(|argument| *argument == b"--"))
+        }
         b"plinth" => after(Some(0)),
         _ => None,
     };

@@ -96,8 +96,7 @@ impl LockManager {
         let members = self.lockspaces_of(nodes)?.into_iter().find(is_match).map(|space| space.members);
         for member in members.unwrap_or_default() {
             let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            if let Some(PeerReply::Why(Some(found))) =
-                self.questions(vec![(member, query)])?.pop().flatten()
+            if let Some(PeerReply::Why(Some(found))) = self.questions(vec![(member, query)])?.pop().flatten()
             {
                 return self.complete((member, found), lockspace, name);
             }
@@ -129,8 +128,7 @@ impl LockManager {
         let query = |space: &LockspaceStatus, node: &u32| {
             (*node, PeerQuery::Explain { lockspace: space.name.clone() })
         };
-        let queries =
-            spaces.iter().flat_map(|space| space.members.iter().map(|node| query(space, node)));
+        let queries = spaces.iter().flat_map(|space| space.members.iter().map(|node| query(space, node)));
         let mut replies = self.questions(queries.collect())?.into_iter();
         let mut all = Vec::new();
         for space in spaces {
@@ -150,15 +148,17 @@ impl LockManager {
             }
             merged.waits_for.sort_unstable();
             merged.waits_for.dedup();
-            let longest =
-                |contention: &ResourceContention| contention.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
+            let longest = |contention: &ResourceContention| {
+                contention.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max)
+            };
             merged.contended.sort_by(|(_, one), (_, other)| longest(other).total_cmp(&longest(one)));
             merged.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
             all.push(merged);
         }
         let silent: BTreeSet<u32> = all.iter().flat_map(|merged| &merged.silent).copied().collect();
         let resources = all.iter_mut().flat_map(|merged| &mut merged.contended);
-        let parties = resources.flat_map(|(_, contention)| contention.holders.iter_mut().chain(&mut contention.waiters));
+        let parties = resources
+            .flat_map(|(_, contention)| contention.holders.iter_mut().chain(&mut contention.waiters));
         self.resolve_process_names(parties.filter(|party| !silent.contains(&party.node)).collect())?;
         Ok(all)
     }
@@ -191,9 +191,7 @@ impl LockManager {
             let one = |(node, query): (u32, PeerQuery)| {
                 let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
                 if NodeId(node) == driver.me {
-                    drop(
-                        sender.try_send(serde_json::to_vec(&driver.answer(now, query)).unwrap_or_default()),
-                    );
+                    drop(sender.try_send(serde_json::to_vec(&driver.answer(now, query)).unwrap_or_default()));
                     return (number, receiver);
                 }
                 let body =
@@ -207,8 +205,10 @@ impl LockManager {
         })?;
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
         let receive = |(_, receiver): &(u64, Receiver<Vec<u8>>)| {
-            serde_json::from_slice(&receiver.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?)
-                .ok()
+            serde_json::from_slice(
+                &receiver.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?,
+            )
+            .ok()
         };
         let replies: Vec<Option<PeerReply>> = pending.iter().map(receive).collect();
         if replies.iter().any(Option::is_none) {

@@ -109,9 +109,10 @@ impl OpenSession {
         let is_tried = !self.tries.is_empty()
             && self.tries.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
         if !is_tried {
-            self.heard.push(
-                end.map_or_else(|refusal| LockSessionEvent::Refused { token, why: refusal }, LockSessionEvent::Done),
-            );
+            self.heard.push(end.map_or_else(
+                |refusal| LockSessionEvent::Refused { token, why: refusal },
+                LockSessionEvent::Done,
+            ));
         }
     }
 }
@@ -154,13 +155,14 @@ impl Sessions {
     /// Tells the sessions of a lockspace that it is lost. Returns references that stay alive for as long as those sessions exist.
     pub fn lose(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
         let matching = self.all.values_mut().filter(|open| open.lockspace == lockspace);
-        matching.map(|open| {
-            if !std::mem::replace(&mut open.is_lost, true) {
-                open.heard.push(LockSessionEvent::Lost);
-            }
-            open.relies.clone()
-        })
-        .collect()
+        matching
+            .map(|open| {
+                if !std::mem::replace(&mut open.is_lost, true) {
+                    open.heard.push(LockSessionEvent::Lost);
+                }
+                open.relies.clone()
+            })
+            .collect()
     }
 
     fn add(&mut self, open: OpenSession) -> Result<u16, LockManagerError> {
@@ -248,7 +250,8 @@ impl Driver {
             _ => return,
         };
         self.take_events();
-        let matching = self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
+        let matching =
+            self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
         matching.for_each(|open| open.heard.extend(session_events.iter().cloned()));
     }
 
@@ -270,7 +273,8 @@ impl Driver {
         self.take_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
         let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
-            requests.iter()
+            requests
+                .iter()
                 .filter_map(LockSessionRequest::token)
                 .for_each(|token| open.end(token, Err(LockRefusal::NoMember)));
             return;
@@ -308,8 +312,11 @@ impl Driver {
     /// Submits the requests that callbacks have made.
     pub fn submit_callback_requests(&mut self, now: Mono) {
         let pending = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
-        let pending: Vec<_> = pending.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
-        pending.into_iter().for_each(|(number, requests)| self.submit_session_requests(now, number, &requests));
+        let pending: Vec<_> =
+            pending.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
+        pending
+            .into_iter()
+            .for_each(|(number, requests)| self.submit_session_requests(now, number, &requests));
     }
 
     fn close(&mut self, now: Mono, number: u16) {
@@ -367,7 +374,8 @@ impl Session {
     /// should wait until it has received its last message.
     pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let broadcast = DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
+        let broadcast =
+            DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
         self.inbox.send(broadcast).map_err(|_| LockFailure::NoReply.into())
     }
 
@@ -393,7 +401,9 @@ impl Session {
             call(&self.inbox, move |driver, _| {
                 driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
             })?;
-            receiver.try_recv().map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
+            receiver
+                .try_recv()
+                .map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
         })??;
         match end.status {
             LockStatus::Again => Ok(None),

@@ -66,8 +66,11 @@ pub fn standards() -> &'static [&'static str] {
 }
 
 fn entries(directory: &Path, matches: fn(&Path) -> bool) -> impl Iterator<Item = String> + use<> {
-    let all =
-        std::fs::read_dir(directory).into_iter().flatten().flatten().filter(move |entry| matches(&entry.path()));
+    let all = std::fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(move |entry| matches(&entry.path()));
     all.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_name(name))
 }
 
@@ -101,7 +104,8 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
         all.extend(entries(&root.join(INIT_SCRIPT_DIR), is_program));
     }
     if matches!(standard, "systemd" | "service") {
-        let units = systemd::UNIT_DIRS.iter().flat_map(|directory| entries(&root.join(directory), Path::is_file));
+        let units =
+            systemd::UNIT_DIRS.iter().flat_map(|directory| entries(&root.join(directory), Path::is_file));
         all.extend(units.filter_map(|unit| match unit.rsplit_once('.')? {
             (name, "service") => Some(name.to_owned()),
             (_, "socket" | "mount" | "timer" | "path") => Some(unit),
@@ -113,8 +117,7 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
 
 /// Returns the metadata of `agent`, which is named as in a `primitive`.
 pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> {
-    let parse =
-        |xml: &str| OcfMetadata::parse(xml).map_err(|e| DescribeError::Metadata(agent.to_owned(), e));
+    let parse = |xml: &str| OcfMetadata::parse(xml).map_err(|e| DescribeError::Metadata(agent.to_owned(), e));
     if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
         return parse(xml);
     }

@@ -67,7 +67,10 @@ impl AgentEnvironment {
         if *is_prepared {
             return Ok(());
         }
-        let program = self.program.as_ref().map_err(|e| error(format!("cannot determine the path of the daemon's executable: {e}")))?;
+        let program = self
+            .program
+            .as_ref()
+            .map_err(|e| error(format!("cannot determine the path of the daemon's executable: {e}")))?;
         let failed = |path: &Path, e: io::Error| error(format!("{}: {e}", path.display()));
         for directory in [SHIM_DIR, SCRATCH_DIR].map(|directory| self.root.join(directory)) {
             fs::create_dir_all(&directory).map_err(|e| failed(&directory, e))?;
@@ -117,7 +120,9 @@ impl AgentEnvironment {
             ("OCF_RESKEY_crm_feature_set", FEATURE_SET),
         ]);
         command.envs([("HA_cluster_type", "corosync"), ("HA_quorum_type", "corosync")]);
-        for (name, directory) in [("HA_SBIN_DIR", SHIM_DIR), ("HA_RSCTMP", SCRATCH_DIR), ("HA_VARRUN", "/run")] {
+        for (name, directory) in
+            [("HA_SBIN_DIR", SHIM_DIR), ("HA_RSCTMP", SCRATCH_DIR), ("HA_VARRUN", "/run")]
+        {
             command.env(name, self.root.join(directory));
         }
     }
@@ -144,7 +149,8 @@ impl AgentEnvironment {
 
 /// Runs a program for `call`.
 pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
-    let effect = if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
+    let effect =
+        if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
     let ProcessResult { status, out, err } = process::run(command, until, effect).map_err(|e| {
         let code = match e.kind() {
             io::ErrorKind::NotFound => OcfCode::NotInstalled,

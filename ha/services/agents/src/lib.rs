@@ -134,7 +134,10 @@ impl Agents {
             let _ = sender.send(outcome);
         };
         if let Err(e) = task::detach("agent", work) {
-            return AgentOutcome::because(OcfCode::Error, &format!("cannot start a thread for the agent: {e}"));
+            return AgentOutcome::because(
+                OcfCode::Error,
+                &format!("cannot start a thread for the agent: {e}"),
+            );
         }
         match receiver.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(started.elapsed())) {
             Ok(outcome) => outcome,

@@ -44,13 +44,15 @@ pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
 }
 
 pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
-    let read =
-        |word| base::switch(word).ok_or_else(|| wrong(format!("invalid {name} '{word}': expected true or false")));
+    let read = |word| {
+        base::switch(word).ok_or_else(|| wrong(format!("invalid {name} '{word}': expected true or false")))
+    };
     given(call, name).map_or(Ok(default), read)
 }
 
 pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
-    let read = |word: &str| word.parse().map_err(|_| wrong(format!("invalid {name} '{word}': expected a number")));
+    let read =
+        |word: &str| word.parse().map_err(|_| wrong(format!("invalid {name} '{word}': expected a number")));
     given(call, name).map_or(Ok(default), read)
 }
 

@@ -101,7 +101,9 @@ impl OutputCapture {
             });
             match reader {
                 Ok(reader) => service::program::leave(reader),
-                Err(e) => tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes"),
+                Err(e) => {
+                    tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes")
+                }
             }
         }
         String::from_utf8_lossy(&self.said).into_owned()

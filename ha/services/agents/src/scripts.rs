@@ -72,7 +72,11 @@ pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
 pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
     let file = Path::new(given(call, "file").unwrap_or_default());
     if !file.is_absolute() {
-        return missing(around, call, &format!("invalid file '{}': expected an absolute path", file.display()));
+        return missing(
+            around,
+            call,
+            &format!("invalid file '{}': expected an absolute path", file.display()),
+        );
     }
     // The script may be on a file system that its own service mounts.
     if is_probe(call) && !file.exists() && !StartMarker::of(&around.root, call).is() {

@@ -216,7 +216,8 @@ impl LvmAgent<'_> {
         if own == group.owner {
             return Ok(());
         }
-        let config = format!("local/extra_system_ids=[\"{}\"]", name("volume group system ID", &group.owner)?);
+        let config =
+            format!("local/extra_system_ids=[\"{}\"]", name("volume group system ID", &group.owner)?);
         let partial: &[&str] = if group.is_partial { &["--majoritypvs"] } else { &[] };
         self.lvm("vgchange", &[&["-y", "--config", &config, "--systemid", own, self.group], partial].concat())
             .map(drop)
@@ -227,7 +228,9 @@ impl LvmAgent<'_> {
             None | Some("exclusive") => false,
             Some("shared") => true,
             Some(other) => {
-                return Err(wrong(format!("invalid activation_mode '{other}': expected exclusive or shared")));
+                return Err(wrong(format!(
+                    "invalid activation_mode '{other}': expected exclusive or shared"
+                )));
             }
         };
         let (may_be_partial, group) = (flag(self.call, "partial_activation", false)?, self.look()?);
@@ -241,7 +244,10 @@ impl LvmAgent<'_> {
         let has_locks = matches!(group.access, VgAccessMode::Lvmlockd | VgAccessMode::Clvmd);
         let is_clone = meta(self.call, "clone_max").is_some_and(|max| !["0", "1"].contains(&max));
         if !has_locks && (is_shared || is_clone) {
-            return Err(wrong(format!("{} cannot be active on several nodes because it does not use cluster locking", self.group)));
+            return Err(wrong(format!(
+                "{} cannot be active on several nodes because it does not use cluster locking",
+                self.group
+            )));
         }
         let (path, list) = (self.path(), format!("activation{{volume_list=[\"@{}\"]}}", self.tag()?));
         let mut change = match (group.access, is_shared) {

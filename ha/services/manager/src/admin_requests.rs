@@ -99,8 +99,7 @@ impl RequestValidator<'_> {
         let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
         let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
         if is_new && bytes > BATCH_BYTES_MAX {
-            let words =
-                "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
+            let words = "too many services are manually enabled, disabled or frozen; use autostart or target-role instead";
             return no(AdminRefusal::Impossible, words.into());
         }
         if let AdminRequest::Freeze { .. } | AdminRequest::Unfreeze { .. } = request {
@@ -116,7 +115,10 @@ impl RequestValidator<'_> {
             AdminRequest::Disable { .. } => return Ok(AdminChange::Disable { service }),
             AdminRequest::Stop { .. } => return Ok(AdminChange::Stop { service }),
             _ if kept.locked => {
-                return no(AdminRefusal::Locked, "services are locked; unlock them with `clusvcadm -u`".into());
+                return no(
+                    AdminRefusal::Locked,
+                    "services are locked; unlock them with `clusvcadm -u`".into(),
+                );
             }
             _ if self.agreed.members.iter().all(|member| member.is_halted) => {
                 return no(
@@ -128,7 +130,10 @@ impl RequestValidator<'_> {
         }
         let input = PlannerInput::of(self.agreed, self.catalog, self.signs, self.at);
         if let Some((&node, _)) = input.state.nodes.iter().find(|(_, is)| **is == NodePresence::Lost) {
-            return no(AdminRefusal::Pending, format!("{} has not been fenced yet", self.catalog.node_name(node)));
+            return no(
+                AdminRefusal::Pending,
+                format!("{} has not been fenced yet", self.catalog.node_name(node)),
+            );
         }
         let owners = self.owners(of, &input.state);
         match request {
@@ -156,7 +161,9 @@ impl RequestValidator<'_> {
                 if input.state.running.keys().any(is_held) {
                     return no(
                         AdminRefusal::Impossible,
-                        format!("cannot restart {resource}: it is unmanaged, in maintenance, or on a detached node"),
+                        format!(
+                            "cannot restart {resource}: it is unmanaged, in maintenance, or on a detached node"
+                        ),
                     );
                 }
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
@@ -212,7 +219,10 @@ impl RequestValidator<'_> {
         if owners.len() > 1 {
             return no(
                 AdminRefusal::Impossible,
-                format!("cannot move {name}: it is running on {} nodes; ban it from the node that it should leave", owners.len()),
+                format!(
+                    "cannot move {name}: it is running on {} nodes; ban it from the node that it should leave",
+                    owners.len()
+                ),
             );
         }
         let change = AdminChange::Move {
@@ -241,8 +251,11 @@ impl RequestValidator<'_> {
             None => owners.iter().all(|&owner| catalog.node_name(owner) != node),
         };
         let promoting = explanation.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
-        let candidates =
-            explanation.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&explanation.promotion);
+        let candidates = explanation
+            .nodes
+            .iter()
+            .filter(|one| !promoting.contains(&&one.node))
+            .chain(&explanation.promotion);
         let describe = |one: &Candidate| {
             let negative = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
             format!("; {}: {}", one.node, negative.map_or(&one.verdict, |term| &term.why))

@@ -107,7 +107,8 @@ impl Coordinator {
         }
         let mut until = outlook.until;
         let has_reported = |node| agreed.member(node).is_some_and(|member| member.has_reported);
-        self.fences.retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
+        self.fences
+            .retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
         for step in &outlook.plan.steps {
             // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
             let is_current =
@@ -181,7 +182,10 @@ fn relocation(agreed: &ReplicatedState, catalog: &Catalog, action: &Action) -> O
         node != instance.node && agreed.state.running.contains_key(&Instance { node, ..instance.clone() })
     };
     let is_free_choice = is_root
-        && agreed.members.iter().any(|member| !member.is_leaving && !member.is_halted && runs_on(member.node))
+        && agreed
+            .members
+            .iter()
+            .any(|member| !member.is_leaving && !member.is_halted && runs_on(member.node))
         && agreed.state.moves.get(&service.name).is_none_or(|target| target.from.is_empty())
         && !agreed.is_recovering(resources);
     is_free_choice

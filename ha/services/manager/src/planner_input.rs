@@ -35,9 +35,11 @@ pub(crate) struct NodeConditions(BTreeMap<NodeId, (NodeCondition, Mono)>);
 impl NodeConditions {
     /// Replaces the conditions, and returns whether they have changed.
     pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
-        let since =
-            |node, condition| self.0.get(&node).filter(|(old, _)| *old == condition).map_or(now, |(_, since)| *since);
-        let new = signs.iter().map(|(&node, &condition)| (node, (condition, since(node, condition)))).collect();
+        let since = |node, condition| {
+            self.0.get(&node).filter(|(old, _)| *old == condition).map_or(now, |(_, since)| *since)
+        };
+        let new =
+            signs.iter().map(|(&node, &condition)| (node, (condition, since(node, condition)))).collect();
         std::mem::replace(&mut self.0, new) != self.0
     }
 
@@ -48,7 +50,10 @@ impl NodeConditions {
     /// Returns the deadline for waiting for cluster members that do not have the state yet.
     pub fn awaited(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
         let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
-        let new = self.0.iter().filter(|(node, (condition, _))| *condition == NodeCondition::Member && is_new(**node));
+        let new = self
+            .0
+            .iter()
+            .filter(|(node, (condition, _))| *condition == NodeCondition::Member && is_new(**node));
         new.map(|(_, (_, since))| *since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now).max()
     }
 }
@@ -165,7 +170,10 @@ impl<'a> PlannerInput<'a> {
         let ends: Vec<u64> =
             self.rm.locations.iter().filter_map(|one| one.expires_unix).map(remaining_ms).collect();
         if ends.contains(&0) {
-            self.rm.to_mut().locations.retain(|one| one.expires_unix.is_none_or(|unix| remaining_ms(unix) > 0));
+            self.rm
+                .to_mut()
+                .locations
+                .retain(|one| one.expires_unix.is_none_or(|unix| remaining_ms(unix) > 0));
         }
         if let Some(ms) = ends.into_iter().filter(|&ms| ms > 0).min() {
             self.until = self.until.min(after(at.mono, ms));
@@ -207,7 +215,8 @@ impl PlanSnapshot {
                 state.running.get(instance).is_some_and(|run| run.flaw == Some(StopReason::LeftOver));
             catalog.constraint_group_of(&instance.resource).filter(|_| !is_leftover)
         };
-        let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| constraint_group(&state, instance)).collect();
+        let busy: BTreeSet<_> =
+            agreed.under_way.keys().map(|instance| constraint_group(&state, instance)).collect();
         for (instance, operation) in &agreed.under_way {
             state.done(&Action::Agent(*operation, instance.clone()));
         }
@@ -232,7 +241,9 @@ impl PlanSnapshot {
     /// Whether nothing is left to do for a constraint group or, with `None`, for any.
     pub fn is_settled(&self, constraint_group: Option<usize>) -> bool {
         match constraint_group {
-            Some(_) => !self.unsettled_groups.contains(&None) && !self.unsettled_groups.contains(&constraint_group),
+            Some(_) => {
+                !self.unsettled_groups.contains(&None) && !self.unsettled_groups.contains(&constraint_group)
+            }
             None => self.unsettled_groups.is_empty(),
         }
     }
@@ -240,13 +251,15 @@ impl PlanSnapshot {
     /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
     pub fn has_ready_step(&self, catalog: &Catalog, constraint_group: Option<usize>) -> bool {
         let mut course = PlanProgress::new(&self.plan, |_, _| true);
-        std::iter::from_fn(|| course.next())
-            .any(|(_, one)| constraint_group.is_none() || catalog.constraint_group_of(&one.resource) == constraint_group)
+        std::iter::from_fn(|| course.next()).any(|(_, one)| {
+            constraint_group.is_none() || catalog.constraint_group_of(&one.resource) == constraint_group
+        })
     }
 
     pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
         let constraint_group = catalog.constraint_group_of(&instance.resource);
         // Stopping a resource that is no longer configured may affect anything.
-        !self.busy.contains(&None) && constraint_group.map_or(self.busy.is_empty(), |_| !self.busy.contains(&constraint_group))
+        !self.busy.contains(&None)
+            && constraint_group.map_or(self.busy.is_empty(), |_| !self.busy.contains(&constraint_group))
     }
 }

@@ -132,7 +132,12 @@ impl ReplicatedState {
                 self.parted.insert(node);
             }
         }
-        for node in members.feared.iter().map(|incarnation| incarnation.node).filter(|node| !members.all.contains(node)) {
+        for node in members
+            .feared
+            .iter()
+            .map(|incarnation| incarnation.node)
+            .filter(|node| !members.all.contains(node))
+        {
             self.parted.remove(&node);
             self.absent.insert(node, Absence::Lost);
         }
@@ -335,7 +340,8 @@ impl ReplicatedState {
             self.notes.remove(&instance);
             return;
         };
-        let was_taken_over = |transition: &LastTransition| transition.before == Some((instance.node, StopCause::Fenced));
+        let was_taken_over =
+            |transition: &LastTransition| transition.before == Some((instance.node, StopCause::Fenced));
         let is_leftover = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
         let new = RunningInstance {
             role: sight.role,

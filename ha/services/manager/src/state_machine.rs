@@ -231,7 +231,11 @@ impl Manager {
             });
         }
         self.out.acts.push(ManagerAction::Announce);
-        let lost = members.feared.iter().map(|incarnation| incarnation.node).filter(|node| !members.all.contains(node));
+        let lost = members
+            .feared
+            .iter()
+            .map(|incarnation| incarnation.node)
+            .filter(|node| !members.all.contains(node));
         self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
         match &mut self.seat {
             JoinState::In(agreed) => {

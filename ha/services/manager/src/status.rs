@@ -83,12 +83,16 @@ impl StatusBuilder<'_> {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
         };
         for (instance, run) in &self.agreed.state.running {
-            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
+                continue;
+            };
             activity.owners.insert(instance.node);
             activity.failed.extend(run.failed.map(|(operation, _)| operation));
         }
         for (instance, operation) in &self.agreed.under_way {
-            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
+                continue;
+            };
             activity.owners.insert(instance.node);
             activity.begun.insert(*operation);
         }
@@ -116,7 +120,9 @@ impl StatusBuilder<'_> {
                 name: service.name.clone(),
                 state: self.state(service, &activity, off.contains(&service.resources.start)),
                 owners: activity.owners.iter().map(|&node| self.catalog.node_name(node)).collect(),
-                last_owner: transition.and_then(|transition| transition.before).map(|(node, _)| self.catalog.node_name(node)),
+                last_owner: transition
+                    .and_then(|transition| transition.before)
+                    .map(|(node, _)| self.catalog.node_name(node)),
                 frozen: agreed.kept.frozen.contains(&service.name),
                 restarts: failures.filter(|failure| !failure.forgiven).count(),
                 changed_unix: transition.map_or(0, |transition| self.unix(transition.at_ms)),
@@ -225,7 +231,10 @@ impl StatusBuilder<'_> {
             nodes.iter().filter(|node| agreed.member(node.id).is_some_and(|member| member.is_halted));
         let halted: Vec<&str> = halted.map(|node| node.name.as_str()).collect();
         if !halted.is_empty() {
-            all.push(format!("services are halted on {} until you run `plinth service resume`", halted.join(", ")));
+            all.push(format!(
+                "services are halted on {} until you run `plinth service resume`",
+                halted.join(", ")
+            ));
         }
         let frozen = agreed.kept.frozen.iter();
         all.extend(frozen.map(|name| {

@@ -182,7 +182,8 @@ impl Worker {
                 _ => slot.forget(),
             }
         }
-        let is_unconfigured = |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
+        let is_unconfigured =
+            |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
         self.scores.retain(|service, _| !is_unconfigured(service));
     }
 
@@ -353,7 +354,8 @@ impl Worker {
         }
         self.is_changed = true;
         self.begun.push((key.clone(), order.operation));
-        let run = RunningAgent { job, since: context.now, order: Some(order), interval_ms: 0, is_void: false };
+        let run =
+            RunningAgent { job, since: context.now, order: Some(order), interval_ms: 0, is_void: false };
         if is_still_shared {
             self.changed(
                 key,
@@ -391,7 +393,8 @@ impl Worker {
                 && self.slots[*key].is_idle()
                 && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
         };
-        let keys: Vec<InstanceKey> = self.entries().filter(belongs_to_other_service).map(|(key, _)| key.clone()).collect();
+        let keys: Vec<InstanceKey> =
+            self.entries().filter(belongs_to_other_service).map(|(key, _)| key.clone()).collect();
         for key in keys {
             self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.trouble) = (None, None));
             self.is_changed = true;

@@ -89,7 +89,8 @@ fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec
         placement_scores(facts, now, &bars, resource, &mut parts);
     }
     let scores = Scores::zero(hosts).with(&parts);
-    let current_nodes = nodes(&now[service.resources.start], Role::Started, PlacedInstance::counts_for_stickiness);
+    let current_nodes =
+        nodes(&now[service.resources.start], Role::Started, PlacedInstance::counts_for_stickiness);
     let mut all: Vec<usize> = (0..hosts).filter(|&node| scores.0[node] != Score::NEVER).collect();
     all.sort_by_key(|&node| (!has(current_nodes, node), Reverse(scores.0[node])));
     all
@@ -97,7 +98,9 @@ fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec
 
 /// Whether `after` runs more than `before`, and every resource keeps its number of instances in each role.
 fn is_improvement(before: &Placement, after: &Placement) -> bool {
-    let count = |instances: &[PlacedInstance], role| instances.iter().filter(|instance| instance.role >= role).count();
+    let count = |instances: &[PlacedInstance], role| {
+        instances.iter().filter(|instance| instance.role >= role).count()
+    };
     let loses_nothing = before.iter().zip(after).all(|(before, after)| {
         [Role::Started, Role::Promoted].into_iter().all(|role| count(after, role) >= count(before, role))
     });

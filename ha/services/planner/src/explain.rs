@@ -135,7 +135,9 @@ impl ExplainContext<'_> {
         let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
         let (instances, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
         let shunned = |node: usize| self.facts.verdicts.shunned.get(&(self.index, node));
-        if let Some(reason) = instances.iter().filter(|instance| instance.node == node).find_map(|instance| instance.held) {
+        if let Some(reason) =
+            instances.iter().filter(|instance| instance.node == node).find_map(|instance| instance.held)
+        {
             return format!("left unchanged: {}", reason.text(rm));
         }
         let chosen = nodes(instances, role, |_| true);
@@ -172,7 +174,10 @@ impl ExplainContext<'_> {
                 format!("tied with {other}, where the service already runs")
             }
             () if role == Role::Started && load[winner] < load[node] => {
-                format!("tied with {other}, which had fewer resources ({} compared with {})", load[winner], load[node])
+                format!(
+                    "tied with {other}, which had fewer resources ({} compared with {})",
+                    load[winner], load[node]
+                )
             }
             () => format!("tied with {other}, which is listed first"),
         }
@@ -186,29 +191,38 @@ impl ExplainContext<'_> {
                 (&rm.resources[resource].name, |instance: &PlacedInstance| &rm.hosts[instance.node].name);
             for instance in &next[resource] {
                 let verb = if instance.kept.is_some() { "is promoted again" } else { "restarts" };
-                let own =
-                    instance.replacement_reason.filter(|reason| !matches!(reason, PlacementReason::RestartsWith(_)));
-                remarks.extend(own.map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))));
-                let own = instance.held.filter(|_| {
-                    resource != leader && beside(&next[leader], instance).is_none_or(|s| s.held != instance.held)
-                });
+                let own = instance
+                    .replacement_reason
+                    .filter(|reason| !matches!(reason, PlacementReason::RestartsWith(_)));
                 remarks.extend(
-                    own.map(|reason| format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))),
+                    own.map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))),
                 );
+                let own = instance.held.filter(|_| {
+                    resource != leader
+                        && beside(&next[leader], instance).is_none_or(|s| s.held != instance.held)
+                });
+                remarks.extend(own.map(|reason| {
+                    format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))
+                }));
             }
             for instance in now[resource].iter().filter(|instance| {
                 instance.fault == Some(InstanceFault::Twice) && beside(&next[resource], instance).is_none()
             }) {
-                remarks.push(format!("{name} stops on {}: {}", on(instance), PlacementReason::Twice.text(rm)));
+                remarks.push(format!(
+                    "{name} stops on {}: {}",
+                    on(instance),
+                    PlacementReason::Twice.text(rm)
+                ));
             }
             let offered = rm.resources[resource].needs.map_or(&[][..], |needs| &next[needs]);
             for instance in offered.iter().filter(|instance| beside(&next[resource], instance).is_none()) {
                 let mut parts =
                     trace.parts.iter().filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
-                let ban =
-                    parts.find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, instance.node));
-                let reason =
-                    ban.map_or("it is left unchanged on another node".into(), |(_, _, part, _)| part.why.text(rm));
+                let ban = parts
+                    .find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, instance.node));
+                let reason = ban.map_or("it is left unchanged on another node".into(), |(_, _, part, _)| {
+                    part.why.text(rm)
+                });
                 remarks.push(format!("{name} and its dependents do not run on {}: {reason}", on(instance)));
             }
         }
@@ -216,9 +230,12 @@ impl ExplainContext<'_> {
         for c in needed.filter(|c| self.service.resources.contains(&c.resource)) {
             let primary = rm.service_of(c.with);
             if nodes(&next[primary.resources.start], c.with_role, |_| true) == 0 {
-                let (name, state) =
-                    (&primary.name, if c.with_role == Role::Promoted { "is not promoted" } else { "does not run" });
-                remarks.push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
+                let (name, state) = (
+                    &primary.name,
+                    if c.with_role == Role::Promoted { "is not promoted" } else { "does not run" },
+                );
+                remarks
+                    .push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
             }
         }
         let is_sticky = self

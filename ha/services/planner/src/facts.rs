@@ -249,7 +249,8 @@ impl<'a> PlacementFacts<'a> {
     fn propagate_failures(&mut self) {
         let rm = self.rm;
         for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {
-            let failed = self.now[resource].iter().filter(|placed| placed.fault == Some(InstanceFault::Failed));
+            let failed =
+                self.now[resource].iter().filter(|placed| placed.fault == Some(InstanceFault::Failed));
             for node in failed.map(|placed| placed.node).collect::<Vec<_>>() {
                 let subtree = scope(rm, resource);
                 let is_escalated = self.verdicts.escalated.contains(&(subtree, node));

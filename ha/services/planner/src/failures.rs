@@ -63,7 +63,9 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
 pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
-    bans.filter(|(_, _, reason)| *reason == PlacementReason::SwitchedOff).map(|(resource, ..)| resource).collect()
+    bans.filter(|(_, _, reason)| *reason == PlacementReason::SwitchedOff)
+        .map(|(resource, ..)| resource)
+        .collect()
 }
 
 /// A resource that its past failures keep from running.

@@ -43,11 +43,10 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
     let mut graph = Graph { rm, steps: Vec::new(), marks: vec![Vec::new(); rm.resources.len()] };
     let fences: Vec<usize> =
         facts.fences.keys().map(|&node| graph.add(Action::Fence(node), Vec::new())).collect();
-    let joining = facts
-        .state
-        .nodes
-        .iter()
-        .filter(|(node, presence)| **presence == NodePresence::Joining && !facts.fences.contains_key(node));
+    let joining =
+        facts.state.nodes.iter().filter(|(node, presence)| {
+            **presence == NodePresence::Joining && !facts.fences.contains_key(node)
+        });
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
     let first = graph.orphans(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
@@ -93,11 +92,19 @@ impl Graph<'_> {
     }
 
     /// Adds a step. A lost instance ends with its node's `fence`, and keeps its position in all orders as a barrier.
-    fn mark(&mut self, resource: usize, operation: Operation, instance: &PlacedInstance, fence: Option<usize>) {
+    fn mark(
+        &mut self,
+        resource: usize,
+        operation: Operation,
+        instance: &PlacedInstance,
+        fence: Option<usize>,
+    ) {
         let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[instance.node].id);
         let action = match fence {
             Some(_) => Action::Barrier,
-            None => Action::Agent(operation, Instance { resource: name.clone(), number: instance.number, node }),
+            None => {
+                Action::Agent(operation, Instance { resource: name.clone(), number: instance.number, node })
+            }
         };
         let step = self.add(action, fence.into_iter().collect());
         self.marks[resource].push(ResourceStep { operation, place: instance.place(), step });
@@ -111,7 +118,9 @@ impl Graph<'_> {
         fence: Option<usize>,
     ) {
         let is_kept = |role| wanted.is_some_and(|wanted| wanted.is_kept(role));
-        if instance.role == Role::Promoted && !is_kept(Role::Promoted) && instance.fault != Some(InstanceFault::Stuck)
+        if instance.role == Role::Promoted
+            && !is_kept(Role::Promoted)
+            && instance.fault != Some(InstanceFault::Stuck)
         {
             self.mark(resource, Demote, instance, fence);
         }

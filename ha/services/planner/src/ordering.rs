@@ -93,8 +93,9 @@ pub(crate) fn settle(
             if !is_free(instance) {
                 return true;
             }
-            let needed =
-                needs.map(|(needs, instances)| (needs, beside(instances, instance).filter(|other| other.role >= role)));
+            let needed = needs.map(|(needs, instances)| {
+                (needs, beside(instances, instance).filter(|other| other.role >= role))
+            });
             let unfit = match needed {
                 _ if role == Role::Promoted || instance.is_kept(role) => None,
                 _ if !facts.may_start => Some(PlacementReason::NoQuorum),
@@ -127,7 +128,8 @@ fn keep(
 ) {
     let current = beside(now, instance).filter(|current| current.role >= role);
     if role == Role::Started {
-        (instance.kept, instance.replacement_reason, instance.held) = (None, None, current.and_then(|current| current.held));
+        (instance.kept, instance.replacement_reason, instance.held) =
+            (None, None, current.and_then(|current| current.held));
     }
     let Some(current) = current.filter(|_| role == Role::Started || instance.kept.is_some()) else { return };
     let reason = match current.fault {
@@ -140,7 +142,9 @@ fn keep(
         _ => needs
             .filter(|(_, instances)| beside(instances, instance).is_none_or(|needed| !needed.is_kept(role)))
             .map(|(needs, _)| PlacementReason::RestartsWith(needs))
-            .or_else(|| restarts.iter().find(|(nodes, _)| has(*nodes, instance.node)).map(|(_, reason)| *reason)),
+            .or_else(|| {
+                restarts.iter().find(|(nodes, _)| has(*nodes, instance.node)).map(|(_, reason)| *reason)
+            }),
     };
     match reason {
         None => instance.kept = Some(role),
@@ -153,7 +157,8 @@ fn nodes_forced_to_stop(rm: &Rm, order: &Order, now: &Placement, next: &Placemen
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
     let steady = nodes(next, role, |instance| instance.is_kept(role));
     let starting = nodes(next, role, |instance| !instance.is_kept(role));
-    let stopping = nodes(now, role, |instance| beside(next, instance).is_none_or(|wanted| !wanted.is_kept(role)));
+    let stopping =
+        nodes(now, role, |instance| beside(next, instance).is_none_or(|wanted| !wanted.is_kept(role)));
     let is_between_clones =
         rm.service_of(order.needed).clone.is_some() && rm.service_of(order.then.start).clone.is_some();
     match () {

@@ -83,7 +83,10 @@ impl PlacedInstance {
 }
 
 /// Returns the entry in `instances` that has the same node and number as `instance`.
-pub(crate) fn beside<'a>(instances: &'a [PlacedInstance], instance: &PlacedInstance) -> Option<&'a PlacedInstance> {
+pub(crate) fn beside<'a>(
+    instances: &'a [PlacedInstance],
+    instance: &PlacedInstance,
+) -> Option<&'a PlacedInstance> {
     instances.iter().find(|other| other.place() == instance.place())
 }
 
@@ -93,7 +96,10 @@ pub(crate) fn nodes(
     role: Role,
     counts: impl Fn(&PlacedInstance) -> bool,
 ) -> NodeMask {
-    instances.iter().filter(|instance| instance.role >= role && counts(instance)).fold(0, |all, instance| all | only(instance.node))
+    instances
+        .iter()
+        .filter(|instance| instance.role >= role && counts(instance))
+        .fold(0, |all, instance| all | only(instance.node))
 }
 
 /// Whether both placements have the same instances with the same nodes, roles and faults.

@@ -147,8 +147,15 @@ impl PlacementPass<'_> {
         waiting.sort_by_cached_key(|&(index, _)| {
             let (service, preference) = (&rm.services[index], self.wishes[index]);
             let current_nodes = self.home(service, Role::Started);
-            let current_score = (0..NODES_MAX).find(|&node| has(current_nodes, node)).map(|node| preference.0[node]);
-            (service.priority, service.tree.is_some_and(|tree| tree.exclusive), current_score, preference, Reverse(index))
+            let current_score =
+                (0..NODES_MAX).find(|&node| has(current_nodes, node)).map(|node| preference.0[node]);
+            (
+                service.priority,
+                service.tree.is_some_and(|tree| tree.exclusive),
+                current_score,
+                preference,
+                Reverse(index),
+            )
         });
         let (mut turns, mut is_visited) = (Vec::new(), vec![false; rm.services.len()]);
         while let Some((service, is_due)) = waiting.pop() {
@@ -205,7 +212,8 @@ impl PlacementPass<'_> {
         let is_exclusive = service.tree.is_some_and(|tree| tree.exclusive);
         let conflicts = |count: [usize; 2]| count[1] + if is_exclusive { count[0] } else { 0 };
         let is_taken = |&node: &usize| {
-            conflicts(self.placed[node]) > 0 || !has(current_nodes, node) && conflicts(self.unplaced_running[node]) > 0
+            conflicts(self.placed[node]) > 0
+                || !has(current_nodes, node) && conflicts(self.unplaced_running[node]) > 0
         };
         let taken = (0..NODES_MAX).filter(is_taken).fold(0, |all, node| all | only(node));
         service.clone.is_none().then(|| {
@@ -301,7 +309,11 @@ impl PlacementPass<'_> {
         let slots = self.places(service, &sum, open);
         for (resource, scores) in service.resources.clone().zip(&member_scores) {
             let is_eligible = |instance: &&PlacedInstance| {
-                if resource == leader { has(open, instance.node) } else { scores.0[instance.node] != Score::NEVER }
+                if resource == leader {
+                    has(open, instance.node)
+                } else {
+                    scores.0[instance.node] != Score::NEVER
+                }
             };
             let offered = self.rm.resources[resource].needs.map_or(&slots, |needs| &self.next[needs]);
             self.next[resource] = self.seats(service, resource, offered.iter().filter(is_eligible));
@@ -371,8 +383,9 @@ impl PlacementPass<'_> {
             }
         }
         let existing = &self.now[service.resources.start];
-        let on =
-            |instances: &[PlacedInstance], node: usize| instances.iter().filter(|instance| instance.node == node).count();
+        let on = |instances: &[PlacedInstance], node: usize| {
+            instances.iter().filter(|instance| instance.node == node).count()
+        };
         let (mut ranked, mut wanted) = (self.ranked(service, sum, open), Vec::new());
         // No node gets a second instance while another could get its first.
         for round in 0..node_max {
@@ -381,7 +394,9 @@ impl PlacementPass<'_> {
             ranked.sort_by_key(|&node| on(existing, node) <= round + 1);
         }
         if is_unique {
-            for instance in existing.iter().filter(|instance| instance.counts_for_stickiness() && instance.number < max) {
+            for instance in
+                existing.iter().filter(|instance| instance.counts_for_stickiness() && instance.number < max)
+            {
                 let at = wanted.iter().position(|&node| node == instance.node);
                 if let Some(at) = at.filter(|_| slots.iter().all(|other| other.number != instance.number)) {
                     wanted.remove(at);
@@ -426,8 +441,10 @@ impl PlacementPass<'_> {
             let was = |instance: &PlacedInstance| {
                 beside(&self.now[leader], instance).is_some_and(|existing| existing.role == role)
             };
-            if let Some(instance) =
-                self.next[leader].iter_mut().filter(|instance| instance.node == node).min_by_key(|instance| !was(instance))
+            if let Some(instance) = self.next[leader]
+                .iter_mut()
+                .filter(|instance| instance.node == node)
+                .min_by_key(|instance| !was(instance))
             {
                 instance.role = role;
             }
@@ -435,7 +452,8 @@ impl PlacementPass<'_> {
         for member in service.resources.clone().skip(1) {
             let (before, rest) = self.next.split_at_mut(member);
             for instance in rest[0].iter_mut().filter(|instance| instance.held.is_none()) {
-                instance.role = beside(&before[member - 1], instance).map_or(Role::Started, |needed| needed.role);
+                instance.role =
+                    beside(&before[member - 1], instance).map_or(Role::Started, |needed| needed.role);
             }
         }
         if self.watch == Some(self.rm.resources[leader].service) {

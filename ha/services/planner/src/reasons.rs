@@ -104,7 +104,9 @@ impl PlacementReason {
             PlacementReason::Locked => "services are locked".into(),
             PlacementReason::MovedTo => "an administrator moved it there".into(),
             PlacementReason::MovedFrom => "an administrator is moving it away from there".into(),
-            PlacementReason::Outdated => "its parameters have changed, or an administrator requested a restart".into(),
+            PlacementReason::Outdated => {
+                "its parameters have changed, or an administrator requested a restart".into()
+            }
             PlacementReason::Unfit => "its agent reports that it cannot run there".into(),
             PlacementReason::NotConfigured => "its agent reports a configuration error".into(),
             PlacementReason::StartFailed => "it failed to start there".into(),
@@ -114,12 +116,12 @@ impl PlacementReason {
             PlacementReason::SwitchedOff => {
                 "it has failed, and its policy rules out recovery (on-fail, recovery)".into()
             }
-            PlacementReason::GivenUp => {
-                "it is non-critical, and has exceeded its failure limit there".into()
-            }
+            PlacementReason::GivenUp => "it is non-critical, and has exceeded its failure limit there".into(),
             PlacementReason::Failed => "it has failed".into(),
             PlacementReason::Twice => "it was found running on more than one node".into(),
-            PlacementReason::OptIn => "symmetric-cluster is 0, and no location constraint names the node".into(),
+            PlacementReason::OptIn => {
+                "symmetric-cluster is 0, and no location constraint names the node".into()
+            }
             PlacementReason::Location(location) => format!("location (line {})", rm.locations[location].line),
             PlacementReason::Member { domain: d, priority: Some(p) } => {
                 format!("priority {p} in failover domain {}", domain(d))

@@ -83,7 +83,11 @@ pub(crate) fn placement_scores(
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     let current_nodes = nodes(&now[resource], Role::Started, PlacedInstance::counts_for_stickiness);
     parts.extend(
-        facts.closed.iter().enumerate().filter_map(|(node, reason)| Some(ScorePart::never(only(node), (*reason)?))),
+        facts
+            .closed
+            .iter()
+            .enumerate()
+            .filter_map(|(node, reason)| Some(ScorePart::never(only(node), (*reason)?))),
     );
     parts.extend(facts.bans[resource].iter().map(|&(nodes, reason)| ScorePart::never(nodes, reason)));
     constrained(facts, bars, resource, Role::Started, parts);
@@ -181,7 +185,9 @@ fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<Sc
             PlacementReason::StartFailed | PlacementReason::Unfit | PlacementReason::Threshold { .. }
         )
     };
-    if destination.is_some_and(|destination| bans.any(|&(nodes, reason)| has(nodes, destination) && has_failed(reason))) {
+    if destination
+        .is_some_and(|destination| bans.any(|&(nodes, reason)| has(nodes, destination) && has_failed(reason)))
+    {
         return;
     }
     for (node, host) in facts.rm.hosts.iter().enumerate() {

@@ -25,9 +25,9 @@ pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
             for other in needed {
                 // Of a clone, the instance on the same node is enough.
                 let is_local = is_local || now[other].iter().any(|instance| instance.node == node);
-                let free = now[other]
-                    .iter_mut()
-                    .filter(|instance| instance.held.is_none() && instance.fault != Some(InstanceFault::Lost));
+                let free = now[other].iter_mut().filter(|instance| {
+                    instance.held.is_none() && instance.fault != Some(InstanceFault::Lost)
+                });
                 for instance in free.filter(|instance| !is_local || instance.node == node) {
                     instance.held = Some(PlacementReason::HeldBy(resource));
                     held.push((other, instance.node));
@@ -39,8 +39,11 @@ pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
         if instances.len() < 2 || rm.service_of(resource).clone.is_some_and(|clone| !clone.unique) {
             continue;
         }
-        let alive: Vec<usize> =
-            instances.iter().filter(|s| s.fault != Some(InstanceFault::Lost)).map(|instance| instance.number).collect();
+        let alive: Vec<usize> = instances
+            .iter()
+            .filter(|s| s.fault != Some(InstanceFault::Lost))
+            .map(|instance| instance.number)
+            .collect();
         for instance in instances.iter_mut().filter(|instance| instance.held.is_none()) {
             let is_duplicate = alive.iter().filter(|number| **number == instance.number).count() > 1;
             if is_duplicate && !matches!(instance.fault, Some(InstanceFault::Lost | InstanceFault::Stuck)) {

@@ -61,7 +61,10 @@ impl Alerts {
         variables.push(("CRM_alert_timestamp_epoch", (crate::unix_ms() / 1000).to_string()));
         let is_full = matches!(self.queue.try_send(variables), Err(TrySendError::Full(_)));
         if !std::mem::replace(&mut self.is_full, is_full) && is_full {
-            tracing::warn!(directory = ALERTS_DIR, "dropping alert events because the alert programs are too slow");
+            tracing::warn!(
+                directory = ALERTS_DIR,
+                "dropping alert events because the alert programs are too slow"
+            );
         }
     }
 }
@@ -93,7 +96,9 @@ fn run(path: &Path, variables: &Variables) {
     };
     match program.run() {
         Ok(exit) if exit.status.success() => {}
-        Ok(exit) => tracing::warn!(path = %path.display(), status = %exit.status, output = %exit.last(200), "alert program failed"),
+        Ok(exit) => {
+            tracing::warn!(path = %path.display(), status = %exit.status, output = %exit.last(200), "alert program failed")
+        }
         Err(e) => tracing::warn!(error = %e, "alert program failed"),
     }
 }

@@ -31,15 +31,16 @@ impl ClusterSnapshot {
     /// Queries the cluster thread. Returns `None` if it does not respond.
     pub fn of(engine: &Engine, known_version: u64) -> Option<ClusterSnapshot> {
         let query = move |node: &mut ha_node::Node,
-                         report: &ha_node::StatusReporter,
-                         cx: &mut ha_node::Cx<'_>| {
+                          report: &ha_node::StatusReporter,
+                          cx: &mut ha_node::Cx<'_>| {
             let condition = |one: &ha_node::api::NodeStatus| match one.standing {
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Away => None,
             };
             let cluster = report.cluster(node);
-            let mut signs: BTreeMap<NodeId, NodeCondition> = cluster.nodes.iter().filter_map(condition).collect();
+            let mut signs: BTreeMap<NodeId, NodeCondition> =
+                cluster.nodes.iter().filter_map(condition).collect();
             signs.extend(
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );

@@ -121,7 +121,9 @@ impl Runner {
             let engine = (self.cluster)().filter(|_| is_wanted);
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
             let mut pause = IDLE_POLL_INTERVAL;
-            if let Some((engine, snapshot)) = engine.zip(snapshot).filter(|(_, snapshot)| snapshot.text.is_some()) {
+            if let Some((engine, snapshot)) =
+                engine.zip(snapshot).filter(|(_, snapshot)| snapshot.text.is_some())
+            {
                 let version = snapshot.version;
                 let result = self.serve(engine, &snapshot);
                 seen_version = if matches!(result, Ok(false)) { version } else { 0 };

@@ -21,8 +21,10 @@ impl PowerSwitchCache {
         let (cache, name) = (Arc::clone(&self.0), agent.to_owned());
         let query = move || match ha_engine::check_power_switch(&name) {
             Ok(()) => drop(lock(&cache).insert(name, true)),
-            Err(e) => tracing::warn!(agent = %name, error = %e, "cannot confirm that the fence agent is a power switch; if a detached node is powered off, release its services with \
-                 `plinth service release NODE`"),
+            Err(e) => {
+                tracing::warn!(agent = %name, error = %e, "cannot confirm that the fence agent is a power switch; if a detached node is powered off, release its services with \
+                 `plinth service release NODE`")
+            }
         };
         match crate::spawn("services-switch", query) {
             Ok(_) => drop(known.insert(agent.to_owned(), false)),

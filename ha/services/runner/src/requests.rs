@@ -63,9 +63,9 @@ impl Runner {
                 .iter()
                 .for_each(|shared| shared.feed(|inner, _| inner.needs_state_refresh = true));
             self.changed.notify_all();
-            let waited = self
-                .changed
-                .wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| now.configured.0 < snapshot.version);
+            let waited = self.changed.wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| {
+                now.configured.0 < snapshot.version
+            });
             standing = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         match &standing.problem {
@@ -93,8 +93,12 @@ impl Runner {
         }
         let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default()).map_err(pending)?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
-        let setup =
-            ManagerSetup { me: snapshot.me, catalog, kept: AdminSettings::default(), ledger: Ledger::default() };
+        let setup = ManagerSetup {
+            me: snapshot.me,
+            catalog,
+            kept: AdminSettings::default(),
+            ledger: Ledger::default(),
+        };
         Ok(query(&Manager::idle(now, setup, &snapshot.signs, snapshot.is_quorate), now))
     }
 
@@ -121,7 +125,11 @@ impl Runner {
         let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
         let rejection = ConfRejection::Services(mistake.to_owned());
         let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());
-        if has_services { Err(rejection) } else { Ok(Some(format!("no services will run because {rejection}"))) }
+        if has_services {
+            Err(rejection)
+        } else {
+            Ok(Some(format!("no services will run because {rejection}")))
+        }
     }
 
     /// Implements `services.status`.
@@ -133,7 +141,9 @@ impl Runner {
     /// Implements `services.configuration`.
     pub fn configuration(&self) -> Result<String, RefusedRequest> {
         let snapshot = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
-        snapshot.and_then(|snapshot| snapshot.text).ok_or_else(|| pending("this node is not a cluster member"))
+        snapshot
+            .and_then(|snapshot| snapshot.text)
+            .ok_or_else(|| pending("this node is not a cluster member"))
     }
 
     /// Implements `services.outline`.
@@ -217,9 +227,9 @@ impl Runner {
         }
         let persist_error = shared.inner().pending_persist.2.clone();
         let mut status = self.status()?;
-        status.notices.extend(
-            persist_error.map(|error| format!("this node could not save the administrative settings of its services: {error}")),
-        );
+        status.notices.extend(persist_error.map(|error| {
+            format!("this node could not save the administrative settings of its services: {error}")
+        }));
         Ok(status)
     }
 

@@ -42,7 +42,9 @@ const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionStartError {
     /// The node cannot rejoin the group yet after a refused leave.
-    #[error("this node has released its services, and accepts them again once a quorum has acknowledged the release")]
+    #[error(
+        "this node has released its services, and accepts them again once a quorum has acknowledged the release"
+    )]
     RejoinBlocked,
     #[error(transparent)]
     Catalog(#[from] CatalogError),
@@ -242,7 +244,8 @@ impl<'a> Session<'a> {
             e => SessionStartError::Join(e),
         })?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
-        let manager = Manager::new(now, ManagerSetup { me, catalog, kept: settings.unwrap_or_default(), ledger });
+        let manager =
+            Manager::new(now, ManagerSetup { me, catalog, kept: settings.unwrap_or_default(), ledger });
         let inner = RunnerSessionState {
             manager,
             is_due: true,
@@ -325,7 +328,8 @@ impl<'a> Session<'a> {
             let mut actions = inner.manager.poll(shared.now());
             // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
             for action in actions.extract_if(.., |action| matches!(action, ManagerAction::Keep(_))) {
-                inner.pending_persist.0 = if let ManagerAction::Keep(settings) = action { Some(settings) } else { None };
+                inner.pending_persist.0 =
+                    if let ManagerAction::Keep(settings) = action { Some(settings) } else { None };
             }
             inner.turns += 1;
             shared.changed.notify_all();
@@ -411,7 +415,9 @@ impl<'a> Session<'a> {
 
     fn queue(&self, message: Option<Vec<u8>>) {
         if self.unsaid.try_send(message).is_err() {
-            self.shared.give_up(format!("more than {UNSENT_MESSAGES_MAX} messages are waiting to be sent to the group"));
+            self.shared.give_up(format!(
+                "more than {UNSENT_MESSAGES_MAX} messages are waiting to be sent to the group"
+            ));
         }
     }
 

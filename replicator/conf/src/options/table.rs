@@ -481,7 +481,11 @@ pub const HANDLERS: &[OptionSpec] = &[
     handler("fence-peer", "8.3", "The peer is unreachable and must be fenced"),
     handler("unfence-peer", "8.4", "The peer is up to date again"),
     handler("local-io-error", "8.3", "The disk failed, and `on-io-error` is `call-local-io-error`"),
-    handler("initial-split-brain", "8.3", "A split brain was detected, and may still be resolved automatically"),
+    handler(
+        "initial-split-brain",
+        "8.3",
+        "A split brain was detected, and may still be resolved automatically",
+    ),
     handler("split-brain", "8.3", "A split brain was detected and cannot be resolved automatically"),
     handler("before-resync-target", "8.3", "This node is about to be resynced"),
     handler("after-resync-target", "8.3", "This node was resynced"),

@@ -76,7 +76,8 @@ pub struct InvalidOptionValue(pub(crate) String);
 impl OptionKind {
     /// Parses `text`.
     pub(crate) fn read(self, text: &str) -> Result<OptionValue<'_>, InvalidOptionValue> {
-        let invalid = || InvalidOptionValue(format!("expected {self}, found {}", crate::diagnostics::shown(text)));
+        let invalid =
+            || InvalidOptionValue(format!("expected {self}, found {}", crate::diagnostics::shown(text)));
         match self {
             OptionKind::Switch { .. } => match text {
                 "yes" => Ok(OptionValue::Switch(true)),

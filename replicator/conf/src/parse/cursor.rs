@@ -50,9 +50,7 @@ impl<'s> WordCursor<'s> {
                 Ok(&word.text)
             }
             Some(word) if word.is_secret => Err(self.wrong("the shared secret must be in double quotes")),
-            Some(word) => {
-                Err(self.wrong(format!("{}: expected {what}, found {}", self.name, word.shown())))
-            }
+            Some(word) => Err(self.wrong(format!("{}: expected {what}, found {}", self.name, word.shown()))),
             None => Err(self.wrong(format!("{}: expected {what}", self.name))),
         }
     }
@@ -93,8 +91,7 @@ impl<'s> WordCursor<'s> {
         let Some(extra) = self.peek() else { return Ok(()) };
         let last = self.last.unwrap_or(extra);
         let message = if last.is_secret {
-            "missing ';' after the shared secret; if it contains spaces, put it in double quotes"
-                .to_owned()
+            "missing ';' after the shared secret; if it contains spaces, put it in double quotes".to_owned()
         } else {
             format!("missing ';' between {} and {}", last.shown(), extra.shown())
         };
@@ -132,8 +129,9 @@ impl<'s> WordCursor<'s> {
         let at = self.clone();
         let text = self.text("a port")?;
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-        let port =
-            port.ok_or_else(|| at.wrong(format!("invalid port {}: expected a number from 1 to 65535", shown(text))))?;
+        let port = port.ok_or_else(|| {
+            at.wrong(format!("invalid port {}: expected a number from 1 to 65535", shown(text)))
+        })?;
         Ok(HostAddress { family, ip: word.text.clone(), port })
     }
 }

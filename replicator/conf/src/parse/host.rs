@@ -82,9 +82,9 @@ impl ConfigParser<'_, '_> {
         let mut words = WordCursor::new(statement);
         let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
         match statement.name() {
-            "address" if host.identity == HostIdentity::Address => {
-                Err(words.wrong("address is not allowed here: the address of a floating section goes before its block"))
-            }
+            "address" if host.identity == HostIdentity::Address => Err(words.wrong(
+                "address is not allowed here: the address of a floating section goes before its block",
+            )),
             "address" | "alternate-link-address" => {
                 expect_no_block(statement)?;
                 let address = words.address()?;
@@ -209,9 +209,10 @@ impl ConfigParser<'_, '_> {
                 "outside" => outside = Some(words.address()?),
                 "options" => self.section(OptionSection::Proxy, block(part)?, &mut sections),
                 name => {
-                    return Err(
-                        words.wrong(format!("unknown keyword {} in proxy: expected inside, outside or options", shown(name)))
-                    );
+                    return Err(words.wrong(format!(
+                        "unknown keyword {} in proxy: expected inside, outside or options",
+                        shown(name)
+                    )));
                 }
             }
             words.end()?;
@@ -267,7 +268,9 @@ fn device(words: &mut WordCursor<'_>) -> StatementResult<DeviceSetting> {
             Err(invalid(&format!("the name implies minor {own}, but minor {minor} is specified")))
         }
         (Some(Some(minor)), _) => Ok(DeviceSetting { name, minor }),
-        (None, _) if !tail.starts_with('_') => Err(invalid("drbd must be followed by a number, or by _ and a name")),
+        (None, _) if !tail.starts_with('_') => {
+            Err(invalid("drbd must be followed by a number, or by _ and a name"))
+        }
         (None, None) => Err(invalid("the minor number is missing")),
         (None, Some(minor)) => Ok(DeviceSetting { name, minor }),
     }

@@ -103,8 +103,10 @@ fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut Diag
     for other in others {
         let other_numbers = numbers(other);
         let (one, two) = (host_name(first), host_name(other));
-        let lone =
-            first_numbers.iter().map(|n| (n, &other_numbers, &one, &two)).chain(other_numbers.iter().map(|n| (n, &first_numbers, &two, &one)));
+        let lone = first_numbers
+            .iter()
+            .map(|n| (n, &other_numbers, &one, &two))
+            .chain(other_numbers.iter().map(|n| (n, &first_numbers, &two, &one)));
         for (number, _, has, lacks) in lone.filter(|(number, all, ..)| !all.contains(number)) {
             findings.problem(
                 &other.place,
@@ -112,9 +114,8 @@ fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut Diag
             );
         }
         if first.explicit != other.explicit && first_numbers == other_numbers && !first_numbers.is_empty() {
-            let message = format!(
-                "the volume of resource {resource} is numbered on only one of {one} and {two}"
-            );
+            let message =
+                format!("the volume of resource {resource} is numbered on only one of {one} and {two}");
             findings.problem(&other.place, message);
         }
     }

@@ -248,7 +248,8 @@ impl ConfigParser<'_, '_> {
         let number = |words: &mut WordCursor<'_>, min: u32, max: u32| {
             let at = words.clone();
             let number = words.number("a number", max)?;
-            let invalid = || at.wrong(format!("{}: expected at least {min}, found {number}", statement.name()));
+            let invalid =
+                || at.wrong(format!("{}: expected at least {min}, found {number}", statement.name()));
             u16::try_from(number).ok().filter(|_| number >= min).ok_or_else(invalid)
         };
         match statement.name() {
@@ -265,15 +266,16 @@ impl ConfigParser<'_, '_> {
                     "no" => Some(false),
                     "ask" => None,
                     other => {
-                        return Err(
-                            words.wrong(format!("usage-count: expected yes, no or ask, found {}", shown(other)))
-                        );
+                        return Err(words
+                            .wrong(format!("usage-count: expected yes, no or ask, found {}", shown(other))));
                     }
                 }
             }
             name => {
                 return Err(match later(None, name) {
-                    Some(later) => words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)),
+                    Some(later) => {
+                        words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead))
+                    }
                     None => {
                         let hint = self.findings.hint(name, WORDS.iter().copied());
                         words.wrong(format!("unknown option {} in global{hint}", shown(name)))

@@ -74,8 +74,10 @@ impl ConfigParser<'_, '_> {
         let mut draft = ResourceDraft { name: "common".into(), place, sections, hosts, volumes };
         self.body(inside, &mut draft, true);
         for volume in &draft.volumes {
-            self.findings
-                .warn(&volume.place, "a volume in common has no effect: each resource defines its own volumes");
+            self.findings.warn(
+                &volume.place,
+                "a volume in common has no effect: each resource defines its own volumes",
+            );
         }
         draft.sections
     }
@@ -137,9 +139,10 @@ impl ConfigParser<'_, '_> {
                 self.syncer(block(statement)?, &mut draft.sections);
                 Ok(())
             }
-            "on" | "floating" | "stacked-on-top-of" if is_common => {
-                Err(words.wrong(format!("{} is only valid inside a resource: common cannot have hosts", statement.name())))
-            }
+            "on" | "floating" | "stacked-on-top-of" if is_common => Err(words.wrong(format!(
+                "{} is only valid inside a resource: common cannot have hosts",
+                statement.name()
+            ))),
             "on" | "floating" | "stacked-on-top-of" => {
                 let host = self.host(statement)?;
                 draft.hosts.push(host);
@@ -171,7 +174,10 @@ impl ConfigParser<'_, '_> {
         let invalid = |message| Err(StatementError { line: statement.line(), message });
         match later(None, name) {
             Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
-                self.warn(statement.line(), format!("{name} is a DRBD 9 keyword and has no effect: {reason}"));
+                self.warn(
+                    statement.line(),
+                    format!("{name} is a DRBD 9 keyword and has no effect: {reason}"),
+                );
                 Ok(())
             }
             _ if name == "connection-mesh" && is_two_node_mesh(statement) => {

@@ -71,10 +71,7 @@ impl ConfigParser<'_, '_> {
         }
         match later(Some(section), name) {
             Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
-                self.warn(
-                    statement.line(),
-                    format!("{name} is a DRBD 9 option and has no effect: {reason}"),
-                );
+                self.warn(statement.line(), format!("{name} is a DRBD 9 option and has no effect: {reason}"));
                 Ok(None)
             }
             _ => Err(self.unknown_option(section.name(), Some(section), statement)),
@@ -131,7 +128,11 @@ impl ConfigParser<'_, '_> {
         } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("unknown option {} in {section_name}; is a }} missing before it?", shown(name))
         } else {
-            format!("unknown option {} in {section_name}{}", shown(name), self.findings.hint(name, words().into_iter()))
+            format!(
+                "unknown option {} in {section_name}{}",
+                shown(name),
+                self.findings.hint(name, words().into_iter())
+            )
         };
         StatementError { line: statement.line(), message }
     }

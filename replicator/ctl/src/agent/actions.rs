@@ -69,7 +69,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         };
         if action == "stop" && runs(t) {
             let exit_code_of = |more: &[&str]| quietly(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
-            let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0 || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
+            let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0
+                || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
             if !is_known
                 && daemon_client::ask(&ReplicatorRequest::Down { resource: p.resource.clone() }, t).is_ok()
             {
@@ -173,8 +174,10 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     pub fn start(&mut self) -> Result<OcfCode, OcfError> {
         if self.p.primaries_max > 1 && !self.allows_two_primaries() {
-            let reason =
-                format!("promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf", self.p.resource);
+            let reason = format!(
+                "promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf",
+                self.p.resource
+            );
             return Err(OcfError(OcfCode::Configured, reason));
         }
         let mut failures = 0;
@@ -299,7 +302,9 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.me);
             if is_rejected && self.p.fail_promote_early && self.p.primaries_max == 1 {
                 set_score(self.t, PromotionScore::None);
-                return Err(generic("cannot promote: the peer is primary, but Pacemaker does not know it as promoted"));
+                return Err(generic(
+                    "cannot promote: the peer is primary, but Pacemaker does not know it as promoted",
+                ));
             }
             match self.run_adm_or_log(&["primary"]) {
                 0 => continue,
@@ -329,7 +334,9 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             &AttachRequest { name: device.to_owned(), ..AttachRequest::default() },
             LONG_REQUEST_TIMEOUT,
         )
-        .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
+        .map_err(|e| {
+            generic(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step"))
+        })?;
         let link = self.t.root.join(device);
         link_to(&link, &made.path).map_err(|e| generic(format!("{}: {e}", link.display())))
     }

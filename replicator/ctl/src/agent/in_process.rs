@@ -96,9 +96,14 @@ impl ServiceReplica {
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
             let code;
-            (code, output) = quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
+            (code, output) =
+                quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
             code
         });
-        if code == 0 { Ok(output) } else { Err(anyhow!(output.lines().last().unwrap_or_default().to_owned())) }
+        if code == 0 {
+            Ok(output)
+        } else {
+            Err(anyhow!(output.lines().last().unwrap_or_default().to_owned()))
+        }
     }
 }

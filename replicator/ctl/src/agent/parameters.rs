@@ -80,7 +80,11 @@ const PARAMETERS: &[AgentParameter] = &[
         false,
         "Call the unfence-peer handler whenever a primary finds all disks up to date.",
     ),
-    AgentParameter::text("unfence_extra_args", "", "Extra arguments for that handler, which receives them in its environment."),
+    AgentParameter::text(
+        "unfence_extra_args",
+        "",
+        "Extra arguments for that handler, which receives them in its environment.",
+    ),
     AgentParameter::text(
         "require_drbd_module_version_ge",
         "8.0.0",
@@ -91,7 +95,11 @@ const PARAMETERS: &[AgentParameter] = &[
         "10.0.0",
         "The DRBD version must be lower than this.",
     ),
-    AgentParameter::flag("connect_only_after_promote", false, "Connect only after the resource has been promoted."),
+    AgentParameter::flag(
+        "connect_only_after_promote",
+        false,
+        "Connect only after the resource has been promoted.",
+    ),
     AgentParameter::flag(
         "attach_devices",
         true,
@@ -131,7 +139,9 @@ impl AgentParameters {
         let (resource, file) = (given("drbd_resource"), given("drbdconf"));
         for (name, value) in [("drbd_resource", &resource), ("drbdconf", &file)] {
             if value.is_empty() || value.starts_with('-') || !value.chars().all(is_plain) {
-                return Err(misconfigured(format!("invalid {name} '{value}': expected only letters, digits and -%+./:=@_")));
+                return Err(misconfigured(format!(
+                    "invalid {name} '{value}': expected only letters, digits and -%+./:=@_"
+                )));
             }
         }
         for (name, is_met) in [("ge", [true, true, false]), ("lt", [false, false, true])] {
@@ -141,9 +151,9 @@ impl AgentParameters {
                 continue;
             }
             let numbers: Vec<u32> = value.split('.').filter_map(|n| n.parse().ok()).collect();
-            let required: [u32; 3] = numbers
-                .try_into()
-                .map_err(|_| misconfigured(format!("invalid {name} '{value}': expected a version such as 8.4.0")))?;
+            let required: [u32; 3] = numbers.try_into().map_err(|_| {
+                misconfigured(format!("invalid {name} '{value}': expected a version such as 8.4.0"))
+            })?;
             let at = match DRBD_RELEASE.cmp(&required) {
                 std::cmp::Ordering::Greater => 0,
                 std::cmp::Ordering::Equal => 1,
@@ -162,7 +172,8 @@ impl AgentParameters {
             validate_clone_meta(t, primaries_max).map_err(|e| misconfigured(format!("{e:#}")))?;
         }
         let is_quiet = matches!(action, "stop" | "monitor" | "status" | "validate-all");
-        let has_notifications = meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
+        let has_notifications =
+            meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
         if !is_quiet && !has_notifications && !is_true(&given("ignore_missing_notifications")) {
             let reason = "the clone needs notify=true, so that each node is notified of the other's actions (or set \
                      ignore_missing_notifications=true)";

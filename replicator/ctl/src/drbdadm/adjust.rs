@@ -104,9 +104,11 @@ impl CurrentSetup {
             };
             steps.push(node(&["resize", &number, &size], ReplicatorRequest::Device { minor, action }));
         }
-        let is_changeable = |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
+        let is_changeable =
+            |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
         if options.beside(current_options).iter().any(is_changeable) {
-            let settings = options.beside(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
+            let settings =
+                options.beside(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
             let request = |changes| ReplicatorRequest::DiskOptions { minor, changes };
             steps.push(change(&["disk-options", &number], settings, request));
         }
@@ -143,7 +145,11 @@ impl CurrentSetup {
     }
 
     /// Steps that remove a resource's devices that are no longer in the configuration.
-    pub fn too_many(&self, context: &DrbdadmContext<'_>, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
+    pub fn too_many(
+        &self,
+        context: &DrbdadmContext<'_>,
+        selected: &SelectedResource<'_>,
+    ) -> Vec<PlannedStep> {
         // If the user named a volume, leave the others alone.
         if selected.volumes.len() != selected.me.volumes.len()
             || context.arguments.names.iter().any(|name| name.contains('/'))
@@ -153,14 +159,15 @@ impl CurrentSetup {
         let is_removed = |minor: u32| !selected.me.volumes.iter().any(|v| v.device.minor == minor);
         let volumes = self.kept.volumes(&selected.resource.name);
         let removed = volumes.iter().filter(|v| is_removed(v.minor));
-        removed.flat_map(|v| {
-            let number = v.minor.to_string();
-            [
-                node(&["detach", &number], ReplicatorRequest::Detach { minor: v.minor, force: false }),
-                node(&["del-minor", &number], ReplicatorRequest::DelMinor { minor: v.minor }),
-            ]
-        })
-        .collect()
+        removed
+            .flat_map(|v| {
+                let number = v.minor.to_string();
+                [
+                    node(&["detach", &number], ReplicatorRequest::Detach { minor: v.minor, force: false }),
+                    node(&["del-minor", &number], ReplicatorRequest::DelMinor { minor: v.minor }),
+                ]
+            })
+            .collect()
     }
 }
 

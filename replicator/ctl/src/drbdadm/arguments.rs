@@ -113,7 +113,8 @@ impl DrbdadmArguments {
     fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> anyhow::Result<()> {
         let mut letters = cluster.chars();
         while let Some(letter) = letters.next() {
-            let Some((name, _, takes_value, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter) else {
+            let Some((name, _, takes_value, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter)
+            else {
                 bail!("unknown option -{letter}; see drbdadm help");
             };
             let joined = Some(letters.as_str()).filter(|joined| *takes_value && !joined.is_empty());
@@ -173,8 +174,8 @@ impl DrbdadmArguments {
             (None, []) => {
                 let names =
                     known.iter().map(|(name, _)| *name).chain(GENERAL_OPTIONS.iter().map(|option| option.0));
-                let hint =
-                    base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean --{near}?"));
+                let hint = base::nearest(name, names)
+                    .map_or(String::new(), |near| format!("; did you mean --{near}?"));
                 bail!("unknown option --{name}{hint}");
             }
             (None, several) => {

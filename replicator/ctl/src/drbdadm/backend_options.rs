@@ -47,7 +47,8 @@ pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> anyhow::Resul
         let prefix_matches: Vec<_> =
             known.iter().filter(|(name, _)| !typed.is_empty() && name.starts_with(typed)).collect();
         let only = prefix_matches.first().filter(|_| prefix_matches.len() == 1);
-        let Some(&&(name, needs_value)) = prefix_matches.iter().find(|(name, _)| *name == typed).or(only) else {
+        let Some(&&(name, needs_value)) = prefix_matches.iter().find(|(name, _)| *name == typed).or(only)
+        else {
             bail!("{0} has no option {word}; see drbdadm help {0}", command.name);
         };
         checked.push(match (value, needs_value) {

@@ -86,11 +86,7 @@ pub(super) const COMMANDS: &[DrbdadmCommand] = &[
         None,
         &[("verbose", false), ("statistics", false)],
     ),
-    with(
-        admin_command("disk-options", Volumes, "Change disk options"),
-        Some(OptionSection::Disk),
-        DEFAULTS,
-    ),
+    with(admin_command("disk-options", Volumes, "Change disk options"), Some(OptionSection::Disk), DEFAULTS),
     with(admin_command("detach", Volumes, "Detach the backing disks"), None, FORCE),
     with(
         admin_command("connect", Resources, "Connect resources to their peers"),

@@ -33,8 +33,10 @@ pub(super) fn read(
         }
         Some(path) => source(Path::new(path))?,
         None => {
-            let found = CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists());
-            let not_found = || format!("configuration file {} does not exist", root.join("/etc/drbd.conf").display());
+            let found =
+                CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists());
+            let not_found =
+                || format!("configuration file {} does not exist", root.join("/etc/drbd.conf").display());
             source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, not_found()))?)?
         }
     };

@@ -36,7 +36,9 @@ pub(super) fn run(
 ) -> Result<i32, ExitError> {
     let mut code = 0;
     for selected in chosen {
-        let Some(line) = context.configuration.handler(selected.resource, context.command.name) else { continue };
+        let Some(line) = context.configuration.handler(selected.resource, context.command.name) else {
+            continue;
+        };
         if context.arguments.dry_run || context.arguments.verbose {
             t.print(&format!("/bin/sh -c {}\n", quoted_for_shell(&line)));
         }

@@ -115,7 +115,9 @@ impl DrbdadmContext<'_> {
                 let chosen = || chosen.iter().filter(|selected| !selected.volumes.is_empty());
                 for selected in chosen() {
                     steps.push(self.new_resource(selected.resource)?.into());
-                    steps.extend(selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()));
+                    steps.extend(
+                        selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()),
+                    );
                 }
                 for selected in chosen() {
                     steps.extend(self.attach(selected)?);
@@ -157,7 +159,9 @@ impl DrbdadmContext<'_> {
                 selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()).collect()
             }
             "attach" => self.attach(selected)?,
-            "connect" | "disconnect" | "net-options" => vec![self.connection(selected, self.command.name)?.into()],
+            "connect" | "disconnect" | "net-options" => {
+                vec![self.connection(selected, self.command.name)?.into()]
+            }
             "down" => {
                 let words = self.words(["down".to_owned(), resource.clone()]);
                 vec![CommandStep::ask(words, ReplicatorRequest::Down { resource }).into()]
@@ -285,8 +289,9 @@ impl DrbdadmContext<'_> {
     fn sectors(&self, name: &str) -> Result<u64, ExitError> {
         use replicator_conf::options::{OptionUnit, number};
         let Some(text) = self.given(name) else { return Ok(0) };
-        number(text, OptionUnit::Sectors)
-            .ok_or_else(|| format!("invalid value \"{text}\" for --{name}: expected a size such as 10G").into())
+        number(text, OptionUnit::Sectors).ok_or_else(|| {
+            format!("invalid value \"{text}\" for --{name}: expected a size such as 10G").into()
+        })
     }
 
     /// The command-line options that belong to `section`.
@@ -404,7 +409,11 @@ impl DrbdadmContext<'_> {
         })
     }
 
-    fn wait(&self, selected: &SelectedResource<'_>, volume: &VolumeSection) -> Result<CommandStep, ExitError> {
+    fn wait(
+        &self,
+        selected: &SelectedResource<'_>,
+        volume: &VolumeSection,
+    ) -> Result<CommandStep, ExitError> {
         let settings = self.configuration.settings(selected.resource, OptionSection::Startup);
         let mut options = self.configuration.startup_options(selected.resource);
         set(&self.changes(OptionSection::Startup)?.settings, |name, value| options.set(name, value))?;
@@ -430,8 +439,10 @@ impl DrbdadmContext<'_> {
 
     fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
         let place = &selected.resource.place;
-        let mut text =
-            format!("_conf_res_name={}\n_conf_file_line={place}\n\n", quoted_for_shell(&selected.resource.name));
+        let mut text = format!(
+            "_conf_res_name={}\n_conf_file_line={place}\n\n",
+            quoted_for_shell(&selected.resource.name)
+        );
         let (lower, device, minor) = match &selected.me.identity {
             replicator_conf::HostIdentity::Stacked { lower, .. } => {
                 let below = self

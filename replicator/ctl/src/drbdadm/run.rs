@@ -15,7 +15,10 @@ use crate::daemon_client::{self, RequestFailure};
 /// Runs the command and returns its exit code.
 pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if context.command.scope == CommandScope::File && !context.arguments.names.is_empty() {
-        t.complain(&format!("drbdadm: {} applies to the whole configuration; ignoring the resource names\n", context.command.name));
+        t.complain(&format!(
+            "drbdadm: {} applies to the whole configuration; ignoring the resource names\n",
+            context.command.name
+        ));
     }
     if let Some(text) = show::text(context, t)? {
         t.print(&text);
@@ -31,7 +34,8 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
     }
     if context.command.name.starts_with("adjust") {
         let present = present(context, t)?;
-        let removals: Vec<PlannedStep> = chosen.iter().flat_map(|selected| present.too_many(context, selected)).collect();
+        let removals: Vec<PlannedStep> =
+            chosen.iter().flat_map(|selected| present.too_many(context, selected)).collect();
         steps = removals.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
     }
     if matches!(context.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
@@ -40,7 +44,8 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
     if matches!(context.command.name, "up" | "attach") && !context.arguments.dry_run {
         // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
         let persisted = daemon_client::kept(t).unwrap_or_default();
-        let is_attached = |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
+        let is_attached =
+            |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
     }
     carry_out(context, &chosen, &steps, t)
@@ -129,8 +134,8 @@ fn carry_out(
 
 /// The node's current state. With `-d`, an unreachable node is treated as empty.
 fn present(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
-    let found =
-        daemon_client::kept(t).and_then(|persisted| Ok(CurrentSetup { kept: persisted, running: daemon_client::view(t)? }));
+    let found = daemon_client::kept(t)
+        .and_then(|persisted| Ok(CurrentSetup { kept: persisted, running: daemon_client::view(t)? }));
     match found {
         Err(_) if context.arguments.dry_run => Ok(CurrentSetup::default()),
         found => found.map_err(|e| RequestFailure::from(e).stop),

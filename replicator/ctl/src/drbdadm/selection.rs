@@ -86,7 +86,10 @@ impl<'j> DrbdadmContext<'j> {
                 return Err(format!("{command} applies to whole resources; specify {resource}").into());
             }
             CommandScope::OneVolume if !is_volume => {
-                return Err(format!("{command} applies to a single volume; specify one, such as {resource}/0 or minor-0").into());
+                return Err(format!(
+                    "{command} applies to a single volume; specify one, such as {resource}/0 or minor-0"
+                )
+                .into());
             }
             _ => {}
         }

@@ -94,7 +94,11 @@ fn dumped(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, 
     let is_xml = context.command.name == "dump-xml";
     if names.is_empty() || names.iter().any(|name| name == "all") {
         context.verify_addresses(&context.all(), t)?;
-        return Ok(if is_xml { dump_xml(context.configuration) } else { dump(context.configuration, &context.node) });
+        return Ok(if is_xml {
+            dump_xml(context.configuration)
+        } else {
+            dump(context.configuration, &context.node)
+        });
     }
     let chosen = context.chosen()?;
     context.verify_addresses(&chosen, t)?;

@@ -31,7 +31,8 @@ pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let stripes = stripes(context, LogStripes::default())?;
     let peer = context.given.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
     if peer > PEER_REQUEST_BYTES_MAX {
-        let reason = format!("--peer-max-bio-size {peer} is too large; the maximum is {PEER_REQUEST_BYTES_MAX}");
+        let reason =
+            format!("--peer-max-bio-size {peer} is too large; the maximum is {PEER_REQUEST_BYTES_MAX}");
         return Err(ExitError::new(code::VALUE, reason));
     }
     let layout = layout(context, stripes)?;

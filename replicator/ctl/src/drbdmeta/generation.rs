@@ -63,8 +63,9 @@ pub fn write_uuid(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitErro
     let text = context.given.operands.get(5).map_or("", String::as_str);
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let uuid = u64::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'));
-    let device_uuid =
-        uuid.ok_or_else(|| ExitError::new(code::VALUE, format!("invalid UUID '{text}': expected a hexadecimal number")))?;
+    let device_uuid = uuid.ok_or_else(|| {
+        ExitError::new(code::VALUE, format!("invalid UUID '{text}': expected a hexadecimal number"))
+    })?;
     context.replace(&found, Superblock { device_uuid, ..found.superblock })?;
     Ok(0)
 }

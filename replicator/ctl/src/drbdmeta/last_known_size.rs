@@ -34,7 +34,9 @@ impl FromStr for Minor {
         let number =
             ["/dev/drbd", "minor-"].iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
         let minor = number.parse::<u32>().map(|minor| Minor(minor.into()));
-        minor.map_err(|_| anyhow!("invalid minor '{text}': expected a form such as 0, minor-0 or /dev/drbd0, or - for none"))
+        minor.map_err(|_| {
+            anyhow!("invalid minor '{text}': expected a form such as 0, minor-0 or /dev/drbd0, or - for none")
+        })
     }
 }
 

@@ -173,7 +173,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let usage = |message: String| ExitError::new(code::USAGE, message);
     let [minor, format, device, place, name, rest @ ..] = &given.operands[..] else {
-        return Err(usage(format!("missing arguments: MINOR, v08, DEVICE, LOCATION and COMMAND are required\n{USAGE}")));
+        return Err(usage(format!(
+            "missing arguments: MINOR, v08, DEVICE, LOCATION and COMMAND are required\n{USAGE}"
+        )));
     };
     if format != "v08" {
         return Err(usage(format!("unsupported metadata format '{format}'; only v08 is supported")));
@@ -193,9 +195,7 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
         return Err(usage(format!("{name} does not accept --al-stripes or --al-stripe-size-kB")));
     }
     if given.has('i') {
-        return Err(usage(
-            "--node-id applies only to v09 metadata, which is not supported".to_owned(),
-        ));
+        return Err(usage("--node-id applies only to v09 metadata, which is not supported".to_owned()));
     }
     if given.has('p') && name != "create-md" {
         return Err(usage(format!("{name} does not accept --peer-max-bio-size")));

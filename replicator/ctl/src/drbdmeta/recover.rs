@@ -27,7 +27,10 @@ fn apply_to(
     let log = context.device.read(found.layout.log, found.layout.log_bytes())?;
     let replay = replay(log.chunks(4096));
     let recovery = recover(&found.superblock, &found.layout, &replay).map_err(|e| {
-        ExitError::new(code::NO, format!("{}: {e}; run invalidate to force a full resync", context.device.path))
+        ExitError::new(
+            code::NO,
+            format!("{}: {e}; run invalidate to force a full resync", context.device.path),
+        )
     })?;
     if replay.damaged > 0 && found.superblock.needs_recovery() {
         context.t.complain(&format!("{} corrupt AL transactions found\n", replay.damaged));
@@ -40,7 +43,9 @@ fn apply_to(
     }
     let bits = context.device.change(&recovery.steps)?;
     if !replay.extents.is_empty() && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
-        context.t.complain(&format!("Marked additional {} as out-of-sync based on AL.\n", size::text(bits * 4)));
+        context
+            .t
+            .complain(&format!("Marked additional {} as out-of-sync based on AL.\n", size::text(bits * 4)));
     } else if replay.transactions > 0 && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
         context.t.complain("Nothing to do.\n");
     }
@@ -50,7 +55,10 @@ fn apply_to(
 /// Moves the internal metadata of a device that has grown to its new end.
 pub fn check_resize(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     if context.place != MetadataLocation::Internal {
-        return Err(ExitError::new(code::NO, "check-resize applies only to internal metadata; external metadata does not move when the device grows"));
+        return Err(ExitError::new(
+            code::NO,
+            "check-resize applies only to internal metadata; external metadata does not move when the device grows",
+        ));
     }
     if let Ok(found) = context.find_in(context.device.bytes) {
         context.remember(&found.superblock);
@@ -66,7 +74,8 @@ fn move_to_end(context: &mut DrbdmetaContext<'_, '_>, found: &ExistingMetadata) 
     context.t.complain("Moving the internal meta data to its proper location\n");
     let found = apply_to(context, found)?;
     let moved = relocate(&found.superblock, &found.layout, context.device.bytes);
-    let (_, steps) = moved.map_err(|e| ExitError::new(code::DATA, format!("{}: {e}", context.device.path)))?;
+    let (_, steps) =
+        moved.map_err(|e| ExitError::new(code::DATA, format!("{}: {e}", context.device.path)))?;
     context.device.change(&steps)?;
     context.remember(&found.superblock);
     context.t.print("Internal drbd meta data successfully moved.\n");

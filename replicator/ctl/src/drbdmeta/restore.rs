@@ -87,8 +87,11 @@ pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> 
     }
     let (dump_sectors, max_sectors) = (dump.superblock.size_sectors, layout.data_sectors_max());
     if dump_sectors > max_sectors {
-        let loss_warning =
-            if context.place == MetadataLocation::Internal { ": the end of the data would be lost" } else { "" };
+        let loss_warning = if context.place == MetadataLocation::Internal {
+            ": the end of the data would be lost"
+        } else {
+            ""
+        };
         context.confirm(&format!(
             "la-size-sect is {dump_sectors}, but only {max_sectors} sectors fit alongside this metadata{loss_warning}. Proceed?"
         ))?;

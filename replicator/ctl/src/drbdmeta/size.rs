@@ -19,7 +19,9 @@ pub fn parse(text: &str, unit: u64) -> Result<u64, ExitError> {
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let bytes =
         digits.parse::<u64>().ok().filter(|_| is_number).zip(unit).and_then(|(n, unit)| n.checked_mul(unit));
-    bytes.ok_or_else(|| ExitError::new(code::USAGE, format!("invalid size '{text}': expected a size such as 64, 64k or 1M")))
+    bytes.ok_or_else(|| {
+        ExitError::new(code::USAGE, format!("invalid size '{text}': expected a size such as 64, 64k or 1M"))
+    })
 }
 
 /// Formats a number of KiB as DRBD does.

@@ -143,7 +143,9 @@ fn option(
 
 /// Parses `ipv4:10.0.0.1:7789` or `ipv6:[::1]:7789`. The family and the port are optional.
 pub(super) fn address(text: &str) -> anyhow::Result<HostAddress> {
-    let invalid = || anyhow!("invalid address {text}: expected a form such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789");
+    let invalid = || {
+        anyhow!("invalid address {text}: expected a form such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789")
+    };
     let families =
         [TransportFamily::Ipv4, TransportFamily::Ipv6, TransportFamily::Ssocks, TransportFamily::Sdp];
     let named = families.into_iter().find_map(|f| Some((f, text.strip_prefix(f.name())?.strip_prefix(':')?)));

@@ -24,8 +24,9 @@ pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyho
         "down" => ReplicatorRequest::Down { resource: resource() },
         "new-minor" => {
             let volume = given.argument(2);
-            let volume =
-                volume.parse().map_err(|_| anyhow!("invalid volume {volume}: expected a number from 0 to 65535"))?;
+            let volume = volume
+                .parse()
+                .map_err(|_| anyhow!("invalid volume {volume}: expected a number from 0 to 65535"))?;
             ReplicatorRequest::NewMinor { resource: resource(), minor: given.minor(1)?, volume }
         }
         "del-minor" => ReplicatorRequest::DelMinor { minor: given.minor(0)? },
@@ -52,12 +53,15 @@ fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let meta_disk = match index {
         "internal" | "flex-internal" if meta == disk => MetaDisk::Internal,
         "internal" | "flex-internal" => {
-            bail!("invalid metadata device {meta}: internal metadata is on the backing disk, so specify {disk}");
+            bail!(
+                "invalid metadata device {meta}: internal metadata is on the backing disk, so specify {disk}"
+            );
         }
         "flexible" | "flex-external" => MetaDisk::Whole(meta.to_owned()),
         index => {
             let index = index.parse();
-            let index = index.map_err(|_| anyhow!("invalid meta_data_index: expected internal, flexible or a number"))?;
+            let index = index
+                .map_err(|_| anyhow!("invalid meta_data_index: expected internal, flexible or a number"))?;
             MetaDisk::Indexed(meta.to_owned(), index)
         }
     };
@@ -126,10 +130,9 @@ fn set(
     given: &DrbdsetupArguments,
     mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
 ) -> anyhow::Result<()> {
-    given
-        .options
-        .iter()
-        .try_for_each(|(name, value)| set(name, value).map_err(|e| anyhow!("invalid value for --{name}: {e}")))
+    given.options.iter().try_for_each(|(name, value)| {
+        set(name, value).map_err(|e| anyhow!("invalid value for --{name}: {e}"))
+    })
 }
 
 fn changes(given: &DrbdsetupArguments) -> OptionChanges {

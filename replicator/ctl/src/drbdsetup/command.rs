@@ -132,7 +132,11 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     ),
     with(command("disconnect", &[Local, Remote], "Close a connection"), FORCE, None),
     command("down", &[Resource], "Take down a resource with its devices and connection"),
-    with(command("primary", &[Minor], "Promote a device to primary, making it writable on this node"), FORCE, None),
+    with(
+        command("primary", &[Minor], "Promote a device to primary, making it writable on this node"),
+        FORCE,
+        None,
+    ),
     command("secondary", &[Minor], "Demote a device to secondary"),
     command("invalidate", &[Minor], "Resync all data from the peer"),
     command("invalidate-remote", &[Minor], "Resync all data to the peer"),
@@ -157,7 +161,11 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         ],
         None,
     ),
-    command("check-resize", &[Minor], "Record the disk's size, so that its metadata can be found after it grows"),
+    command(
+        "check-resize",
+        &[Minor],
+        "Record the disk's size, so that its metadata can be found after it grows",
+    ),
     with(
         command("new-current-uuid", &[Minor], "Start a new data generation"),
         &[("clear-bitmap", YES_OR_NO)],

@@ -73,9 +73,9 @@ fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestF
 fn wait(given: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
     let seconds = |name: &str| match given.option(name) {
         None => Ok(0),
-        Some(text) => {
-            text.parse::<u32>().map_err(|_| usage(format!("invalid value \"{text}\" for --{name}: expected a number of seconds")))
-        }
+        Some(text) => text.parse::<u32>().map_err(|_| {
+            usage(format!("invalid value \"{text}\" for --{name}: expected a number of seconds"))
+        }),
     };
     Ok(PeerWaitOptions {
         minor: given.minor(0).map_err(usage)?,

@@ -93,8 +93,10 @@ pub(super) fn format_sh_status(
 pub(super) fn configuration(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let persisted = daemon_client::kept(t)?;
     let mut name = given.arguments.first().filter(|name| *name != "all").cloned();
-    if let Some(number) =
-        name.as_deref().and_then(minor).filter(|_| persisted.resources().all(|(r, _)| Some(r) != name.as_deref()))
+    if let Some(number) = name
+        .as_deref()
+        .and_then(minor)
+        .filter(|_| persisted.resources().all(|(r, _)| Some(r) != name.as_deref()))
     {
         name = Some(find(&daemon_client::view(t)?, number)?.0.name.clone());
     }

@@ -60,8 +60,9 @@ pub(super) fn wanted(text: &str) -> anyhow::Result<DiffRequest> {
     let Some((resource, volume)) = text.split_once('/') else {
         return Ok(DiffRequest { resource: text.to_owned(), volume: None });
     };
-    let volume =
-        volume.parse().map_err(|_| anyhow!("invalid volume {volume:?}: expected a number from 0 to 65535"))?;
+    let volume = volume
+        .parse()
+        .map_err(|_| anyhow!("invalid volume {volume:?}: expected a number from 0 to 65535"))?;
     Ok(DiffRequest { resource: resource.to_owned(), volume: Some(volume) })
 }
 
@@ -113,9 +114,11 @@ fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<DivergedWrites>, Ex
     };
     read.map_err(|e| format!("{from}: {e}"))?;
     if text.len() as u64 > LIST_BYTES_MAX {
-        return Err(
-            format!("{from} is larger than {}, which is too large for a node's list", size::text(LIST_BYTES_MAX)).into()
-        );
+        return Err(format!(
+            "{from} is larger than {}, which is too large for a node's list",
+            size::text(LIST_BYTES_MAX)
+        )
+        .into());
     }
     let invalid =
         |e| format!("{from}: {e}; expected the output of `plinth replica diff --json` on the other node");
@@ -151,7 +154,8 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
             own.resource
         );
     }
-    let [local_base, peer_base] = [own, other].map(|w| if has_diverged(w) { &w.parted_from } else { &w.generation });
+    let [local_base, peer_base] =
+        [own, other].map(|w| if has_diverged(w) { &w.parted_from } else { &w.generation });
     if local_base != peer_base {
         bail!(
             "the lists start from different data generations ({local_base} on this node, {peer_base} on the other); either one list is stale, or \
@@ -162,8 +166,9 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
     let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
     // The writer can change only at the start or end of a range.
     let edges = |(list, node): (&Vec<DeviceRange>, usize)| {
-        let edge =
-            move |range: &DeviceRange| [(range.offset, node, true), (range.offset + range.bytes, node, false)];
+        let edge = move |range: &DeviceRange| {
+            [(range.offset, node, true), (range.offset + range.bytes, node, false)]
+        };
         list.iter().flat_map(edge).collect::<Vec<_>>()
     };
     let mut all: Vec<(u64, usize, bool)> = lists.iter().zip(0..).flat_map(edges).collect();
@@ -196,9 +201,7 @@ fn rest(listed_to: u64, size_bytes: u64) -> String {
     if listed_to >= size_bytes {
         return String::new();
     }
-    format!(
-        "Too many ranges: those after byte {listed_to} are not listed, and there may be many more.\n"
-    )
+    format!("Too many ranges: those after byte {listed_to} are not listed, and there may be many more.\n")
 }
 
 fn alone(written: &DivergedWrites) -> String {

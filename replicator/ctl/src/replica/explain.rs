@@ -23,8 +23,9 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
         } else {
             "have the same data"
         };
-        let mut sentences =
-            vec![format!("{name} {role}; both nodes are connected and {same}. Their connection {encryption}.")];
+        let mut sentences = vec![format!(
+            "{name} {role}; both nodes are connected and {same}. Their connection {encryption}."
+        )];
         if r.has_fenced {
             sentences.push(format!(
                 "{name}: The peer cannot be promoted until the `unfence-peer` handler has succeeded. The handler is retried every 10 \
@@ -110,7 +111,9 @@ fn connection(r: &ResourceStatus) -> String {
              node; see `plinth replica kept`."
         ),
         // A peer answered, or the cluster's files give a more specific reason.
-        state if state < Conn::Connected && !reason.is_empty() && kind != Some(ComplaintKind::Inconclusive) => {
+        state
+            if state < Conn::Connected && !reason.is_empty() && kind != Some(ComplaintKind::Inconclusive) =>
+        {
             format!(
                 "{name} is waiting for its peer at {}; this node listens at {}.{reason} The connection will be retried.",
                 c.peer, c.local
@@ -141,9 +144,11 @@ fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
             _ => "It will be resynced on the next connection",
         };
         sentences.push(format!("{size} may differ from the peer's disk. {then}."));
-    } else if out_of_sync_bytes > 0 && v.state.connection == Conn::Connected && v.state.disk == Disk::UpToDate {
+    } else if out_of_sync_bytes > 0 && v.state.connection == Conn::Connected && v.state.disk == Disk::UpToDate
+    {
         let (size, name) = (tool::size::text(out_of_sync_bytes), &r.name);
-        let what = format!("{size} is out of sync although the nodes are connected, as can happen after a verify.");
+        let what =
+            format!("{size} is out of sync although the nodes are connected, as can happen after a verify.");
         let source = match (v.state.role, v.state.peer) {
             (Role::Primary, Role::Primary) => None,
             (Role::Primary, _) => Some("this node"),
@@ -188,7 +193,12 @@ fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
         ));
     }
     let describe = |suspension: &SuspensionStatus| {
-        format!("{} at {}, which expires at {}", suspension, time::iso(suspension.since), time::iso(suspension.until))
+        format!(
+            "{} at {}, which expires at {}",
+            suspension,
+            time::iso(suspension.since),
+            time::iso(suspension.until)
+        )
     };
     let callers: Vec<String> = v.suspensions.iter().map(describe).collect();
     let each = if callers.len() > 1 { " It resumes when each of these callers has resumed it." } else { "" };
@@ -396,7 +406,8 @@ pub(crate) mod tests {
         r0.volumes[0].out_of_sync_bytes = Some(8192);
         r0.connection.as_mut().unwrap().complaint = Some("PingAck did not arrive in time.".into());
         let all = explain(&r0).join("\n");
-        for expected in ["`fence-peer`, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
+        for expected in
+            ["`fence-peer`, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
         {
             assert!(all.contains(expected), "{all}");
         }

@@ -88,7 +88,8 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, Exi
         all.retain(|resource| resource.name == name);
         if all.is_empty() {
             let hint = base::nearest(name, names.iter().map(String::as_str));
-            let hint = hint.map_or("run `drbdadm up` to create it".to_owned(), |near| format!("did you mean {near}?"));
+            let hint = hint
+                .map_or("run `drbdadm up` to create it".to_owned(), |near| format!("did you mean {near}?"));
             return Err(format!("this node has no resource {name}; {hint}").into());
         }
     }
@@ -135,8 +136,9 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Ex
 fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let all = find(name, t)?;
     let divergence_snapshots = snapshots::all(t)?;
-    let explain_one =
-        |r: &ResourceStatus| explain::explain(r).into_iter().chain(snapshots::explain(&divergence_snapshots, &r.name));
+    let explain_one = |r: &ResourceStatus| {
+        explain::explain(r).into_iter().chain(snapshots::explain(&divergence_snapshots, &r.name))
+    };
     let sentences: Vec<String> = all.iter().flat_map(explain_one).collect();
     if json {
         t.json(&sentences)?;

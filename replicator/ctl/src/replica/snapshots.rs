@@ -52,7 +52,10 @@ pub(super) fn run(
 fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let snapshots = all(t)?;
     let Some(snapshot) = snapshots.versions.iter().find(|snapshot| snapshot.id == id) else {
-        return Err(format!("divergence snapshot {id} does not exist; run `plinth replica kept` to list the snapshots").into());
+        return Err(format!(
+            "divergence snapshot {id} does not exist; run `plinth replica kept` to list the snapshots"
+        )
+        .into());
     };
     if snapshot.disk.is_none() && !snapshot.is_cut_off {
         let (resource, reason) = (&snapshot.resource, "its unchanged blocks are stored on the original disk");
@@ -74,7 +77,11 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     }
     t.print(&format!("{}\n", reply["path"].as_str().unwrap_or_default()));
     if !snapshot.is_whole {
-        let _ = writeln!(t.err, "snapshot {id} is incomplete: {}. Reads of missing data fail with an error", state(snapshot));
+        let _ = writeln!(
+            t.err,
+            "snapshot {id} is incomplete: {}. Reads of missing data fail with an error",
+            state(snapshot)
+        );
     }
     Ok(())
 }
@@ -199,14 +206,16 @@ mod tests {
         };
         let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..snapshot.clone() };
         let problems = vec!["r0/1: this node's data are NOT kept: no space".to_owned()];
-        let snapshots = DivergenceSnapshots { versions: vec![snapshot, short], problems, resource_problems: None };
+        let snapshots =
+            DivergenceSnapshots { versions: vec![snapshot, short], problems, resource_problems: None };
         let text = table(&snapshots);
         for expected in ["r0/1", "whole", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT kept"] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         let sentences = explain(&snapshots, "r0").join("\n");
         assert!(
-            sentences.contains("`plinth replica kept drop 3`") && sentences.contains("not whole: 64.0 KiB missing"),
+            sentences.contains("`plinth replica kept drop 3`")
+                && sentences.contains("not whole: 64.0 KiB missing"),
             "{sentences}"
         );
         let replaced = DivergenceSnapshot {
@@ -218,7 +227,10 @@ mod tests {
         };
         let sentences =
             explain(&DivergenceSnapshots { versions: vec![replaced], ..Default::default() }, "r0").concat();
-        assert!(sentences.contains("its disk was replaced") && !sentences.contains("kept attach"), "{sentences}");
+        assert!(
+            sentences.contains("its disk was replaced") && !sentences.contains("kept attach"),
+            "{sentences}"
+        );
         assert_eq!((explain(&snapshots, "r1").len(), explain(&snapshots, "r0").len()), (0, 3));
     }
 }

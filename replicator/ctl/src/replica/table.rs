@@ -59,7 +59,11 @@ fn waiting(r: &ResourceStatus, v: &VolumeStatus) -> String {
     }
     for suspension in &v.suspensions {
         let (since, until) = (time::iso(suspension.since), time::iso(suspension.until));
-        let _ = writeln!(out, "{}: I/O suspended by {suspension} since {since}, until {until} at the latest", v.device);
+        let _ = writeln!(
+            out,
+            "{}: I/O suspended by {suspension} since {since}, until {until} at the latest",
+            v.device
+        );
     }
     if out.is_empty() {
         let _ = writeln!(out, "{}: I/O is suspended (suspend-io)", v.device);

@@ -302,7 +302,8 @@ impl Bitmap {
     /// Starts writing every page that has unsaved set bits, and returns the pages with their versions.
     pub fn save_pages_with_set_bits(&mut self) -> Vec<(u32, BitmapVersion)> {
         let has_unsaved_bits = |page: &CachedPage| page.bits.is_some() && page.saved < page.version;
-        let unsaved: Vec<u32> = self.pages.iter().filter(|(_, p)| has_unsaved_bits(p)).map(|(&n, _)| n).collect();
+        let unsaved: Vec<u32> =
+            self.pages.iter().filter(|(_, p)| has_unsaved_bits(p)).map(|(&n, _)| n).collect();
         unsaved.into_iter().map(|number| (number, self.write_back(number))).collect()
     }
 

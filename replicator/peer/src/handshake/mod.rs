@@ -172,7 +172,9 @@ impl Handshake {
     pub fn room(&self, conn: SocketId) -> usize {
         match &self.stage {
             HandshakeStage::Meeting(pairing) => pairing.room(conn),
-            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => negotiation.room(),
+            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => {
+                negotiation.room()
+            }
             _ => 0,
         }
     }
@@ -202,7 +204,11 @@ impl Handshake {
 
     /// Handles received bytes, at most the connection's [`Handshake::room`].
     pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, bytes: &[u8]) {
-        debug_assert!(bytes.len() <= self.room(conn), "received {} bytes on {conn:?}, more than were requested", bytes.len());
+        debug_assert!(
+            bytes.len() <= self.room(conn),
+            "received {} bytes on {conn:?}, more than were requested",
+            bytes.len()
+        );
         match &mut self.stage {
             HandshakeStage::Meeting(pairing) => {
                 pairing.received(now, entropy, conn, bytes, &mut self.actions);

@@ -27,7 +27,8 @@ impl ReplicatedVolume {
         // With pull-ahead, the node goes Ahead before it reaches this limit.
         let max_bytes =
             self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
-        let is_full = |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
+        let is_full =
+            |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
         self.mirrors() && env.link.as_ref().is_some_and(is_full)
     }
 

@@ -56,7 +56,8 @@ impl ReplicatedVolume {
         }
         self.change(env, ReplicaState { connection, ..disconnected });
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
-        let has_untracked_differences = link.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
+        let has_untracked_differences =
+            link.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
         if (has_in_doubt_writes || has_untracked_differences) && self.state.role == Role::Primary {
             self.schedule_new_generation();
         }

@@ -31,7 +31,10 @@ impl ReplicatedVolume {
     /// Handles the reply to a probe.
     pub fn handle_disk_loss_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
         if !self.disk_loss.probe_answered() {
-            return self.abort_on_protocol_error(env, "received a reply to a disk loss probe that was not sent".to_owned());
+            return self.abort_on_protocol_error(
+                env,
+                "received a reply to a disk loss probe that was not sent".to_owned(),
+            );
         }
         if self.disk_loss.is_holding_epoch()
             && !self.defer_epoch_ack(env)

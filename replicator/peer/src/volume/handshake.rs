@@ -185,7 +185,8 @@ impl ReplicatedVolume {
             && old.peer_disk != DiskState::UpToDate
             && peer_disk == DiskState::UpToDate;
         old.connection < Conn::Connected
-            || connected && (peer_starts_resync || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
+            || connected
+                && (peer_starts_resync || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
     }
 
     /// Compares what both nodes know about their data, and returns the decision.
@@ -358,7 +359,9 @@ impl ReplicatedVolume {
             self.new_generation(env);
             self.send_uuids(env);
         }
-        if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && has_replica(new.peer_disk)
+        if old.connection >= Conn::Connected
+            && old.peer_disk < DiskState::Inconsistent
+            && has_replica(new.peer_disk)
         {
             // The peer compares its new disk with this node's current generations.
             self.send_uuids(env);

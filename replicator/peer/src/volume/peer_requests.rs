@@ -82,8 +82,10 @@ impl ReplicatedVolume {
     ) {
         let DataHead { extent, id, seq, flags } = head;
         if sectors(extent).end > self.sizes.device() {
-            return self
-                .abort_on_protocol_error(env, format!("received a write beyond the end of the device: {extent:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("received a write beyond the end of the device: {extent:?}"),
+            );
         }
         self.load.record_request(env.cx.now);
         let Some(link) = env.link.as_mut() else { return };

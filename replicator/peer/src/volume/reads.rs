@@ -153,7 +153,10 @@ impl ReplicatedVolume {
     ) {
         let (serial, key) = split_block_id(id);
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else {
-            return self.abort_on_protocol_error(env, format!("received a read reply that matches no request: {at:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("received a read reply that matches no request: {at:?}"),
+            );
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;
         if !read.is_asked
@@ -161,7 +164,10 @@ impl ReplicatedVolume {
             || next != at.sector().get()
             || at.end().get() > read.sectors.end
         {
-            return self.abort_on_protocol_error(env, format!("received a read reply that matches no request: {at:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("received a read reply that matches no request: {at:?}"),
+            );
         }
         read.is_asked = false;
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {

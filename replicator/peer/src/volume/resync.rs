@@ -76,8 +76,10 @@ impl ReplicatedVolume {
             return self.exchange.defer_peer_uuid(uuid);
         }
         if !matches!(self.state.connection, Conn::WFSyncUUID | Conn::WFBitMapT | Conn::Behind) {
-            return self
-                .handle_unexpected_reply(env, format!("unexpected SYNC_UUID in state {}", self.state.connection));
+            return self.handle_unexpected_reply(
+                env,
+                format!("unexpected SYNC_UUID in state {}", self.state.connection),
+            );
         }
         if !self.may_resync(env) {
             return self.exchange.defer_peer_uuid(uuid);
@@ -274,8 +276,10 @@ impl ReplicatedVolume {
     /// Handles the reply that the source has the same data as this node.
     pub fn handle_blocks_in_sync(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         let Some(key) = self.find_block_request(at) else {
-            return self
-                .handle_unexpected_reply(env, format!("received RS_IS_IN_SYNC for blocks that were not requested: {at:?}"));
+            return self.handle_unexpected_reply(
+                env,
+                format!("received RS_IS_IN_SYNC for blocks that were not requested: {at:?}"),
+            );
         };
         if let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) {
             // The local data still needs a flush, because it may be only in the disk's cache.
@@ -327,7 +331,10 @@ impl ReplicatedVolume {
     pub fn handle_zero_blocks(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         match self.find_block_request(at) {
             Some(key) => self.queue_resync_write(env, key, at, None),
-            None => self.handle_unexpected_reply(env, format!("received RS_DEALLOCATED for blocks that were not requested: {at:?}")),
+            None => self.handle_unexpected_reply(
+                env,
+                format!("received RS_DEALLOCATED for blocks that were not requested: {at:?}"),
+            ),
         }
     }
 
@@ -343,7 +350,10 @@ impl ReplicatedVolume {
             |key: &usize| matches!(self.operations.get(*key), Some(VolumeOperation::Fetch(f)) if f.id == id);
         match self.find_block_request(at).filter(matches_reply) {
             Some(key) => self.queue_resync_write(env, key, at, data),
-            None => self.handle_unexpected_reply(env, format!("received resync data for blocks that were not requested: {at:?}")),
+            None => self.handle_unexpected_reply(
+                env,
+                format!("received resync data for blocks that were not requested: {at:?}"),
+            ),
         }
     }
 

@@ -68,7 +68,12 @@ impl ReplicatedVolume {
     }
 
     /// Handles a block request from the peer.
-    pub fn serve(&mut self, env: &mut VolumeContext<'_, '_>, block_request: BlockRequest, wants: SourceRequestKind) {
+    pub fn serve(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        block_request: BlockRequest,
+        wants: SourceRequestKind,
+    ) {
         let range = sectors(block_request.extent);
         if range.is_empty() || range.end > self.sizes.device() {
             return self.abort_on_protocol_error(
@@ -177,12 +182,19 @@ impl ReplicatedVolume {
             }
             SourceRequestKind::Digest => {
                 let Some(digest) = digest(agreed.and_then(|a| a.verify)) else {
-                    return self.abort_on_protocol_error(env, "the peer requested a verify, but no verify-alg is configured".to_owned());
+                    return self.abort_on_protocol_error(
+                        env,
+                        "the peer requested a verify, but no verify-alg is configured".to_owned(),
+                    );
                 };
                 let mut payload = env.cx.pool.get(digest.len());
                 payload.copy_from_slice(&digest);
                 let block_request = BlockRequest { extent, id };
-                return self.send_with_payload(env, DataPacket::OvReply(block_request), Bufs::from_iter([payload]));
+                return self.send_with_payload(
+                    env,
+                    DataPacket::OvReply(block_request),
+                    Bufs::from_iter([payload]),
+                );
             }
             SourceRequestKind::Data | SourceRequestKind::ThinData | SourceRequestKind::Newer(_) => {}
         }
@@ -214,7 +226,12 @@ impl ReplicatedVolume {
             .filter(|key| !self.serving.is_acknowledged(*key))
         {
             Some(key) => self.serving.acknowledge(key),
-            None => return self.handle_unexpected_reply(env, format!("received RS_WRITE_ACK that matches no resync request: {ack:?}")),
+            None => {
+                return self.handle_unexpected_reply(
+                    env,
+                    format!("received RS_WRITE_ACK that matches no resync request: {ack:?}"),
+                );
+            }
         }
         self.advance(env);
     }
@@ -223,7 +240,12 @@ impl ReplicatedVolume {
     pub fn handle_verify_result(&mut self, env: &mut VolumeContext<'_, '_>, result: &OvResult) {
         match self.find_served_request(result.extent, |s| matches!(s.wants, SourceRequestKind::Digest)) {
             Some(key) => self.finish_serving(env, key),
-            None => return self.handle_unexpected_reply(env, format!("received OV_RESULT that matches no verify request: {result:?}")),
+            None => {
+                return self.handle_unexpected_reply(
+                    env,
+                    format!("received OV_RESULT that matches no verify request: {result:?}"),
+                );
+            }
         }
         self.compared(env, blocks(&sectors(result.extent)), result.equal);
         self.advance(env);

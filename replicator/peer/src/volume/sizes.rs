@@ -119,8 +119,9 @@ impl ReplicatedVolume {
             return;
         }
         if peer_device > capacity {
-            let reason =
-                format!("the local disk is too small: it holds {capacity} sectors, but the peer's device has {peer_device}");
+            let reason = format!(
+                "the local disk is too small: it holds {capacity} sectors, but the peer's device has {peer_device}"
+            );
             return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(reason)));
         }
         if peer_device > device {

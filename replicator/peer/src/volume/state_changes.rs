@@ -135,7 +135,10 @@ impl ReplicatedVolume {
     /// Handles the peer's reply to a state change request.
     pub fn handle_negotiation_reply(&mut self, env: &mut VolumeContext<'_, '_>, reply: StateChangeReply) {
         let Some(request) = self.admin.take_pending_change() else {
-            return self.abort_on_protocol_error(env, "received a reply to a state change that was not requested".to_owned());
+            return self.abort_on_protocol_error(
+                env,
+                "received a reply to a state change that was not requested".to_owned(),
+            );
         };
         let has_lost_disk = request.change.connection.is_some() && !self.has_disk();
         let reply = if has_lost_disk && reply.is_granted() {

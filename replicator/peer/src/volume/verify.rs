@@ -143,7 +143,10 @@ impl ReplicatedVolume {
             _ => {
                 return self.handle_unexpected_reply(
                     env,
-                    format!("received a verify digest for blocks that were not requested: {:?}", request.extent),
+                    format!(
+                        "received a verify digest for blocks that were not requested: {:?}",
+                        request.extent
+                    ),
                 );
             }
         };

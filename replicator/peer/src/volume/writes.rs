@@ -392,7 +392,10 @@ impl ReplicatedVolume {
     /// Handles the peer's positive or negative acknowledgement of a write.
     pub fn write_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, ok: bool) {
         let Some((key, write)) = self.find_acked_write(ack) else {
-            return self.abort_on_protocol_error(env, format!("received an acknowledgement that matches no write: {ack:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("received an acknowledgement that matches no write: {ack:?}"),
+            );
         };
         write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
         let blocks = blocks(&write.sectors);
@@ -406,7 +409,10 @@ impl ReplicatedVolume {
     /// Handles the reply that the peer preferred its own write to the same blocks.
     pub fn handle_write_superseded(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
         let Some((key, write)) = self.find_acked_write(ack) else {
-            return self.abort_on_protocol_error(env, format!("received a conflict reply that matches no write: {ack:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("received a conflict reply that matches no write: {ack:?}"),
+            );
         };
         write.peer = WriteStatus::Done;
         write.conflict = Some(ConflictOutcome { again, seq: ack.seq });
@@ -500,8 +506,8 @@ impl ReplicatedVolume {
         }
         // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
         let is_overruled = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
-        let ok =
-            write.disk == WriteStatus::Done && !is_overruled || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
+        let ok = write.disk == WriteStatus::Done && !is_overruled
+            || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {
             Ok(())
         } else {

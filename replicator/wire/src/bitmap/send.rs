@@ -50,7 +50,10 @@ impl BitmapEncoder {
         let end = self.bits;
         let mut next = |from: u64| {
             let run = next_set(from)?;
-            debug_assert!(run.end > from && run.start < run.end, "{run:?} is not a non-empty run that ends after bit {from}");
+            debug_assert!(
+                run.end > from && run.start < run.end,
+                "{run:?} is not a non-empty run that ends after bit {from}"
+            );
             let run = run.start.max(from)..run.end.min(end);
             (run.start < run.end).then_some(run)
         };

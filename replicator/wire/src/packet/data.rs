@@ -263,4 +263,7 @@ impl DataPacket {
     }
 }
 
-const _: () = assert!(size_of::<DataPacket>() <= 64, "DataPacket must stay small, because the data path moves it often");
+const _: () = assert!(
+    size_of::<DataPacket>() <= 64,
+    "DataPacket must stay small, because the data path moves it often"
+);

@@ -136,6 +136,9 @@ mod tests {
     #[test]
     fn disk_and_connection_states_are_ordered() {
         assert!(DiskState::UpToDate > DiskState::Consistent && DiskState::Outdated > DiskState::Inconsistent);
-        assert!(ConnectionState::WFConnection < ConnectionState::WFReportParams, "states without sockets must sort before WFReportParams");
+        assert!(
+            ConnectionState::WFConnection < ConnectionState::WFReportParams,
+            "states without sockets must sort before WFReportParams"
+        );
     }
 }

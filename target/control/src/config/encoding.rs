@@ -8,7 +8,9 @@ const INVALID_UTF8_MARKER: char = char::REPLACEMENT_CHARACTER;
 pub(super) enum EncodingError {
     #[error("the file has a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8")]
     InvalidUtf16,
-    #[error("the file contains NUL bytes, so it is binary or UTF-16 without a byte order mark; save it as UTF-8")]
+    #[error(
+        "the file contains NUL bytes, so it is binary or UTF-16 without a byte order mark; save it as UTF-8"
+    )]
     NulByte,
 }
 

@@ -30,7 +30,9 @@ pub(super) enum SyntaxError {
     Mismatch,
     #[error("missing > at the end of {0}: expected a closing tag such as </target>")]
     UnterminatedEnd(String),
-    #[error("missing > at the end of {0}: expected an opening tag such as <target iqn.2001-04.com.example:a>")]
+    #[error(
+        "missing > at the end of {0}: expected an opening tag such as <target iqn.2001-04.com.example:a>"
+    )]
     UnterminatedBegin(String),
     #[error("missing block type: expected an opening tag such as <target iqn.2001-04.com.example:a>")]
     MissingKind,

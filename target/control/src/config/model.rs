@@ -175,7 +175,8 @@ pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>
                 blocks.entry(&block.name).or_default().push(block);
             }
             ConfigEntry::Block(block) => {
-                let text = format!("<{}> is not allowed at the top level: expected <target NAME>", block.kind);
+                let text =
+                    format!("<{}> is not allowed at the top level: expected <target NAME>", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
             ConfigEntry::Option(setting) if has_no_effect(&setting.name) => warnings.push(format!(
@@ -249,7 +250,10 @@ fn find_passwords<'a>(
     for login in logins.filter(|l| l.password.is_empty()) {
         let account = accounts.iter().find(|a| a.user == login.user);
         let account = account.ok_or_else(|| {
-            ConfigError::new(&login.at, format!("missing password for {}: expected 'user password'", login.user))
+            ConfigError::new(
+                &login.at,
+                format!("missing password for {}: expected 'user password'", login.user),
+            )
         })?;
         login.password.clone_from(&account.password);
     }
@@ -272,7 +276,9 @@ fn global(
     let Some(option) = GLOBAL_OPTIONS.into_iter().find(|known| known == name) else {
         return Err(match TARGET_OPTIONS.contains(&name.as_str()) {
             true => {
-                let text = format!("{name} is only allowed in a target; move it between <target NAME> and </target>");
+                let text = format!(
+                    "{name} is only allowed in a target; move it between <target NAME> and </target>"
+                );
                 ConfigError::new(at, text)
             }
             false => unknown(name, at, &[&GLOBAL_OPTIONS]),
@@ -350,7 +356,8 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
                 drafts.push(LunDraft { direct: kind == "direct-store", path: path.clone(), at, entries });
             }
             ConfigEntry::Block(block) => {
-                let text = format!("<{}> is not allowed in a target: expected <backing-store PATH>", block.kind);
+                let text =
+                    format!("<{}> is not allowed in a target: expected <backing-store PATH>", block.kind);
                 return Err(ConfigError::new(&block.at, text));
             }
             ConfigEntry::Option(setting)
@@ -372,7 +379,8 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
         }
     }
     if conf.closed && !(conf.addresses.is_empty() && conf.names.is_empty()) {
-        let text = "initiator-address none cannot be combined with another initiator-address or initiator-name";
+        let text =
+            "initiator-address none cannot be combined with another initiator-address or initiator-name";
         return Err(ConfigError::new(&conf.at, text));
     }
     conf.stores = stores(drafts, &shared)?;
@@ -470,7 +478,8 @@ impl UnitOptions {
         let Some(name) = known.copied().find(|k| *k == setting.name) else { return Ok(false) };
         let v = value(setting)?;
         let (text, at) = (v.text.as_str(), &setting.at);
-        let invalid = |r: crate::error::MgmtError| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
+        let invalid =
+            |r: crate::error::MgmtError| ConfigError::new(at, format!("{name} {text}: {}", r.detail));
         let option = |key: &str| check_lun_options(&format!("{key}={text}")).map_err(invalid);
         match name {
             "lun" => {
@@ -497,7 +506,10 @@ impl UnitOptions {
             "bsoflags" => option("bsoflags")?,
             "block-size" => option("blocksize")?,
             "params" => {
-                text.split(',').filter(|w| !w.is_empty()).try_for_each(check_lun_parameter).map_err(invalid)?;
+                text.split(',')
+                    .filter(|w| !w.is_empty())
+                    .try_for_each(check_lun_parameter)
+                    .map_err(invalid)?;
             }
             _ => check_lun_parameter(&format!("{name}={text}")).map_err(invalid)?,
         }
@@ -548,7 +560,10 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
                     }
                 }
                 ConfigEntry::Block(b) => {
-                    return Err(ConfigError::new(&b.at, format!("<{}> is not allowed in a LUN's block", b.kind)));
+                    return Err(ConfigError::new(
+                        &b.at,
+                        format!("<{}> is not allowed in a LUN's block", b.kind),
+                    ));
                 }
             }
         }
@@ -559,7 +574,10 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
         if let Some((lun, v)) = options.single.get("lun").and_then(|v| Some((v.text.parse().ok()?, v)))
             && let Some(other) = taken.insert(lun, draft.at)
         {
-            return Err(ConfigError::new(&v.at, format!("LUN {lun} is already assigned to the backing store at {other}")));
+            return Err(ConfigError::new(
+                &v.at,
+                format!("LUN {lun} is already assigned to the backing store at {other}"),
+            ));
         }
     }
     let mut result = Vec::new();
@@ -568,7 +586,8 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
             Some(lun) => lun,
             None => {
                 let free = (1..16384).find(|n| !taken.contains_key(n));
-                let free = free.ok_or_else(|| ConfigError::new(draft.at, "the target has no free LUN number"))?;
+                let free =
+                    free.ok_or_else(|| ConfigError::new(draft.at, "the target has no free LUN number"))?;
                 taken.insert(free, draft.at);
                 free
             }
@@ -611,13 +630,19 @@ fn resolve(draft: &LunDraft<'_>, is_file: bool) -> Result<String, ConfigError> {
     let base = draft.at.file.parent().unwrap_or(Path::new(""));
     match base.join(&draft.path).to_str() {
         Some(path) if !path.contains(',') => Ok(path.to_owned()),
-        _ => Err(ConfigError::new(draft.at, "cannot resolve the relative path: the configuration file's directory name contains a comma or is not valid UTF-8")),
+        _ => Err(ConfigError::new(
+            draft.at,
+            "cannot resolve the relative path: the configuration file's directory name contains a comma or is not valid UTF-8",
+        )),
     }
 }
 
 fn store(draft: &LunDraft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreConf, ConfigError> {
     if draft.path.contains(',') {
-        return Err(ConfigError::new(draft.at, "a path that contains a comma cannot be passed to the daemon"));
+        return Err(ConfigError::new(
+            draft.at,
+            "a path that contains a comma cannot be passed to the daemon",
+        ));
     }
     let yes = |v: &LocatedValue| v.text == "yes";
     let is_file = is_file(&draft.path, options.single.get("bs-type"));

@@ -80,7 +80,11 @@ pub(super) fn login(setting: &ConfigSetting) -> Result<AccountConf, ConfigError>
     let quoted = unquote(rest);
     let (user, password) = (unescape(unquote(user)), unescape(quoted));
     let has_unquoted_whitespace = quoted == rest && rest.contains(char::is_whitespace) && name != "account";
-    if user.is_empty() || user.contains(',') || has_unquoted_whitespace || (password.is_empty() && name == "account") {
+    if user.is_empty()
+        || user.contains(',')
+        || has_unquoted_whitespace
+        || (password.is_empty() && name == "account")
+    {
         let text = format!(
             "{name} requires a user name and a password; if the password contains whitespace, quote it or use an account line"
         );

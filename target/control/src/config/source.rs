@@ -59,9 +59,13 @@ struct SourceReader<'a> {
 impl SourceReader<'_> {
     fn file(&mut self, path: &Path, included_at: &SourceLocation, depth: usize) -> Result<(), ConfigError> {
         let failed = |reason: String| {
-            let at =
-                if included_at.line == 0 { SourceLocation { file: Arc::from(path), line: 1 } } else { included_at.clone() };
-            let what = if included_at.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
+            let at = if included_at.line == 0 {
+                SourceLocation { file: Arc::from(path), line: 1 }
+            } else {
+                included_at.clone()
+            };
+            let what =
+                if included_at.line == 0 { String::new() } else { format!("include {}: ", path.display()) };
             ConfigError { at, message: format!("{what}{reason}") }
         };
         if depth > INCLUDE_DEPTH_MAX {
@@ -77,7 +81,9 @@ impl SourceReader<'_> {
         let bytes = self.files.read(path).map_err(|e| failed(e.to_string()))?;
         self.bytes += bytes.len();
         if self.seen.len() > FILES_MAX || self.bytes > BYTES_MAX {
-            return Err(failed(format!("the configuration exceeds {FILES_MAX} files or {BYTES_MAX} bytes in total")));
+            return Err(failed(format!(
+                "the configuration exceeds {FILES_MAX} files or {BYTES_MAX} bytes in total"
+            )));
         }
         let text = DecodedText::decode(&bytes).map_err(|e| failed(e.to_string()))?;
         self.text(&Arc::from(path), &text, depth)
@@ -135,7 +141,10 @@ impl SourceReader<'_> {
             return self.include(what, &line.at, depth);
         }
         if self.lines.len() >= LINES_MAX {
-            return Err(ConfigError::new(&line.at, format!("the configuration exceeds {LINES_MAX} lines in total")));
+            return Err(ConfigError::new(
+                &line.at,
+                format!("the configuration exceeds {LINES_MAX} lines in total"),
+            ));
         }
         self.lines.push(line);
         Ok(())

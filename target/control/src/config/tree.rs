@@ -61,7 +61,8 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
     }
     match open.pop() {
         Some(block) => {
-            let text = format!("unterminated block <{} {}>: missing </{}>", block.kind, block.name, block.kind);
+            let text =
+                format!("unterminated block <{} {}>: missing </{}>", block.kind, block.name, block.kind);
             Err(ConfigError::new(&block.at, text))
         }
         None => Ok(top),
@@ -74,7 +75,10 @@ fn end(open: &mut Vec<ConfigBlock>, kind: &str, at: &SourceLocation) -> Result<C
     let block =
         block.ok_or_else(|| ConfigError::new(at, format!("</{kind}> without a matching opening tag")))?;
     if block.kind != kind {
-        let text = format!("</{kind}> does not match the open block <{} {}> at {}", block.kind, block.name, block.at);
+        let text = format!(
+            "</{kind}> does not match the open block <{} {}> at {}",
+            block.kind, block.name, block.at
+        );
         return Err(ConfigError::new(at, text));
     }
     Ok(block)

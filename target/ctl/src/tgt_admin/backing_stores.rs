@@ -47,8 +47,9 @@ impl<'a> BackingStoreChecker<'a> {
         if !store.is_file() {
             let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
             let wants_creation = store.create.is_some() && !is_null && !store.path.is_empty();
-            return wants_creation
-                .then(|| format!("{}: `create` only applies to files, but {} is not a file", store.at, store.path));
+            return wants_creation.then(|| {
+                format!("{}: `create` only applies to files, but {} is not a file", store.at, store.path)
+            });
         }
         let will_be_created = store.create.is_some() && !std::path::Path::new(&store.path).exists();
         if let Some(reason) = devices::obstacle(&store.path).filter(|_| !will_be_created) {

@@ -97,7 +97,12 @@ pub(super) fn account(
 }
 
 /// The steps that create a LUN.
-pub(super) fn unit(builder: &StepBuilder, store: &StoreConf, tid: i32, forced: &ForcedPaths) -> Vec<PlanStep> {
+pub(super) fn unit(
+    builder: &StepBuilder,
+    store: &StoreConf,
+    tid: i32,
+    forced: &ForcedPaths,
+) -> Vec<PlanStep> {
     let forced = forced.contains(&store.path);
     let text = |v: &'_ Option<LocatedValue>| v.as_ref().map(|v| v.text.clone());
     let direct = if store.direct { DirectStore::ask(&store.path) } else { DirectStore::default() };

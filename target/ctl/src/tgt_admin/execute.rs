@@ -155,7 +155,8 @@ impl Invocation<'_, '_> {
             true => "its session was closed",
             false => "its session stays open; use --force to close it",
         };
-        let text = format!("tgt-admin: the login of {initiator}{from} to {target} is no longer permitted: {text}\n");
+        let text =
+            format!("tgt-admin: the login of {initiator}{from} to {target} is no longer permitted: {text}\n");
         self.terminal.complain(&text);
     }
 
@@ -172,7 +173,8 @@ impl Invocation<'_, '_> {
                 exit.print(self.terminal);
                 failed = true;
                 // Continuing without an account or a rule could leave the target open to everyone.
-                let may_affect_access = step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
+                let may_affect_access =
+                    step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
                 if self.ignore_errors && !may_affect_access {
                     continue;
                 }
@@ -302,7 +304,8 @@ mod tests {
     #[test]
     fn cleanup_keeps_created_file_that_is_in_use() {
         let dir = tempfile::tempdir().unwrap();
-        let created: CreatedFiles = ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
+        let created: CreatedFiles =
+            ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
         created.iter().for_each(|path| std::fs::write(path, "").unwrap());
         let open = std::fs::File::open(&created[0]).unwrap();
         let mut user = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();

@@ -230,21 +230,27 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 .is_ok_and(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file());
         if is_file {
             // The dump contains passwords.
-            rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR)
-                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot restrict the dump file's permissions: {e}"), 1))?;
+            rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR).map_err(|e| {
+                EarlyExit::err(format!("tgt-admin: cannot restrict the dump file's permissions: {e}"), 1)
+            })?;
         }
         self.terminal.print(&dump::dump(&current));
         if is_file {
             // Some file systems report a lack of free space only late.
             let _ = self.terminal.out.flush();
-            rustix::fs::fsync(&stdout)
-                .map_err(|e| EarlyExit::err(format!("tgt-admin: cannot sync the dump file, so it is incomplete: {e}"), 1))?;
+            rustix::fs::fsync(&stdout).map_err(|e| {
+                EarlyExit::err(format!("tgt-admin: cannot sync the dump file, so it is incomplete: {e}"), 1)
+            })?;
         }
         Ok(0)
     }
 
     /// Plans against the daemon's current state and executes the plan. Retries if the daemon was changed in the meantime.
-    fn bring(&mut self, only: Option<&str>, build_plan: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, EarlyExit> {
+    fn bring(
+        &mut self,
+        only: Option<&str>,
+        build_plan: impl Fn(&Planner<'_>) -> Plan,
+    ) -> Result<i32, EarlyExit> {
         let conf = self.loaded.as_ref().map_or_else(TargetsConf::default, |l| l.conf.clone());
         let mut forced = ForcedPaths::new();
         let mut lock = None;
@@ -264,7 +270,10 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 return Ok(if self.ignore_errors { 0 } else { code });
             }
         }
-        Err(EarlyExit::err("tgt-admin: the daemon's configuration keeps changing concurrently; no further changes were applied", EINVAL))
+        Err(EarlyExit::err(
+            "tgt-admin: the daemon's configuration keeps changing concurrently; no further changes were applied",
+            EINVAL,
+        ))
     }
 
     fn clears(&self) -> bool {
@@ -274,8 +283,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     fn execute(&mut self) -> Result<i32, EarlyExit> {
         let code = self.bring(None, |planner| planner.execute())?;
         if code != 0 && self.failure_stops_daemon()? {
-            let text =
-                "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
+            let text = "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
             return Ok(0);
         }
@@ -335,8 +343,9 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 None => targets.iter().filter(|t| t.name == selector).collect(),
             };
             if chosen.is_empty() && selector != "ALL" {
-                let description =
-                    selector.strip_prefix("tid=").map_or(format!("name {selector}"), |tid| format!("tid {tid}"));
+                let description = selector
+                    .strip_prefix("tid=")
+                    .map_or(format!("name {selector}"), |tid| format!("tid {tid}"));
                 plan.remark(format!("# Target with {description} does not exist!"));
             }
             chosen.into_iter().for_each(|target| planner.remove(target, &mut plan));

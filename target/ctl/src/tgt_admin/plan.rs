@@ -315,7 +315,8 @@ impl Planner<'_> {
         }
         for v in &self.conf.portals {
             let Some(wanted) = portal(v) else {
-                let text = format!("{}: invalid portal {}: expected an address or address:port", v.at, v.text);
+                let text =
+                    format!("{}: invalid portal {}: expected an address or address:port", v.at, v.text);
                 plan.problems.push(text);
                 continue;
             };
@@ -433,7 +434,8 @@ impl Planner<'_> {
             }
         }
         let created = control.saved().targets.into_iter().next();
-        let mut new = created.ok_or_else(|| anyhow!("{}: the dry run did not create {}", target.at, target.name))?;
+        let mut new =
+            created.ok_or_else(|| anyhow!("{}: the dry run did not create {}", target.at, target.name))?;
         if !target.keys.contains_key("nop_interval") {
             new.nop_interval = old.nop_interval;
         }

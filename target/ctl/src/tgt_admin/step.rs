@@ -80,7 +80,8 @@ impl StepBuilder {
 
     /// Deletes a target. With `force`, its sessions are dropped.
     pub fn delete_target(&self, tid: i32, force: bool) -> PlanStep {
-        let arguments = format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
+        let arguments =
+            format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
         let mut step = self.on_target(&arguments, Mode::Target, Op::Delete, tid, "");
         step.request.iter_mut().for_each(|r| r.force = force);
         step
@@ -107,7 +108,8 @@ impl StepBuilder {
     }
 
     pub fn new_account(&self, user: &str, password: &Secret) -> PlanStep {
-        let arguments = format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
+        let arguments =
+            format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
         self.step(&arguments, Mode::Account, Op::New, &format!("user={user},password={}", password.0))
     }
 

@@ -58,7 +58,11 @@ fn build(options: &TgtadmOptions, mode: Mode, op: Op) -> Result<MgmtRequest, Ear
             (Op::Show, true) => format!("{} {what} show", verb::JSON),
             (Op::Stats, true) => format!("{} {what} stat", verb::JSON),
             (Op::Stats, false) => format!("{} {what}", verb::STAT_TEXT),
-            _ => return Err(EarlyExit::complaint("--json requires --op show or stat, and --extended requires --op stat")),
+            _ => {
+                return Err(EarlyExit::complaint(
+                    "--json requires --op show or stat, and --extended requires --op stat",
+                ));
+            }
         };
         request.mode = Mode::Plinth.to_wire();
         request.op = Op::Plinth.to_wire();

@@ -155,11 +155,13 @@ impl EngineBackend {
             return Ok(None);
         }
         self.shared.check_cache(spec)?;
-        spec.idle_options().for_each(|problem| tracing::warn!(
-            lun = spec.lun,
-            reason = %problem,
-            "ignoring a backing store option"
-        ));
+        spec.idle_options().for_each(|problem| {
+            tracing::warn!(
+                lun = spec.lun,
+                reason = %problem,
+                "ignoring a backing store option"
+            )
+        });
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
         }
@@ -258,12 +260,13 @@ impl EngineBackend {
         self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
         old.iter().for_each(|old| self.put_away(&**old));
         drop(old);
-        let device =
-            self.open_device(spec).inspect_err(|reason| tracing::error!(
+        let device = self.open_device(spec).inspect_err(|reason| {
+            tracing::error!(
                 lun = spec.lun,
                 error = %reason.detail,
                 "cannot open the backing store"
-            ))?;
+            )
+        })?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;
             self.watch_path(unit, spec);

@@ -25,7 +25,9 @@ fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
         (Some((key, name)), None) => Err(MgmtError::invalid(format!(
             "invalid bsopts {key}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
         ))),
-        (Some(_), Some(_)) => Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME")),
+        (Some(_), Some(_)) => {
+            Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME"))
+        }
     }
 }
 
@@ -49,8 +51,11 @@ impl EngineShared {
             let key = if is_shared { "shared" } else { "cluster" };
             MgmtError::invalid(format!("bsopts {key}={name}: {reason}"))
         };
-        let ledger =
-            self.config.keeper.as_ref().ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
+        let ledger = self
+            .config
+            .keeper
+            .as_ref()
+            .ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
         let engine = (Arc::downgrade(self), unit.handle);
         let engine = Box::new(move |operation, completion| give(&engine, &operation, &completion));
         let registration = ledger
@@ -87,7 +92,8 @@ impl EngineShared {
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
         self.config.keeper.as_ref().is_some_and(|ledger| ledger.is_used())
-            && units.any(|unit| unit.tied().as_ref().is_some_and(|registration| !registration.accepts_logins()))
+            && units
+                .any(|unit| unit.tied().as_ref().is_some_and(|registration| !registration.accepts_logins()))
     }
 }
 

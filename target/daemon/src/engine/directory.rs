@@ -33,7 +33,9 @@ impl LoginDirectory for SharedDirectory {
             snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), client.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
         let visible = visible.filter(|t| t.acl.admits(client.initiator.as_str(), client.peer.ip()));
-        visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, client) }).collect()
+        visible
+            .map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, client) })
+            .collect()
     }
 
     fn login(&self, client: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
@@ -75,8 +77,10 @@ impl LoginDirectory for SharedDirectory {
             );
             return Err(LoginRefusal::NotAuthorized);
         }
-        let is_elsewhere =
-            found.served.as_ref().is_some_and(|s| !s.allows_local_address(client.local) || !services.may_act());
+        let is_elsewhere = found
+            .served
+            .as_ref()
+            .is_some_and(|s| !s.allows_local_address(client.local) || !services.may_act());
         if !found.ready
             || is_elsewhere
             || self.0.has_unserved_clustered_lun(found)
@@ -130,7 +134,11 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 }
 
 /// The portals that `client` can use. A wildcard portal is reported with the connection's local address.
-fn portals(snapshot: &Snapshot, target: &TargetSnapshot, client: &LoginInitiator) -> Vec<(PortalAddress, u16)> {
+fn portals(
+    snapshot: &Snapshot,
+    target: &TargetSnapshot,
+    client: &LoginInitiator,
+) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
     let remote_portals = target.served.iter().flat_map(|served| &served.remote_portals);
     let own: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();

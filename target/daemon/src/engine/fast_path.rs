@@ -50,7 +50,8 @@ impl<'a> FastPathContext<'a> {
             return Some(lun_channel);
         }
         let session_lun = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
-        let channel = self.channels.get(&session_lun.unit.handle).filter(|_| !session_lun.unit.throttle.is_on())?;
+        let channel =
+            self.channels.get(&session_lun.unit.handle).filter(|_| !session_lun.unit.throttle.is_on())?;
         self.submitting_lun.set(Some(session_lun.unit.handle));
         self.last = Some(((session, lun), (session_lun, &**channel)));
         Some((session_lun, &**channel))
@@ -88,7 +89,10 @@ impl FastPathUnits for FastPathContext<'_> {
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
         let lun_channel = self.reach(session, lun);
         let done = lun_channel.filter(|(session_lun, channel)| {
-            session_lun.itl.borrow().try_fast_write(*channel, cdb, data, || session_lun.party.liveness.is_confirmed())
+            session_lun
+                .itl
+                .borrow()
+                .try_fast_write(*channel, cdb, data, || session_lun.party.liveness.is_confirmed())
         });
         done.map(|(session_lun, _)| self.count(session_lun, IoDirection::Write, data.len() as u64)).is_some()
     }

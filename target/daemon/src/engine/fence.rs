@@ -12,8 +12,7 @@ impl Worker {
     pub fn fence(&mut self, fence: &FenceParams) -> FenceProgress {
         let mut fenced_sessions: Vec<SessionId> = Vec::new();
         let mut progress = FenceProgress::default();
-        for s in
-            self.machine.sessions().filter(|s| fence.concerns(s.life.as_ref(), s.key.initiator.as_str()))
+        for s in self.machine.sessions().filter(|s| fence.concerns(s.life.as_ref(), s.key.initiator.as_str()))
         {
             fenced_sessions.push(s.id);
             progress.sessions += 1;

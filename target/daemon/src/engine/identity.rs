@@ -351,7 +351,11 @@ impl EngineShared {
             return self.write(unit, current);
         }
         unit.lu.restore(persisted.unit.to_string().as_bytes()).map_err(|e| load_error(&e))?;
-        if persisted.medium != current.medium && unit.lu.has_durable_state() { self.write(unit, current) } else { Ok(()) }
+        if persisted.medium != current.medium && unit.lu.has_durable_state() {
+            self.write(unit, current)
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
@@ -366,10 +370,7 @@ impl EngineShared {
         let result =
             done.recv_timeout(STATE_WRITE_TIMEOUT).unwrap_or_else(|_| Err(IoErrorKind::TimedOut.into()));
         result.map_err(|e| {
-            MgmtError::invalid(format!(
-                "cannot write {}: {e}",
-                self.writer.path(&identity.file).display()
-            ))
+            MgmtError::invalid(format!("cannot write {}: {e}", self.writer.path(&identity.file).display()))
         })
     }
 }

@@ -119,7 +119,9 @@ impl TargetEngine {
         let count = if config.threads == 0 { cores } else { config.threads };
         let reactor_thread = config.home.clone();
         let shared = Arc::new(EngineShared::new(config, count)?);
-        let start_error = |e: io::Error| io::Error::new(e.kind(), format!("cannot start a reactor (io_uring is required): {e}"));
+        let start_error = |e: io::Error| {
+            io::Error::new(e.kind(), format!("cannot start a reactor (io_uring is required): {e}"))
+        };
         let mut engine = TargetEngine { shared, homes: Vec::with_capacity(count), guest: None };
         engine.homes.extend(reactor_thread);
         for index in engine.homes.len()..count {
@@ -145,7 +147,9 @@ impl TargetEngine {
         let mut mailboxes = Vec::with_capacity(self.homes.len());
         for (index, reactor_thread) in self.homes.iter().enumerate() {
             let shared = Arc::clone(&self.shared);
-            let make = move |context: &Rc<_>, token_range| Ok(Worker::new(index as u32, &shared, context, token_range));
+            let make = move |context: &Rc<_>, token_range| {
+                Ok(Worker::new(index as u32, &shared, context, token_range))
+            };
             let worker = reactor_thread.install(THREAD_START_TIMEOUT, make)?;
             mailboxes.push(
                 worker.ask(THREAD_START_TIMEOUT, |worker| worker.post.clone()).map_err(io::Error::other)?,

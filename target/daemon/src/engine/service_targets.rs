@@ -128,7 +128,8 @@ impl Worker {
         let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
             return false;
         };
-        let is_node_local = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
+        let is_node_local =
+            matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
         if !is_node_local && self.shared.config.services.may_act() {
             return false;
         }

@@ -68,7 +68,8 @@ impl Worker {
         let names =
             if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
         let uses_local_device = |session_lun: &Rc<SessionLun>| {
-            session_lun.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&session_lun.unit, name))
+            session_lun.counters.borrow().is_some()
+                && names.iter().any(|name| self.shared.is_on(&session_lun.unit, name))
         };
         self.machine.migratable_conn(id).is_some()
             && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(uses_local_device))
@@ -133,7 +134,8 @@ impl Worker {
         let key = Arc::clone(&moved.info().key);
         let socket = conn.handle.share();
         let WorkerSession { nexus, served, worked, .. } = state;
-        let migrating = MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places: luns };
+        let migrating =
+            MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places: luns };
         // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
         match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
@@ -167,7 +169,8 @@ impl Worker {
         };
         let luns = luns.into_iter().map(restore_lun).collect();
         let (session, conn) = with_machine!(self, migrate_in, moved);
-        self.sessions.insert(session, WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, worked });
+        self.sessions
+            .insert(session, WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, worked });
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

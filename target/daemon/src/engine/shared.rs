@@ -311,7 +311,9 @@ mod tests {
         table.unregister(&key(1), tsih);
         assert_eq!(table.find(&key(1)), None);
         for n in 0..70_000u32 {
-            let RegisterOutcome::Registered { tsih } = table.register(&key(9), 0) else { panic!("registration {n} failed") };
+            let RegisterOutcome::Registered { tsih } = table.register(&key(9), 0) else {
+                panic!("registration {n} failed")
+            };
             assert!(tsih != 0 && tsih != other);
             table.unregister(&key(9), tsih);
         }

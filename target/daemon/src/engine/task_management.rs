@@ -147,7 +147,13 @@ impl Worker {
             let Some(unit) = self.shared.unit(handle) else { continue };
             let itl = RefCell::new(unit.lu.attach(&state.nexus));
             let owner = Rc::clone(&state.party);
-            state.places.push(Rc::new(SessionLun { lun, unit, party: owner, itl, counters: RefCell::default() }));
+            state.places.push(Rc::new(SessionLun {
+                lun,
+                unit,
+                party: owner,
+                itl,
+                counters: RefCell::default(),
+            }));
         }
         state.places.sort_by_key(|p| p.lun);
         for session_lun in &state.places {
@@ -205,13 +211,22 @@ impl Worker {
                     .send(WorkerMessage::Elsewhere { job, is_done: verdict == ClusterVerdict::Agreed })
                     .is_err()
                 {
-                    tracing::error!("cannot deliver the completion of a reset: the reactor's mailbox is full");
+                    tracing::error!(
+                        "cannot deliver the completion of a reset: the reactor's mailbox is full"
+                    );
                 }
             })))
         };
-        let cluster_requests = units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(send_to_cluster).count();
+        let cluster_requests =
+            units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(send_to_cluster).count();
         let after = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
-        self.start_job((job, AbortJob { open: cluster_requests, after }), units, None, Some(requester), close);
+        self.start_job(
+            (job, AbortJob { open: cluster_requests, after }),
+            units,
+            None,
+            Some(requester),
+            close,
+        );
     }
 
     /// Records whether the other nodes have also reset a LUN.
@@ -287,8 +302,12 @@ impl Worker {
             if request.spare == Some(nexus) || request.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus)) {
                 continue;
             }
-            let hit: Vec<u64> =
-                state.places.iter().filter(|p| request.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
+            let hit: Vec<u64> = state
+                .places
+                .iter()
+                .filter(|p| request.units.contains(&p.unit.handle))
+                .map(|p| p.lun)
+                .collect();
             let fields = hit.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
             wanted.extend(fields.map(|field| (id, Some(field))));
             if request.close == Some(state.tid) && !hit.is_empty() {
@@ -345,8 +364,9 @@ impl Worker {
             let Some(at) = state.places.iter().position(|p| p.unit.handle == unit) else { continue };
             let session_lun = state.places.remove(at);
             session_lun.end(state.nexus.id);
-            aborts
-                .extend(u32::try_from(session_lun.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)));
+            aborts.extend(
+                u32::try_from(session_lun.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)),
+            );
         }
         for (id, field) in aborts {
             // Nothing waits for this job number: the close waits for the tasks themselves to end.

@@ -579,11 +579,13 @@ fn request(op: IoOp, pool: &Pool) -> Request {
 /// Opens this worker's channel to the LUN's device.
 #[cold]
 fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
-    let log_error = |e: &_| tracing::error!(
-        lun = %unit.name(),
-        error = %e,
-        "cannot open a channel to the LUN's device"
-    );
+    let log_error = |e: &_| {
+        tracing::error!(
+            lun = %unit.name(),
+            error = %e,
+            "cannot open a channel to the LUN's device"
+        )
+    };
     unit.device()?.open(context).inspect_err(log_error).ok()
 }
 

@@ -207,7 +207,9 @@ impl Worker {
             WorkerMessage::Abort(request) => self.abort_local_tasks(&request),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
             WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
-            WorkerMessage::Order { unit, order: operation, underway: completion } => self.carry_out(unit, operation, completion),
+            WorkerMessage::Order { unit, order: operation, underway: completion } => {
+                self.carry_out(unit, operation, completion)
+            }
             WorkerMessage::Refresh { targets, answer: reply } => {
                 self.refresh_sessions(&targets);
                 let _ = reply.send(());

@@ -18,7 +18,9 @@ pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     let io_error = |what, source| PersistError::Io { path: path.clone(), what, source };
     match fs::read_to_string(&path) {
         Ok(text) => {
-            let invalid = || io_error("parse the instance ID as 32 hexadecimal digits", io::ErrorKind::InvalidData.into());
+            let invalid = || {
+                io_error("parse the instance ID as 32 hexadecimal digits", io::ErrorKind::InvalidData.into())
+            };
             return parse(text.trim()).ok_or_else(invalid);
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -102,6 +104,10 @@ mod tests {
         assert_eq!(instance_id(&root).unwrap(), first);
         assert!(dir.path().join("var/lib/plinth/instance-id").exists());
         fs::write(dir.path().join("etc/machine-id"), "another").unwrap();
-        assert_eq!(instance_id(&root).unwrap(), first, "the stored ID must take precedence over the machine ID");
+        assert_eq!(
+            instance_id(&root).unwrap(),
+            first,
+            "the stored ID must take precedence over the machine ID"
+        );
     }
 }

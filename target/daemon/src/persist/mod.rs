@@ -215,7 +215,10 @@ mod tests {
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
         assert!(show.contains("Online: No") && show.contains("path: /missing"), "{show}");
         let lun = |payload: &str| MgmtRequest { lun: 1, ..request(Mode::Device, Op::Update, 1, payload) };
-        assert!(m.apply(&lun("targetOps online=1,"), &mut b).0.is_err(), "the backing store is still missing");
+        assert!(
+            m.apply(&lun("targetOps online=1,"), &mut b).0.is_err(),
+            "the backing store is still missing"
+        );
         m.apply(&lun("targetOps path=/there,"), &mut b).0.unwrap();
         let show = m.apply(&request(Mode::Target, Op::Show, -1, ""), &mut b).0.unwrap();
         assert!(show.contains("path: /there") && !show.contains("Online: No"), "{show}");

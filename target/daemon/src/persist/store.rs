@@ -86,7 +86,8 @@ impl ConfigStore {
             }
         }
         // Never log changes on top of a file in an older format: an earlier release would take that file for the latest state.
-        let is_current_format = bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
+        let is_current_format =
+            bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
         self.base = is_current_format.then_some((base, bytes.len() as u64));
         Ok(Some(state))
     }
@@ -118,7 +119,8 @@ impl ConfigStore {
     pub(super) fn plan(&self, change: &PendingChange<'_>) -> StoreOperation {
         let used = self.changes.as_ref().map_or(0, |changes| changes.bytes);
         let log_limit = self.base.as_ref().map(|(_, bytes)| CHANGE_LOG_ALLOWANCE.max(*bytes));
-        let (delta, all) = (change.delta(), log_limit.is_none_or(|log_limit| used > log_limit).then(|| change.state()));
+        let (delta, all) =
+            (change.delta(), log_limit.is_none_or(|log_limit| used > log_limit).then(|| change.state()));
         Box::new(move |store: &mut ConfigStore| match (all, log_limit) {
             (Some(state), None) => store.write(&state),
             // If there is no space for the whole state, there may still be space for the change.
@@ -169,7 +171,9 @@ impl ConfigStore {
                 (None, Some((base, _))) => {
                     self.changes = Some(ChangeLog::begin(&self.changes_path, base, &record)?);
                 }
-                (None, None) => return Err(io::Error::other("there is no state file for the change log to build on")),
+                (None, None) => {
+                    return Err(io::Error::other("there is no state file for the change log to build on"));
+                }
             }
             Ok(())
         });
@@ -279,8 +283,14 @@ mod tests {
             rig.target(tid).unwrap();
             let after = fs::metadata(rig.store.path()).unwrap().len();
             let changes = fs::metadata(rig.changes()).map_or(0, |m| m.len());
-            assert!(before == after || changes == 0, "both the state file and the change log were written for target {tid}");
-            assert!(changes < 2 * CHANGE_LOG_ALLOWANCE.max(after), "the change log has grown to {changes} bytes");
+            assert!(
+                before == after || changes == 0,
+                "both the state file and the change log were written for target {tid}"
+            );
+            assert!(
+                changes < 2 * CHANGE_LOG_ALLOWANCE.max(after),
+                "the change log has grown to {changes} bytes"
+            );
         }
         assert!(rig.changes().exists());
         assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));

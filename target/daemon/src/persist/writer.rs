@@ -78,15 +78,18 @@ impl ConfigWriter {
         &mut self,
         plan: impl FnOnce(&ConfigStore) -> Option<StoreOperation>,
     ) -> Result<(), PersistError> {
-        let timeout_error =
-            |reason: String| refused(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason));
+        let timeout_error = |reason: String| {
+            refused(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason))
+        };
         if let StoreSlot::Away(store_return) = &self.place
             && let Ok(store) = store_return.try_recv()
         {
             self.place = StoreSlot::Here(Box::new(store));
         }
         let StoreSlot::Here(store) = &self.place else {
-            return Err(timeout_error("the disk is not responding; an earlier write has not finished yet".into()));
+            return Err(timeout_error(
+                "the disk is not responding; an earlier write has not finished yet".into(),
+            ));
         };
         let Some(write) = plan(store) else { return Ok(()) };
         let (store_return, store_rx) = channel();
@@ -96,7 +99,8 @@ impl ConfigWriter {
         // A rendezvous channel, so that the thread knows if the result was not received in time.
         let (result_tx, result_rx) = sync_channel(0);
         let (instead, replacement_rx) = channel();
-        let job = StoreWrite { store: *store, write, told: result_tx, instead: replacement_rx, home: store_return };
+        let job =
+            StoreWrite { store: *store, write, told: result_tx, instead: replacement_rx, home: store_return };
         if self.jobs.send(job).is_err() {
             return Err(timeout_error("the writer thread has exited".into()));
         }

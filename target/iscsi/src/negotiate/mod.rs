@@ -402,7 +402,8 @@ impl Negotiator {
                 self.declared.target_name = Some(value.to_owned());
             }
             Key::Life => {
-                let incarnation = value.parse().map_err(|_| bad("expected CLUSTER/NODE/INCARNATION/EPOCH"))?;
+                let incarnation =
+                    value.parse().map_err(|_| bad("expected CLUSTER/NODE/INCARNATION/EPOCH"))?;
                 self.declared.life = Some(incarnation);
             }
             Key::InitiatorAlias => self.declared.initiator_alias = Some(value.to_owned()),
@@ -410,7 +411,8 @@ impl Negotiator {
             Key::TargetAddress => self.declared.target_address = Some(value.to_owned()),
             Key::TargetPortalGroupTag => {
                 let tag = value::number(value).and_then(|n| u16::try_from(n).ok());
-                self.declared.target_portal_group_tag = Some(tag.ok_or_else(|| bad("expected a number from 0 to 65535"))?);
+                self.declared.target_portal_group_tag =
+                    Some(tag.ok_or_else(|| bad("expected a number from 0 to 65535"))?);
             }
             Key::MaxRecvDataSegmentLength => {
                 let len = value::number(value).and_then(|n| u32::try_from(n).ok());

@@ -138,7 +138,9 @@ impl Negotiator {
             (Key::HeaderDigest, _) => !self.settings.header_digest.contains(&self.connection.header_digest),
             (Key::DataDigest, _) => !self.settings.data_digest.contains(&self.connection.data_digest),
             (_, rule) => {
-                let (Some(ours), Some(current)) = (self.limit(key), self.session.get(key)) else { return false };
+                let (Some(ours), Some(current)) = (self.limit(key), self.session.get(key)) else {
+                    return false;
+                };
                 match rule {
                     NegotiationRule::And | NegotiationRule::Min(..) => current > ours,
                     NegotiationRule::Or | NegotiationRule::Max(..) => current < ours,

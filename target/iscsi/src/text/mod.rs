@@ -185,7 +185,9 @@ fn split_pair(pair: &[u8]) -> Result<(usize, usize), TextError> {
 /// capital, but iSCSIProtocolLevel lacks one.
 fn is_key(key: &[u8]) -> bool {
     let is_key_byte = |&b: &u8| b.is_ascii_alphanumeric() || b".-+@_#".contains(&b);
-    key.len() <= KEY_BYTES_MAX && key.first().is_some_and(u8::is_ascii_alphabetic) && key.iter().all(is_key_byte)
+    key.len() <= KEY_BYTES_MAX
+        && key.first().is_some_and(u8::is_ascii_alphabetic)
+        && key.iter().all(is_key_byte)
 }
 
 fn is_large_binary(value: &[u8]) -> bool {

@@ -294,7 +294,8 @@ impl ProposalJob {
         let (base, by, reserves) = (clustered.number, call.at.nexus.id, next.legacy.is_some());
         drop(current);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
-        self.asked = Some(link.ask((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
+        self.asked =
+            Some(link.ask((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
         Ok(TaskStep::Wait)
     }
 }

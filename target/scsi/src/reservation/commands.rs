@@ -237,7 +237,8 @@ fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     }
     let (nexus, cdb) = (&call.at.nexus, call.cdb());
     let shared = reservations(call);
-    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(nexus, cdb, &data)))? else {
+    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(nexus, cdb, &data)))?
+    else {
         return Ok(HandlerOutcome::Wait);
     };
     let aborts = cdb.get(1).is_some_and(|b| b & 0x1f == PREEMPT_AND_ABORT);

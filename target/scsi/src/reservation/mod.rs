@@ -294,7 +294,9 @@ impl Reservations {
         let group = nexus.target.portal_group;
         match &self.tied {
             // The port number identifies the port, whatever the target is called on this node.
-            Some(clustered) => TargetPortId { target: 0, group: crate::config::port_number(clustered.place, group) },
+            Some(clustered) => {
+                TargetPortId { target: 0, group: crate::config::port_number(clustered.place, group) }
+            }
             None => TargetPortId { target: number_of(&self.targets, &nexus.target.name), group },
         }
     }

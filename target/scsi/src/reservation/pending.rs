@@ -45,7 +45,8 @@ impl Reservations {
 
     /// Whether a change is pending. If so, `waker` is called when it finishes.
     pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
-        let busy = self.pending.next.is_some() || self.tied.as_ref().is_some_and(|clustered| clustered.is_unsettled);
+        let busy =
+            self.pending.next.is_some() || self.tied.as_ref().is_some_and(|clustered| clustered.is_unsettled);
         if busy {
             self.pending.waiting.push(waker());
         }

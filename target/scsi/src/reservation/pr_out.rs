@@ -264,7 +264,9 @@ impl Reservations {
         kind: Option<ReservationType>,
     ) -> Result<ReservationEffect, ReservationError> {
         self.authorize(nexus, p.key)?;
-        let Some(held) = self.held.as_ref().filter(|_| self.holds(nexus)) else { return Ok(self.unchanged()) };
+        let Some(held) = self.held.as_ref().filter(|_| self.holds(nexus)) else {
+            return Ok(self.unchanged());
+        };
         let held = held.kind;
         if kind != Some(held) {
             return Err(ReservationError::InvalidRelease);
@@ -278,7 +280,11 @@ impl Reservations {
     }
 
     /// CLEAR (5.12.11.6).
-    fn clear(&mut self, nexus: &Nexus, p: &PrOutParameters<'_>) -> Result<ReservationEffect, ReservationError> {
+    fn clear(
+        &mut self,
+        nexus: &Nexus,
+        p: &PrOutParameters<'_>,
+    ) -> Result<ReservationEffect, ReservationError> {
         self.authorize(nexus, p.key)?;
         let mut effect = ReservationEffect::default();
         self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsPreempted);
@@ -346,7 +352,11 @@ impl Reservations {
     }
 
     /// REGISTER AND MOVE (5.12.8, table 63; parameter list: table 208).
-    fn register_and_move(&mut self, nexus: &Nexus, data: &[u8]) -> Result<ReservationEffect, ReservationError> {
+    fn register_and_move(
+        &mut self,
+        nexus: &Nexus,
+        data: &[u8],
+    ) -> Result<ReservationEffect, ReservationError> {
         if data.len() < BASIC_LIST_BYTES || data.len() - BASIC_LIST_BYTES != be32(data, 20) as usize {
             return Err(ReservationError::ParameterListLength);
         }
@@ -390,9 +400,16 @@ impl Reservations {
     }
 
     /// A unit attention for every present registrant but `nexus`.
-    fn notify_registrants(&self, effect: &mut ReservationEffect, nexus: &Nexus, attention: ReservationAttention) {
+    fn notify_registrants(
+        &self,
+        effect: &mut ReservationEffect,
+        nexus: &Nexus,
+        attention: ReservationAttention,
+    ) {
         for r in &self.registrants {
-            effect.attentions.extend(self.session_of(r).filter(|&id| id != nexus.id).map(|id| (id, attention)));
+            effect
+                .attentions
+                .extend(self.session_of(r).filter(|&id| id != nexus.id).map(|id| (id, attention)));
         }
     }
 

@@ -83,7 +83,8 @@ impl MountedDisk {
     pub fn note(&self, t: &mut Terminal<'_>) {
         let record_dir = t.root.join(RECORD_DIRECTORY);
         let file = record_dir.join(format!("{}:{}", self.number.0, self.number.1));
-        if let Err(e) = fs::create_dir_all(record_dir).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
+        if let Err(e) =
+            fs::create_dir_all(record_dir).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
         {
             t.complain(&format!("{}: {e}\n", file.display()));
         }

@@ -45,7 +45,8 @@ fn is_on(entry: &MountEntry, disk: DeviceNumber) -> bool {
 /// The mount at the resource's directory, unless it is a mount of another disk.
 fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
     let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
-    let is_network_fs = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
+    let is_network_fs =
+        !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
     let fits = |entry: &MountEntry| match wanted {
         Some(disk) => {
             entry.number == disk || number_of(&entry.source) == wanted || MountedDisk::is_noted(entry, p, t)
@@ -93,7 +94,8 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
     if !is_local(p) || Path::new(&p.device).exists() {
         return Ok(PathBuf::from(&p.device));
     }
-    let absent = |reason: String| OcfError(OcfCode::Installed, format!("device {} not found: {reason}", p.device));
+    let absent =
+        |reason: String| OcfError(OcfCode::Installed, format!("device {} not found: {reason}", p.device));
     let request = AttachRequest { name: p.device.clone(), ..AttachRequest::default() };
     let attached = tool::request::<Attach>(&t.root, &request, tool::LONG_REQUEST_TIMEOUT)
         .map_err(|e| absent(e.to_string()))?;
@@ -133,7 +135,9 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
     // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
     let own = mounted(p, t)?;
-    let own = own.ok_or_else(|| generic(format!("mount succeeded, but nothing is mounted at {}", p.directory.display())))?;
+    let own = own.ok_or_else(|| {
+        generic(format!("mount succeeded, but nothing is mounted at {}", p.directory.display()))
+    })?;
     MountedDisk::forget(p, t)?;
     note(&own, p, t).map(|()| OcfCode::Success)
 }
@@ -141,9 +145,11 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
 pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let Some(entry) = mounted(p, t)? else {
         return match MountedDisk::held(p, t) {
-            Some(_) => {
-                Err(generic(format!("{} is no longer mounted at {}, but is still in use", p.device, p.directory.display())))
-            }
+            Some(_) => Err(generic(format!(
+                "{} is no longer mounted at {}, but is still in use",
+                p.device,
+                p.directory.display()
+            ))),
             None => MountedDisk::forget(p, t).map(|()| OcfCode::NotRunning),
         };
     };

@@ -48,7 +48,9 @@ impl MountCopies {
             let MountEntry { at, number: (major, minor), .. } = &all[0];
             description.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
             let (pid, number) = (process.0.to_string(), format!("{major}:{minor}"));
-            if let Some(Err(failed)) = should_unmount.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
+            if let Some(Err(failed)) =
+                should_unmount.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1))
+            {
                 description.push_str(&format!(" {}.", failed.1));
             }
         }

@@ -93,7 +93,8 @@ fn take_away(
         let users = users::users_of_mounts(None, one);
         let first = first.get_or_insert_with(|| users.clone());
         let have_exited = users.iter().all(|user| !first.contains(user) || !eviction.may_kill(user));
-        let reason = eviction.evict(&users, format!("{}: {}.", entry.at.display(), std::io::Error::from(e)), t);
+        let reason =
+            eviction.evict(&users, format!("{}: {}.", entry.at.display(), std::io::Error::from(e)), t);
         if may_linger && (have_exited || eviction.has_grace_period_expired()) {
             // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
             let force = if have_exited || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };

@@ -63,7 +63,9 @@ pub enum ClaimError {
          node and try again"
     )]
     NoQuorum(String),
-    #[error("cannot check whether other nodes have the device mounted: this node was evicted from its cluster")]
+    #[error(
+        "cannot check whether other nodes have the device mounted: this node was evicted from its cluster"
+    )]
     Evicted,
     #[error("cannot check whether other nodes have the device mounted: {0}")]
     Locks(#[from] ha_locks::LockManagerError),
@@ -117,9 +119,11 @@ impl Claim {
         };
         let lockspaces = match usage {
             ClaimUsage::Spectator(own) => vec![own.clone()],
-            ClaimUsage::Shared(own) => {
-                cluster_lockspace.filter(|space| space.name != own.name).into_iter().chain([own.clone()]).collect()
-            }
+            ClaimUsage::Shared(own) => cluster_lockspace
+                .filter(|space| space.name != own.name)
+                .into_iter()
+                .chain([own.clone()])
+                .collect(),
             ClaimUsage::Exclusive => cluster_lockspace.into_iter().collect(),
         };
         let mut claim = Claim { sessions: Vec::new(), is_mandatory };

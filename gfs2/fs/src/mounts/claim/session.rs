@@ -224,9 +224,16 @@ impl ClaimSession {
         self.request(LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 1 }, check_abandoned)
     }
 
-    pub fn unlock(&self, lock: LockId, check_abandoned: &dyn Fn() -> Result<(), ClaimError>) -> Result<(), ClaimError> {
-        self.request(LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, check_abandoned)
-            .map(drop)
+    pub fn unlock(
+        &self,
+        lock: LockId,
+        check_abandoned: &dyn Fn() -> Result<(), ClaimError>,
+    ) -> Result<(), ClaimError> {
+        self.request(
+            LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 1, value: None },
+            check_abandoned,
+        )
+        .map(drop)
     }
 
     /// Sends a challenge. Returns the reply if one comes within [`POLL_INTERVAL`], or has come since the last call with `nonce`.

@@ -21,7 +21,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 enum ParameterError {
     #[error("{name} has {count} entries; the maximum is {most}")]
     TooMany { name: &'static str, count: usize, most: usize },
-    #[error("fence_plinth requires ipaddr=\"HOST\": the storage server, or a comma-separated list of servers")]
+    #[error(
+        "fence_plinth requires ipaddr=\"HOST\": the storage server, or a comma-separated list of servers"
+    )]
     NoServer,
     #[error("initiator {0:?} exceeds the maximum length of an iSCSI name")]
     InitiatorTooLong(String),

@@ -85,7 +85,10 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
         Ok(Some((name, key))) => {
             if keys.get(&name).is_some_and(|other| other.0 != key.0) {
                 let other = dir.join(&name);
-                problems.push(format!("{} differs from {KEY_PATH}, which takes precedence; delete the former", other.display()));
+                problems.push(format!(
+                    "{} differs from {KEY_PATH}, which takes precedence; delete the former",
+                    other.display()
+                ));
             }
             keys.insert(name, key);
         }

@@ -299,7 +299,9 @@ impl ServerLoop {
         match self.shared.service.handle(now, cluster, request) {
             HandlerResult::Now(reply) => self.answer(now, number, &reply),
             HandlerResult::Later(_) if self.working >= JOBS_MAX => {
-                let reply = WitnessReply::Failed(format!("the server is busy: {JOBS_MAX} requests are already in progress"));
+                let reply = WitnessReply::Failed(format!(
+                    "the server is busy: {JOBS_MAX} requests are already in progress"
+                ));
                 self.answer(now, number, &reply);
             }
             HandlerResult::Later(work) => {
@@ -312,7 +314,11 @@ impl ServerLoop {
                 match task::detach("witness-job", body) {
                     Ok(()) => self.working += 1,
                     Err(e) => {
-                        self.answer(now, number, &WitnessReply::Failed(format!("cannot start a thread for the request: {e}")));
+                        self.answer(
+                            now,
+                            number,
+                            &WitnessReply::Failed(format!("cannot start a thread for the request: {e}")),
+                        );
                     }
                 }
             }
@@ -377,7 +383,8 @@ impl ServerLoop {
         }
         let authenticated = || self.callers.iter().filter(|(_, c)| c.proven);
         if authenticated().count() >= AUTHENTICATED_MAX {
-            let idle = authenticated().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
+            let idle =
+                authenticated().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
             idle.map(|number| self.callers.remove(&number));
         }
     }

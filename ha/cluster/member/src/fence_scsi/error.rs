@@ -14,7 +14,9 @@ pub(super) enum ScsiFenceError {
     Key(#[from] ScsiKeyError),
     #[error(transparent)]
     Initiator(#[from] InitiatorError),
-    #[error("a node can only register itself with its disks; list the device in that node's <unfence> section")]
+    #[error(
+        "a node can only register itself with its disks; list the device in that node's <unfence> section"
+    )]
     UnfenceOtherNode,
     #[error("a node cannot fence itself")]
     FenceSelf,
@@ -33,7 +35,9 @@ pub(super) enum ScsiFenceError {
     Incomplete,
     #[error("none of this node's disks supports persistent reservations")]
     NoReservationSupport,
-    #[error("a member has not registered with its disks yet; run `plinth status` on that node for the reason")]
+    #[error(
+        "a member has not registered with its disks yet; run `plinth status` on that node for the reason"
+    )]
     AwaitsMember,
     #[error(
         "node {0} has a disk that this node lacks, or that has no persistent reservations; compare `plinth devices` on both \
@@ -75,7 +79,9 @@ pub(super) enum LunFault {
     TooManyKeys,
     #[error("key {key:#x} holds a reservation of type {kind}; expected type 5")]
     ReservationType { key: u64, kind: u8 },
-    #[error("this node is not registered with the disk; list the fence device in this node's <unfence> section")]
+    #[error(
+        "this node is not registered with the disk; list the fence device in this node's <unfence> section"
+    )]
     NotRegistered,
     #[error(
         "only {registered} of {paths} paths are registered; restart plinthd on this node to register the others"

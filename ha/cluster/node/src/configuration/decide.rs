@@ -72,10 +72,22 @@ mod tests {
     fn prepared_config_is_committed_unless_superseded() {
         let (one, two, three) = (version(1, 1), version(2, 2), version(3, 3));
         let ready = have(one, 5, Some((5, two)));
-        assert_eq!(decided(&[ready.clone(), ready.clone()]), (two, 1), "an absent node may have committed it");
-        assert_eq!(decided(&[have(one, 4, None), ready.clone()]), (two, 2), "a node that joined later proves nothing");
+        assert_eq!(
+            decided(&[ready.clone(), ready.clone()]),
+            (two, 1),
+            "an absent node may have committed it"
+        );
+        assert_eq!(
+            decided(&[have(one, 4, None), ready.clone()]),
+            (two, 2),
+            "a node that joined later proves nothing"
+        );
         assert_eq!(decided(&[have(one, 5, None), ready.clone()]), (one, 1), "one member had not stored it");
-        assert_eq!(decided(&[have(one, 9, None), ready.clone()]), (one, 1), "the other nodes continued without it");
+        assert_eq!(
+            decided(&[have(one, 9, None), ready.clone()]),
+            (one, 1),
+            "the other nodes continued without it"
+        );
         let again = have(one, 5, Some((7, two)));
         assert_eq!(decided(&[again, ready.clone(), have(one, 6, None)]), (two, 1), "offered again later");
         assert_eq!(decided(&[have(three, 6, None), ready]), (three, 1));

@@ -135,7 +135,10 @@ impl Configuration {
                 ));
                 self.run(JobPurpose::Follow(new));
             }
-            Ok(_) => self.log(format!("the cluster.conf from {} does not match what that node announced", self.name(peer))),
+            Ok(_) => self.log(format!(
+                "the cluster.conf from {} does not match what that node announced",
+                self.name(peer)
+            )),
             Err(error) => self.log(format!("invalid cluster.conf from {}: {error}", self.name(peer))),
         }
     }

@@ -323,7 +323,9 @@ impl Configuration {
         self.has.clear();
         match self.wish.as_ref().map(|w| &w.stage) {
             Some(RequestStage::Valid(_)) => {
-                self.close("this node lost contact with the cluster before all members had written the file".into());
+                self.close(
+                    "this node lost contact with the cluster before all members had written the file".into(),
+                );
             }
             Some(RequestStage::Offered(_) | RequestStage::Withdrawn) => {
                 let reason = "this node lost contact with the cluster before the outcome was known; check `cman_tool version` after it has \
@@ -369,7 +371,10 @@ impl Configuration {
     /// Delivers a broadcast of the group, in total order.
     pub fn delivered(&mut self, now: Mono, from: NodeId, bytes: &[u8]) {
         let Some(broadcast) = ConfBroadcast::decode(bytes) else {
-            self.log(format!("cannot decode a message from {}; it may be running a different version", self.name(from)));
+            self.log(format!(
+                "cannot decode a message from {}; it may be running a different version",
+                self.name(from)
+            ));
             return;
         };
         let present = self.seen.as_ref().map(|s| s.epoch);
@@ -578,7 +583,10 @@ impl Configuration {
             let later = super::later(&self.conf, &new.conf);
             wish.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
         }
-        self.log(format!("all members agreed to cluster.conf version {} (previously {from})", version.number));
+        self.log(format!(
+            "all members agreed to cluster.conf version {} (previously {from})",
+            version.number
+        ));
         self.current = Some(version);
         if let Some(addresses) = addresses {
             self.run(JobPurpose::Install(new, addresses));
@@ -744,7 +752,8 @@ impl Configuration {
                 }
             }
             RequestStage::Withdrawn => {
-                let reason = "the members are not responding; check which version is in use with `cman_tool version`";
+                let reason =
+                    "the members are not responding; check which version is in use with `cman_tool version`";
                 self.answer(Err(ConfRejection::Unclear(reason.into())));
             }
             RequestStage::Valid(change) => {

@@ -75,7 +75,9 @@ impl Node {
     /// Executes an output of the configuration state machine.
     pub(super) fn handle_conf_output(&mut self, cx: &mut Cx<'_>, output: ConfOutput) {
         match output {
-            ConfOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes)),
+            ConfOutput::Broadcast(bytes) => {
+                self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes))
+            }
             ConfOutput::Send { to, bytes } => {
                 // A lost message is requested again.
                 let _ = self.links.send(&mut link_cx(cx), to, &bytes);
@@ -90,7 +92,9 @@ impl Node {
             }
             ConfOutput::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
             ConfOutput::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
-            ConfOutput::Answer { ticket, result } => self.outputs.push_back(NodeOutput::Answer { ticket, result }),
+            ConfOutput::Answer { ticket, result } => {
+                self.outputs.push_back(NodeOutput::Answer { ticket, result })
+            }
             ConfOutput::Log(text) => self.log(format!("[CMAN] {text}")),
         }
     }
@@ -152,7 +156,9 @@ impl Node {
         }
         let own = conf.node(self.me).map(|n| &n.name);
         if own != self.conf.node(self.me).map(|n| &n.name) {
-            return Some("the new configuration renames this node, which requires a restart with that file".into());
+            return Some(
+                "the new configuration renames this node, which requires a restart with that file".into(),
+            );
         }
         self.quorum_loss_objection(conf, &members)
     }

@@ -164,7 +164,8 @@ impl Node {
         self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
         self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
         self.tell(NodeEvent::View(view));
-        let reason = if must_discard_state { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
+        let reason =
+            if must_discard_state { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
         self.notify_quorum_change(quorate, reason);
         if must_discard_state {
             self.evict(log_lines::stale(own));
@@ -214,7 +215,10 @@ impl Node {
         let first = self.view().and_then(|v| v.active().next());
         if self.arbiter.quorum.give_up(absent) && first == Some(self.me) {
             let names: Vec<String> = absent.iter().map(|&id| self.name(id)).collect();
-            self.log(format!("[CMAN] last_man_standing: no longer expecting votes from {}", names.join(", ")));
+            self.log(format!(
+                "[CMAN] last_man_standing: no longer expecting votes from {}",
+                names.join(", ")
+            ));
             self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }

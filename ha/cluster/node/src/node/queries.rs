@@ -29,7 +29,8 @@ impl Node {
 
     /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
     pub(super) fn is_participating(&self) -> bool {
-        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting) && !self.evicted
+        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting)
+            && !self.evicted
     }
 
     /// Returns the local node's ID.

@@ -61,7 +61,8 @@ impl Node {
     pub(super) fn let_go(&mut self, cx: &mut Cx<'_>) {
         let number = self.hold.let_go();
         self.arbiter.holds = false;
-        let relies_on_device = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
+        let relies_on_device =
+            self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
         if relies_on_device || !self.membership.is_operational() {
             self.member(cx, |m, cx| m.revoke_view_quorum(cx));
         } else {

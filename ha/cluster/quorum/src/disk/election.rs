@@ -29,8 +29,11 @@ impl Qdisk {
         let fit = self.meets_min_score();
         if fit != was_fit {
             let (max, needed) = (self.score_max(), self.score_needed());
-            let (verdict, transition) = if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
-            let text = format!("Score {verdict} for master operation ({score}/{max}; required={needed}); {transition}");
+            let (verdict, transition) =
+                if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
+            let text = format!(
+                "Score {verdict} for master operation ({score}/{max}; required={needed}); {transition}"
+            );
             self.log(text.clone());
             if let (ElectionRole::Master { .. }, false) = (self.role, fit) {
                 self.release(text);
@@ -137,8 +140,9 @@ impl Qdisk {
     fn run_master_cycle(&mut self, cx: Cx, since: Mono, other: Option<NodeId>) {
         if let Some(other) = other {
             self.log("Master conflict: abdicating".into());
-            let reason =
-                format!("node {other} also claims to be the master; check whether another cluster uses this disk");
+            let reason = format!(
+                "node {other} also claims to be the master; check whether another cluster uses this disk"
+            );
             self.release(reason);
             return;
         }
@@ -148,7 +152,9 @@ impl Qdisk {
             && !self.side.enough
             && let Some(better) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)
         {
-            let reason = format!("the disk's votes would give quorum to the partition of node {better}, but not to this one");
+            let reason = format!(
+                "the disk's votes would give quorum to the partition of node {better}, but not to this one"
+            );
             self.log(format!("{reason}: abdicating"));
             self.release(reason);
             return;
@@ -171,13 +177,17 @@ impl Qdisk {
     pub(super) fn why(&self, cx: Cx) -> String {
         let needed = self.score_needed();
         match (self.role, self.master()) {
-            (ElectionRole::Master { .. }, _) => "this node is the master, so its partition has the disk's votes".into(),
+            (ElectionRole::Master { .. }, _) => {
+                "this node is the master, so its partition has the disk's votes".into()
+            }
             (ElectionRole::Leaving, _) => "this node is releasing the disk".into(),
             (_, Some(node)) => format!("node {node} is the master, so its partition has the disk's votes"),
             _ if !self.meets_min_score() => {
                 format!("no master; this node's score is {}, but {needed} is required", self.score)
             }
-            _ if !self.side.enough => "no master; this partition would lack quorum even with the disk's votes".into(),
+            _ if !self.side.enough => {
+                "no master; this partition would lack quorum even with the disk's votes".into()
+            }
             (ElectionRole::Bidding { .. }, _) => "no master yet; this node is bidding".into(),
             _ if cx.now < self.wait_until => "no master yet; this node is waiting before it bids".into(),
             _ => "no master yet; another node is expected to bid".into(),

@@ -95,8 +95,9 @@ impl PeerSlot {
         let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
         let liveness = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
         let was_recent_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
-        self.left =
-            liveness != SlotLiveness::Silent && own.is_some_and(was_recent_master) && !before.is_some_and(was_recent_master);
+        self.left = liveness != SlotLiveness::Silent
+            && own.is_some_and(was_recent_master)
+            && !before.is_some_and(was_recent_master);
         // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
         self.fenced = self.fenced.filter(|shown| liveness == SlotLiveness::Silent || !shown).map(|_| true);
         if liveness != SlotLiveness::Silent {

@@ -208,7 +208,9 @@ impl Qdisk {
     /// Reports the result of an [`QdiskOutput::Write`].
     pub fn write_done(&mut self, cx: Cx, result: Result<(), String>) {
         self.expire(cx);
-        let Some((operation @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else { return };
+        let Some((operation @ (InFlightIo::Write { .. } | InFlightIo::Notice), began)) = self.io else {
+            return;
+        };
         self.io = None;
         let last = matches!(operation, InFlightIo::Write { last: true, .. });
         match (result, operation) {
@@ -492,8 +494,8 @@ impl Qdisk {
         if first {
             // Give the other nodes as much time to be seen as this node needs.
             let settings = &self.config.settings;
-            self.wait_until =
-                cx.now + self.interval * settings.tko_up.saturating_add(settings.upgrade_wait).saturating_add(1);
+            self.wait_until = cx.now
+                + self.interval * settings.tko_up.saturating_add(settings.upgrade_wait).saturating_add(1);
             let others = (1..=SLOTS as u32).map(NodeId).filter(|&n| n != me);
             self.peers = others.map(|n| PeerSlot::new(n, cx.now)).collect();
             self.log("Initialization complete".into());

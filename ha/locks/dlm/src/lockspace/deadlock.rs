@@ -333,7 +333,11 @@ mod tests {
     fn only_cycles_are_reported_as_deadlocks() {
         assert_eq!(found(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
         assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
-        assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "a process that only waits for the cycle is not part of it");
+        assert_eq!(
+            found(&[(9, 1), (1, 2), (2, 1)]),
+            Some(vec![1, 2]),
+            "a process that only waits for the cycle is not part of it"
+        );
         assert_eq!(found(&[(3, 3)]), Some(vec![3]), "a process that waits for itself is a cycle");
         // Each process is visited once, however many paths there are.
         let ladder: Vec<(u32, u32)> = (1..200).flat_map(|n| [(n, n + 1), (n, n + 2)]).collect();

@@ -70,7 +70,9 @@ impl Lockspace {
                 }
             }
             GroupEvent::Ended { why: reason } => self.lose(reason),
-            GroupEvent::Members(group) if group.joined.iter().any(|incarnation| incarnation.node == self.me) => {
+            GroupEvent::Members(group)
+                if group.joined.iter().any(|incarnation| incarnation.node == self.me) =>
+            {
                 self.come(now, group);
             }
             _ => match &mut self.standing {
@@ -167,8 +169,10 @@ impl Lockspace {
                 self.members.add(member);
             }
         }
-        for incarnation in feared.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node)) {
-            let lost = Member { life: Some(incarnation.clone()), is_lost: true, ..Member::new(incarnation.node) };
+        for incarnation in feared.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
+        {
+            let lost =
+                Member { life: Some(incarnation.clone()), is_lost: true, ..Member::new(incarnation.node) };
             self.members.add(lost);
         }
     }
@@ -196,7 +200,9 @@ impl Lockspace {
                     self.request_or_create_state(now);
                 }
             }
-            GroupEvent::Harmless(incarnation) => join.feared.retain(|feared| !feared.is_covered_by(incarnation)),
+            GroupEvent::Harmless(incarnation) => {
+                join.feared.retain(|feared| !feared.is_covered_by(incarnation))
+            }
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
                 Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {
                     join.heard = Some((number, join.feared.clone()));
@@ -279,7 +285,8 @@ impl Lockspace {
             LockspaceBroadcast::State { to, number, .. } => self.greet(*to, *number),
             LockspaceBroadcast::Move { to, families } => {
                 let knows = self.members.synced_members().contains(to);
-                let is_senders = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
+                let is_senders =
+                    |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
                 let moves: Vec<_> = families.iter().filter(is_senders).map(|family| (*family, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
@@ -392,7 +399,9 @@ impl Lockspace {
     fn release(&mut self, now: Mono, incarnation: &NodeIncarnation) {
         self.feared.retain(|feared| !feared.is_covered_by(incarnation));
         let is_covered = |m: &Member| {
-            m.is_lost && m.node == incarnation.node && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
+            m.is_lost
+                && m.node == incarnation.node
+                && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
         };
         let ended: Vec<u8> = self.members.iter().filter(|(_, m)| is_covered(m)).map(|(who, _)| who).collect();
         for who in ended {

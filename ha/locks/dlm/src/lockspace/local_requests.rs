@@ -37,7 +37,8 @@ impl Lockspace {
         }
         let LockRequest { mode, flags, pid, token, .. } = *request;
         check(flags, mode, true)?;
-        let name = ResourceName::new(request.name).ok_or(LockRefusal::Invalid("a resource name must be 1 to 64 bytes long"))?;
+        let name = ResourceName::new(request.name)
+            .ok_or(LockRefusal::Invalid("a resource name must be 1 to 64 bytes long"))?;
         if flags.has(Flags::ORPHAN) {
             return self.adopt_orphan(request);
         }

@@ -98,7 +98,8 @@ impl Lockspace {
         }
         let l = self.core.create_lock(r, who, reported.id);
         let lock = self.core.lock_mut(l);
-        (lock.op, lock.pid, lock.flags, lock.since) = (reported.op, reported.pid, reported.flags, reported.since);
+        (lock.op, lock.pid, lock.flags, lock.since) =
+            (reported.op, reported.pid, reported.flags, reported.since);
         (lock.mode, lock.wanted) = (reported.mode, reported.wanted.or(reported.mode).unwrap_or(Mode::Nl));
         self.prepare_core_for_shard(now, family);
         if is_new {

@@ -75,7 +75,8 @@ impl Lockspace {
         if !self.acts(now) {
             all.push(GrantBlocker::Quorum);
         }
-        let rebuilds = self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
+        let rebuilds =
+            self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
         let awaits = rebuilds.fold(0, |bits, g| bits | g.awaits);
         for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
             let (lost, node) = (member.is_lost, member.node);
@@ -94,7 +95,8 @@ impl Lockspace {
     }
 
     pub(super) fn record_membership_change(&mut self, group: &Group) {
-        let failed = group.left.iter().filter(|id| group.feared.iter().any(|incarnation| incarnation.node == **id));
+        let failed =
+            group.left.iter().filter(|id| group.feared.iter().any(|incarnation| incarnation.node == **id));
         self.change = MembershipChange {
             members: group.all.clone(),
             joined: group.joined.len(),

@@ -139,7 +139,8 @@ impl HeldAddresses {
         let (present, mut links) = (kernel.addresses()?, BTreeMap::new());
         let mut result = Ok(());
         self.all.retain(|ip, held| {
-            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == held.link) else {
+            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == held.link)
+            else {
                 let cause = if held.wanted.is_leased {
                     "its lease expired, or it was removed"
                 } else {
@@ -155,7 +156,8 @@ impl HeldAddresses {
                 }
             }
             // If the interface has just been removed, the address was removed with it.
-            if let (Ok(link), true) = (links.entry(held.link).or_insert_with(|| kernel.link(held.link)), has_lease())
+            if let (Ok(link), true) =
+                (links.entry(held.link).or_insert_with(|| kernel.link(held.link)), has_lease())
             {
                 held.announce_if_due(link, &mut self.announcer);
             }

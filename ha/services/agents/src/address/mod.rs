@@ -104,7 +104,8 @@ impl AddressAgent {
         }
         let mut held = self.shared.held();
         let snapshot = InterfaceSnapshot::now()?;
-        let found = snapshot.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
+        let found =
+            snapshot.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
         let (address, link) = found.map_or_else(|| snapshot.place(&wanted), Ok)?;
         carrier(&wanted, link)?;
         self.ensure_renewal_thread()?;
@@ -122,7 +123,8 @@ impl AddressAgent {
         let snapshot = InterfaceSnapshot::now()?;
         let Some((address, link)) = snapshot.of(ip, wanted.nic.as_deref()).next() else {
             held.forget(ip);
-            let reason = if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
+            let reason =
+                if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
             return Ok(AgentOutcome::because(OcfCode::NotRunning, &reason));
         };
         let carrier_check = carrier(&wanted, link);
@@ -243,9 +245,9 @@ impl InterfaceSnapshot {
                 .iter()
                 .find(|link| link.name == name)
                 .ok_or_else(|| format!("interface {name} does not exist")),
-            None => best
-                .map(|(_, link)| link)
-                .ok_or_else(|| format!("no interface is in the subnet of {ip}; specify one with IPaddr2's nic parameter")),
+            None => best.map(|(_, link)| link).ok_or_else(|| {
+                format!("no interface is in the subnet of {ip}; specify one with IPaddr2's nic parameter")
+            }),
         };
         let link = link.map_err(|reason| AgentOutcome::because(OcfCode::InvalidParameter, &reason))?;
         let prefix = wanted.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));

@@ -85,7 +85,8 @@ impl AddressSpec {
             )));
         }
         let broadcast = given(call, "broadcast").filter(|word| *word != "+").map(|word| {
-            word.parse().map_err(|_| wrong(format!("invalid broadcast '{word}': expected an IPv4 address or +")))
+            word.parse()
+                .map_err(|_| wrong(format!("invalid broadcast '{word}': expected an IPv4 address or +")))
         });
         let is_forever = given(call, "preferred_lft") == Some("forever");
         Ok(AddressSpec {

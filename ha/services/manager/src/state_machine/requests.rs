@@ -33,8 +33,11 @@ impl Manager {
         is_quorate: bool,
     ) -> Manager {
         let mut manager = Manager::new(now, setup);
-        let all =
-            signs.iter().filter(|(_, condition)| **condition == NodeCondition::Member).map(|(node, _)| *node).collect();
+        let all = signs
+            .iter()
+            .filter(|(_, condition)| **condition == NodeCondition::Member)
+            .map(|(node, _)| *node)
+            .collect();
         let mut agreed = ReplicatedState::initial_group_state(
             &GroupMembers { all, ..GroupMembers::default() },
             now.unix_ms,
@@ -93,8 +96,15 @@ impl Manager {
         }
     }
 
-    fn is_settled_by(&self, agreed: &ReplicatedState, outlook: &PlanSnapshot, constraint_group: Option<usize>) -> bool {
-        let is_in_group = |service| constraint_group.is_none_or(|constraint_group| self.catalog.family(service) == constraint_group);
+    fn is_settled_by(
+        &self,
+        agreed: &ReplicatedState,
+        outlook: &PlanSnapshot,
+        constraint_group: Option<usize>,
+    ) -> bool {
+        let is_in_group = |service| {
+            constraint_group.is_none_or(|constraint_group| self.catalog.family(service) == constraint_group)
+        };
         self.probed.is_some()
             && outlook.is_settled(constraint_group)
             && !moving_services(agreed, &self.catalog).any(is_in_group)
@@ -187,7 +197,8 @@ impl Manager {
             .and_then(|name| self.catalog.service(name))
             .map(|service| self.catalog.family(service));
         let is_busy = |instance: &ha_services::Instance| {
-            constraint_group.is_none() || self.catalog.constraint_group_of(&instance.resource) == constraint_group
+            constraint_group.is_none()
+                || self.catalog.constraint_group_of(&instance.resource) == constraint_group
         };
         if !is_delivered || agreed.under_way.keys().any(is_busy) {
             return Ok(false);
@@ -205,7 +216,11 @@ impl Manager {
     }
 
     /// Explains a service's placement.
-    pub fn explain(&self, now: TimeAndLease, request: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
+    pub fn explain(
+        &self,
+        now: TimeAndLease,
+        request: &ExplainRequest,
+    ) -> Result<ExplainReply, RefusedRequest> {
         let service = self.catalog.service_named(&request.service)?;
         let agreed = self.agreed()?;
         let PlannerInput { rm, mut state, .. } =

@@ -103,7 +103,8 @@ impl Manager {
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
         if self.way == ShutdownState::Detaches {
-            return self.line(Level::Info, format!("detaching this node; these services keep running: {services}"));
+            return self
+                .line(Level::Info, format!("detaching this node; these services keep running: {services}"));
         }
         let line = format!(
             "these services keep running because some of their resources are unmanaged, frozen or cannot be stopped: {services}. \

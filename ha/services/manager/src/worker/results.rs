@@ -209,8 +209,11 @@ impl Worker {
             LedgerEntry { job: run.job.clone(), role: Role::Started, is_ours: false, is_torn: false, serial };
         let is_new = slot.entry.is_none();
         let entry = slot.entry.get_or_insert(new);
-        entry.role =
-            healthy_role.unwrap_or(if outcome.code == OcfCode::PromotedFailed { Role::Promoted } else { entry.role });
+        entry.role = healthy_role.unwrap_or(if outcome.code == OcfCode::PromotedFailed {
+            Role::Promoted
+        } else {
+            entry.role
+        });
         entry.is_torn = false;
         slot.due = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
         self.is_changed = true;

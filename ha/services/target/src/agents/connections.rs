@@ -38,7 +38,9 @@ pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
     /// This node has none of the sessions, and is not in the group through which it could reach other nodes.
-    #[error("cannot reach the target: only this node's target and the targets that are services of its cluster can be drained")]
+    #[error(
+        "cannot reach the target: only this node's target and the targets that are services of its cluster can be drained"
+    )]
     Unreachable,
     /// The cluster refused the message.
     #[error("cannot send the drain message to the cluster: {0:?}")]
@@ -151,7 +153,10 @@ pub fn drain(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> Resu
 fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> usize {
     let session_count = host.target_engine().map_or(0, |daemon| daemon.ask_away(connections));
     if session_count > 0 {
-        tracing::info!(sessions = session_count, "asked sessions to log out because a load balancer is draining this node");
+        tracing::info!(
+            sessions = session_count,
+            "asked sessions to log out because a load balancer is draining this node"
+        );
     }
     session_count
 }
@@ -247,7 +252,9 @@ impl ConnectionTracker {
                 match serde_json::to_vec(&message).map(|bytes| group.send(&bytes, RETRY_DELAY)) {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => self.sessions_changed(&message.target),
-                    Err(e) => tracing::error!(target = %message.target, error = %e, "cannot encode the connection list"),
+                    Err(e) => {
+                        tracing::error!(target = %message.target, error = %e, "cannot encode the connection list")
+                    }
                 }
             }
             std::thread::sleep(UPDATE_INTERVAL_MIN);
@@ -284,10 +291,14 @@ mod tests {
 
     #[test]
     fn latest_valid_connection_list_wins_and_largest_fits_a_message() {
-        let longest_address: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
+        let longest_address: SocketAddr =
+            "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
         let message = |version, count| {
-            let message =
-                ConnectionUpdate { version, target: "t".repeat(223), connections: vec![(longest_address, longest_address); count] };
+            let message = ConnectionUpdate {
+                version,
+                target: "t".repeat(223),
+                connections: vec![(longest_address, longest_address); count],
+            };
             serde_json::to_vec(&message).unwrap()
         };
         assert!(message(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);

@@ -41,7 +41,9 @@ pub enum ParameterError {
     ReusedPassword,
     #[error("iser_portals: iSER is not supported, only TCP")]
     Iser,
-    #[error("invalid entry '{0}' in allowed_initiators: expected an iSCSI name, an address or a network such as 10.0.0.0/24")]
+    #[error(
+        "invalid entry '{0}' in allowed_initiators: expected an iSCSI name, an address or a network such as 10.0.0.0/24"
+    )]
     InitiatorRule(String),
     #[error("invalid entry '{0}' in additional_parameters: expected NAME=VALUE")]
     SettingSyntax(String),

@@ -356,10 +356,9 @@ impl ReplicaAgent<'_> {
             return Err(error("block devices cannot be attached on this node"));
         }
         for device in self.replica.devices().map_err(error)? {
-            let path = self
-                .host
-                .attach(&device)
-                .map_err(|e| error(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step")))?;
+            let path = self.host.attach(&device).map_err(|e| {
+                error(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step"))
+            })?;
             let link = self.host.root().join(&device);
             link_to(&link, &path).map_err(|e| error(format!("{}: {e}", link.display())))?;
         }

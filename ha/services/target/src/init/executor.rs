@@ -91,8 +91,9 @@ pub enum StepHost<'a> {
 
 impl StepHost<'_> {
     pub fn gather(&self, facts_request: FactsRequest) -> anyhow::Result<HostFacts> {
-        let facts =
-            self.ask(StepRequest::Look(facts_request)).and_then(|facts| facts.context("the reply contains no host facts"));
+        let facts = self
+            .ask(StepRequest::Look(facts_request))
+            .and_then(|facts| facts.context("the reply contains no host facts"));
         facts.map_err(|reason| {
             if let StepHost::There { host, .. } = self { reason.context((*host).to_owned()) } else { reason }
         })
@@ -111,7 +112,9 @@ impl StepHost<'_> {
         let mut words = ssh.split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
         command.args(words).args([host, "plinth", "ha", "step"]);
-        let advice = format!("check that `{ssh} {host} plinth --version` works as root and reports the same version as this host");
+        let advice = format!(
+            "check that `{ssh} {host} plinth --version` works as root and reports the same version as this host"
+        );
         let reply = output(command, &input, true).map_err(|reason| anyhow!("{reason:#}; {advice}"))?;
         // The remote shell's startup files may print other lines first.
         let last = reply.lines().last().unwrap_or_default();
@@ -125,7 +128,10 @@ impl StepHost<'_> {
 pub fn serve(t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
     let received: VersionedRequest = serde_json::from_reader(Read::take(&mut *t.input, BYTES_MAX))?;
     if received.version != VERSION {
-        bail!("unsupported step protocol version {}; this plinth supports version {VERSION}", received.version);
+        bail!(
+            "unsupported step protocol version {}; this plinth supports version {VERSION}",
+            received.version
+        );
     }
     let reply: StepReply = perform(&t.root, daemon, received.request).map_err(|e| format!("{e:#}"));
     let reply = serde_json::to_string(&reply)?;
@@ -247,7 +253,9 @@ fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result
 /// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
 fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
     match daemon.lun_state(root)?.unknown {
-        Some(reason) => Err(NotReady::Pending(anyhow!("the target is running, but does not accept logins yet: {reason}"))),
+        Some(reason) => {
+            Err(NotReady::Pending(anyhow!("the target is running, but does not accept logins yet: {reason}")))
+        }
         None => Ok(()),
     }
 }

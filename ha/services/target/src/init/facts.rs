@@ -197,8 +197,10 @@ fn read(root: &Root, path: &str) -> anyhow::Result<Option<Vec<u8>>> {
 
 /// Returns the local and remote addresses for reaching `peer`. No packet is sent; the kernel only selects a route.
 fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
-    let remote =
-        (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name does not resolve to an address"))?;
+    let remote = (peer, 1)
+        .to_socket_addrs()?
+        .next()
+        .ok_or_else(|| io::Error::other("the name does not resolve to an address"))?;
     let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(remote)?;
     Ok((socket.local_addr()?.ip(), remote.ip()))
@@ -274,7 +276,9 @@ fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Resu
     let all = daemon.devices(root).unwrap_or_default();
     let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };
-    let path = device.attached.ok_or_else(|| anyhow!("{name} is not attached as a block device; run `plinth attach {name}`"))?;
+    let path = device
+        .attached
+        .ok_or_else(|| anyhow!("{name} is not attached as a block device; run `plinth attach {name}`"))?;
     Ok(Some(path.to_string_lossy().into_owned()))
 }
 

@@ -45,7 +45,9 @@ pub fn check_addresses(
 ) -> anyhow::Result<()> {
     for (name, facts) in nodes.into_iter().chain(witness) {
         if let Some(ip) = facts.has_addresses.first() {
-            bail!("{name} already has the address {ip}; the service needs a dedicated address that fails over with it");
+            bail!(
+                "{name} already has the address {ip}; the service needs a dedicated address that fails over with it"
+            );
         }
     }
     match nodes.iter().find_map(|(name, facts)| Some((name, facts.far_addresses.first()?))) {

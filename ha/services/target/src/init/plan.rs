@@ -64,7 +64,10 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
         || name.len() > ha_conf::NAME_BYTES_MAX
         || !name.starts_with(|c: char| c.is_ascii_alphabetic())
     {
-        bail!("invalid --name {name}: expected a letter followed by letters, digits and '-', at most {} characters in total", ha_conf::NAME_BYTES_MAX);
+        bail!(
+            "invalid --name {name}: expected a letter followed by letters, digits and '-', at most {} characters in total",
+            ha_conf::NAME_BYTES_MAX
+        );
     }
     if let Some(host) =
         [Some(&options.peer), options.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
@@ -86,7 +89,9 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
         is_name || target_control::acl::is_address_rule(rule)
     };
     if let Some(rule) = options.initiator.iter().find(|rule| !is_rule(rule)) {
-        bail!("invalid --initiator {rule}: expected an iSCSI name, an address or a network such as 10.0.0.0/24");
+        bail!(
+            "invalid --initiator {rule}: expected an iSCSI name, an address or a network such as 10.0.0.0/24"
+        );
     }
     if let Some((_, twice)) =
         (0..).zip(&options.address).find(|(at, a)| options.address[..*at].iter().any(|b| b.ip == a.ip))
@@ -302,7 +307,9 @@ impl InitPlan {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
             let receives_kept_data = options.keep_data && at == HostRole::Peer;
-            if receives_kept_data && facts.disk.bytes < other.disk.bytes || facts.disk.capacity() < other.replica_bytes {
+            if receives_kept_data && facts.disk.bytes < other.disk.bytes
+                || facts.disk.capacity() < other.replica_bytes
+            {
                 bail!(
                     "{} on {} is too small: it has {} bytes, but the data needs {}",
                     paths[new],
@@ -493,7 +500,8 @@ impl InitPlan {
 
     fn remark(&mut self, options: &InitOptions, conf: &ClusterConf) {
         let first = options.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
-        let access = if self.is_guarded { "Allowed initiators can log in" } else { "Any initiator can log in" };
+        let access =
+            if self.is_guarded { "Allowed initiators can log in" } else { "Any initiator can log in" };
         self.remarks.push(format!(
             "The target is {}. {access}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\nFailover works \
              only after the initial sync has finished; see `plinth replica status`.",

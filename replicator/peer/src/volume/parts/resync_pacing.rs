@@ -269,8 +269,14 @@ mod tests {
             // An application starts I/O.
             let (speed, queue) = run(&mut window, &path, users, start + time, time);
             let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
-            assert!(queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4, "queueing delay {queue:?} is too long for a latency of {delay:?}");
-            assert!(speed > most / 20, "rate {speed} during application I/O is too far below the maximum {most}");
+            assert!(
+                queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4,
+                "queueing delay {queue:?} is too long for a latency of {delay:?}"
+            );
+            assert!(
+                speed > most / 20,
+                "rate {speed} during application I/O is too far below the maximum {most}"
+            );
         }
     }
 
@@ -281,7 +287,11 @@ mod tests {
             let mut window = ResyncWindow::default();
             window.flushed(flush);
             run(&mut window, &path, CompetingIo::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
-            assert!((wanted..wanted * 3 / 2).contains(&window.bytes), "window of {} bytes with a flush time of {flush:?}", window.bytes);
+            assert!(
+                (wanted..wanted * 3 / 2).contains(&window.bytes),
+                "window of {} bytes with a flush time of {flush:?}",
+                window.bytes
+            );
         }
     }
 

@@ -151,7 +151,10 @@ impl Admission {
         } else {
             format!("incarnation {} and ", last.incarnation.0)
         };
-        Some(format!("node {} of cluster {} is fenced up to {until}epoch {}", last.node, last.cluster, last.epoch))
+        Some(format!(
+            "node {} of cluster {} is fenced up to {until}epoch {}",
+            last.node, last.cluster, last.epoch
+        ))
     }
 
     /// All nodes that are or were fenced.

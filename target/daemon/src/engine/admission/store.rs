@@ -268,7 +268,10 @@ mod tests {
         store.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
         drop(store);
         assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
-        assert!(AdmissionStore::open(&root, 1).unwrap().closed().is_empty(), "another daemon must not see this daemon's fences");
+        assert!(
+            AdmissionStore::open(&root, 1).unwrap().closed().is_empty(),
+            "another daemon must not see this daemon's fences"
+        );
         let path = dir.path().join("var/lib/plinth/gate.0.json");
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("17", "16")).unwrap();
@@ -306,7 +309,10 @@ mod tests {
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
         let e = store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
         assert!(e.contains("could not be kept"), "{e}");
-        assert!(store.refuses(&"c/4/12/17".parse().unwrap()).is_some(), "the node must be refused although the write failed");
+        assert!(
+            store.refuses(&"c/4/12/17".parse().unwrap()).is_some(),
+            "the node must be refused although the write failed"
+        );
     }
 
     #[test]
