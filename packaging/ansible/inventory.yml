@@ -1,8 +1,8 @@
-# The machines of docs/start/tour.md. Names are the machines' host names; all variables are in roles/plinth/defaults/main.yml.
+# The hosts of docs/start/tour.md. Inventory names must match the host names. All variables are listed in roles/plinth/defaults/main.yml.
 plinth:
   vars:
     ansible_user: root
-    # Two free addresses of the nodes' subnet.
+    # Two free addresses in the nodes' subnet.
     plinth_site_address: 192.0.2.80
     plinth_site_source: 192.0.2.81
     # plinth_package: /path/to/plinth_0.1.0-1_amd64.deb

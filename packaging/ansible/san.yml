@@ -1,7 +1,7 @@
-- name: Make a SAN
+- name: Deploy a SAN
   hosts: plinth_storage:plinth_nodes
   become: true
-  # Each step builds on what all machines have done before it.
+  # Each step requires all hosts to have completed the previous ones.
   any_errors_fatal: true
   gather_subset: [min]
   roles: [plinth]

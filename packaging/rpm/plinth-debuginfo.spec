@@ -5,7 +5,7 @@
 Name: plinth-debuginfo
 Version: @VERSION@
 Release: @REVISION@
-Summary: symbols of Plinth, for backtraces and profiles
+Summary: debug symbols for Plinth, for backtraces and profiling
 License: Apache-2.0
 AutoReqProv: no
 Requires: plinth = @VERSION@-@REVISION@

@@ -1,4 +1,4 @@
-# The program is packed as it is. Which libraries it needs, and which glibc, rpmbuild reads in it.
+# The program is packaged unmodified. rpmbuild reads the required libraries and glibc version from it.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none
@@ -33,7 +33,7 @@ if [ "$1" = 1 ]; then installed; else upgraded; fi
 @EVENTS@
 [ "$1" != 0 ] || removed
 
-# Another package may have taken or left one of the names.
+# Another package may have installed or removed one of the command names.
 %filetriggerin -- @NAMES@
 [ ! -x /usr/sbin/plinth-names ] || /usr/sbin/plinth-names update
 

@@ -26,14 +26,14 @@ impl Commands {
         let links = output(Command::new(program).arg("links").arg(scratch))?;
         let name = |path: &str| Path::new(path).file_name()?.to_str().map(str::to_owned);
         let tools: Vec<String> = links.lines().filter_map(name).filter(|n| n != "plinth").collect();
-        let own = help(program, &[])?;
+        let main_help = help(program, &[])?;
         let mut abouts = Vec::new();
-        for part in parts(&own) {
+        for part in parts(&main_help) {
             if let HelpElement::Entry(name, about) = part {
                 abouts.push((name, about.join(" ")));
             }
         }
-        let mut helps = BTreeMap::from([("plinth".to_owned(), own)]);
+        let mut helps = BTreeMap::from([("plinth".to_owned(), main_help)]);
         for (name, _) in &abouts {
             let text = help(program, &[name])?;
             let key = if tools.contains(name) { name.clone() } else { format!("plinth {name}") };
@@ -47,7 +47,7 @@ impl Commands {
         }
         ensure!(
             !tools.is_empty() && abouts.len() > tools.len(),
-            "plinth --help lists fewer commands than it has"
+            "plinth --help does not list all commands"
         );
         Ok(Commands { tools, abouts, helps })
     }
@@ -55,8 +55,8 @@ impl Commands {
     /// The help texts of `command` and its subcommands.
     pub fn helps_of(&self, command: &str) -> Vec<(String, String)> {
         let below = format!("{command} ");
-        let own = |name: &String| name == command || (command != "plinth" && name.starts_with(&below));
-        self.helps.iter().filter(|(name, _)| own(name)).map(|(n, t)| (n.clone(), t.clone())).collect()
+        let belongs = |name: &String| name == command || (command != "plinth" && name.starts_with(&below));
+        self.helps.iter().filter(|(name, _)| belongs(name)).map(|(n, t)| (n.clone(), t.clone())).collect()
     }
 
     /// The completions of each command.
@@ -71,20 +71,20 @@ impl Commands {
 
 /// Returns a command's help text. Some tools accept only `-h`, and some print their usage only after a usage error.
 fn help(program: &Path, command: &[&str]) -> Result<String> {
-    let mut said = String::new();
+    let mut help_text = String::new();
     for option in ["--help", "-h"] {
-        let asked = Command::new(program).args(command).arg(option).output()?;
-        said = String::from_utf8_lossy(&asked.stdout).into_owned() + &String::from_utf8_lossy(&asked.stderr);
-        if asked.status.success() {
+        let result = Command::new(program).args(command).arg(option).output()?;
+        help_text = String::from_utf8_lossy(&result.stdout).into_owned() + &String::from_utf8_lossy(&result.stderr);
+        if result.status.success() {
             break;
         }
     }
     // The help of the lvm2 commands starts like a manual page.
     let title = format!("{} - ", command.join(" "));
-    let signs = ["usage", "iscsiadm -m", "available lvm commands"];
-    Some(said)
+    let markers = ["usage", "iscsiadm -m", "available lvm commands"];
+    Some(help_text)
         .filter(|s| {
-            s.trim_start().starts_with(&title) || signs.iter().any(|sign| s.to_lowercase().contains(sign))
+            s.trim_start().starts_with(&title) || markers.iter().any(|marker| s.to_lowercase().contains(marker))
         })
-        .with_context(|| format!("{} {} does not say how it is used", program.display(), command.join(" ")))
+        .with_context(|| format!("{} {} prints no usage text", program.display(), command.join(" ")))
 }

@@ -46,7 +46,7 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     let control = package
         .fill(include_str!("../debian/control"), indented)
         .replace("@ARCHITECTURE@", architecture)
-        .replace("@LIBC@", &libc.context("the program needs no version of libc")?)
+        .replace("@LIBC@", &libc.context("the program references no glibc symbol version")?)
         .replace("@SIZE@", size.split_whitespace().next().unwrap_or("0"));
     let files = package.paths(&["-type", "f"])?;
     let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
@@ -63,9 +63,9 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
 }
 
 /// Returns the newest glibc symbol version that the program needs, from the output of `readelf --version-info`.
-fn libc_version(said: &str) -> Option<String> {
+fn libc_version(version_info: &str) -> Option<String> {
     let minor = |word: &str| word.strip_prefix("GLIBC_2.")?.split('.').next()?.parse::<u32>().ok();
-    said.split_whitespace().filter_map(minor).max().map(|minor| format!("2.{minor}"))
+    version_info.split_whitespace().filter_map(minor).max().map(|minor| format!("2.{minor}"))
 }
 
 #[cfg(test)]

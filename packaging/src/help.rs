@@ -38,7 +38,7 @@ fn indent(line: &str) -> usize {
 
 /// Splits a line into a term and its description at a tab or two spaces. In a list of commands or arguments, one space may be the
 /// only separator.
-fn split(line: &str, of_words: bool) -> (&str, &str) {
+fn split(line: &str, is_word_list: bool) -> (&str, &str) {
     let line = line.trim();
     let wide = [line.find("  "), line.find('\t')].into_iter().flatten().min();
     let placeholders = || {
@@ -48,49 +48,49 @@ fn split(line: &str, of_words: bool) -> (&str, &str) {
         }
         end
     };
-    let end = wide.unwrap_or_else(|| if of_words { placeholders() } else { line.len() });
+    let end = wide.unwrap_or_else(|| if is_word_list { placeholders() } else { line.len() });
     (&line[..end], line[end..].trim().trim_start_matches("-- "))
 }
 
 /// Splits `text` into parts.
 pub fn parts(text: &str) -> Vec<HelpElement> {
     let mut parts: Vec<HelpElement> = Vec::new();
-    let mut of_words = false;
+    let mut is_word_list = false;
     // The indentation of the current entry's term.
     let mut entry = None;
     let mut after_gap = true;
     for line in text.lines() {
-        let (at, said) = (indent(line), line.trim());
-        if said.is_empty() {
+        let (at, trimmed) = (indent(line), line.trim());
+        if trimmed.is_empty() {
             after_gap = true;
             continue;
         }
         let inside = entry.is_some_and(|e| at > e);
-        let is_term = at < DESCRIPTION_COLUMN && (said.starts_with('-') || (of_words && at > 0 && !inside));
+        let is_term = at < DESCRIPTION_COLUMN && (trimmed.starts_with('-') || (is_word_list && at > 0 && !inside));
         if is_term {
-            let (term, about) = split(line, of_words);
+            let (term, about) = split(line, is_word_list);
             let about = Some(about.to_owned()).filter(|a| !a.is_empty());
             parts.push(HelpElement::Entry(term.to_owned(), about.into_iter().collect()));
             entry = Some(at);
-        } else if at == 0 && said.ends_with(':') && !said.contains(['<', '[', ',']) {
-            let heading = said.trim_end_matches(':');
+        } else if at == 0 && trimmed.ends_with(':') && !trimmed.contains(['<', '[', ',']) {
+            let heading = trimmed.trim_end_matches(':');
             // `plinth --help` has several command lists, with headings such as "Commands that replace tgt".
-            of_words =
+            is_word_list =
                 ["Commands", "Arguments", "Actions"].contains(&heading) || heading.starts_with("Commands ");
             parts.push(HelpElement::Heading(heading.to_owned()));
             entry = None;
         } else {
             match parts.last_mut() {
                 Some(HelpElement::Entry(_, about)) if inside => match about.last_mut() {
-                    Some(last) if !after_gap && !said.starts_with("- ") => {
+                    Some(last) if !after_gap && !trimmed.starts_with("- ") => {
                         last.push(' ');
-                        last.push_str(said);
+                        last.push_str(trimmed);
                     }
-                    _ => about.push(said.to_owned()),
+                    _ => about.push(trimmed.to_owned()),
                 },
-                Some(HelpElement::Text(lines)) if !after_gap => lines.push(said.to_owned()),
+                Some(HelpElement::Text(lines)) if !after_gap => lines.push(trimmed.to_owned()),
                 _ => {
-                    parts.push(HelpElement::Text(vec![said.to_owned()]));
+                    parts.push(HelpElement::Text(vec![trimmed.to_owned()]));
                     entry = None;
                 }
             }

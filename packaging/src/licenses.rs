@@ -15,13 +15,13 @@ pub fn of_dependencies(repository: &Path) -> Result<String> {
             format!("{}-unknown-linux-gnu", std::env::consts::ARCH),
         ])
         .exec()?;
-    let resolved = metadata.resolve.as_ref().context("cargo metadata resolves nothing")?;
+    let resolved = metadata.resolve.as_ref().context("cargo metadata returned no dependency graph")?;
     let nodes: BTreeMap<&PackageId, _> = resolved.nodes.iter().map(|n| (&n.id, n)).collect();
     let root = metadata
         .packages
         .iter()
         .find(|p| p.name.as_str() == "plinth")
-        .context("there is no package plinth")?;
+        .context("cannot find the package plinth")?;
     let mut reached = BTreeSet::from([&root.id]);
     let mut open = vec![&root.id];
     while let Some(id) = open.pop() {
@@ -37,17 +37,17 @@ pub fn of_dependencies(repository: &Path) -> Result<String> {
         let name = format!("{} {}", package.name, package.version);
         let terms = package.license.as_deref().unwrap_or("see below");
         text.push_str(&format!("\n{:=<80}\n{name}: {terms}\n", ""));
-        let dir = package.manifest_path.parent().context("a manifest without a folder")?;
+        let dir = package.manifest_path.parent().context("the manifest path has no parent directory")?;
         for file in license_files(dir.as_std_path())? {
-            let words = String::from_utf8_lossy(&std::fs::read(&file)?).trim().to_owned();
-            match seen.get(&words) {
-                Some(other) => text.push_str(&format!("\n(as of {other})\n")),
-                None => text.push_str(&format!("\n{words}\n")),
+            let license_text = String::from_utf8_lossy(&std::fs::read(&file)?).trim().to_owned();
+            match seen.get(&license_text) {
+                Some(other) => text.push_str(&format!("\n(same text as for {other})\n")),
+                None => text.push_str(&format!("\n{license_text}\n")),
             }
-            seen.entry(words).or_insert_with(|| name.clone());
+            seen.entry(license_text).or_insert_with(|| name.clone());
         }
     }
-    ensure!(seen.len() > 1, "no licence of a dependency was found");
+    ensure!(seen.len() > 1, "no dependency licenses were found");
     Ok(text)
 }
 

@@ -30,26 +30,26 @@ enum Format {
     Rpm,
 }
 
-/// Builds a package and prints its path. A second package with the symbols is written next to it.
+/// Build a package and print its path. A second package with the symbols is written next to it.
 #[derive(Debug, Parser)]
 #[command(name = "cargo deb")]
 struct Arguments {
-    /// what is made; each one of several is printed in a line
+    /// Package formats to build; each package's path is printed on its own line
     #[arg(long, value_delimiter = ',', default_value = "deb")]
     format: Vec<Format>,
-    /// do not compress it: quicker for a test
+    /// Skip compression, which is faster for tests
     #[arg(long)]
     plain: bool,
-    /// which package of this version it is; a higher one is an upgrade
+    /// Package revision within this version; a higher revision is an upgrade
     #[arg(long, default_value_t = 1)]
     revision: u32,
-    /// the program to pack; without it, it is built
+    /// Program to package; by default, it is built first
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
-    /// where the package goes
+    /// Output directory
     #[arg(long, value_name = "DIR", default_value = "build/package")]
     out: PathBuf,
-    /// pack nothing: only see that the program beside this one has a help for each manual page
+    /// Build no package; only check that the `plinth` program next to this one has help text for each manual page
     #[arg(long, conflicts_with = "program")]
     check: bool,
 }
@@ -68,14 +68,14 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("this folder has no parent")?;
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate directory has no parent")?;
     if arguments.check {
         let (program, scratch) =
             (std::env::current_exe()?.with_file_name("plinth"), arguments.out.join("check"));
         std::fs::create_dir_all(&scratch)?;
-        let asked = commands::Commands::ask(&program, &scratch);
+        let result = commands::Commands::ask(&program, &scratch);
         std::fs::remove_dir_all(&scratch)?;
-        return asked.map(|_| vec![program]);
+        return result.map(|_| vec![program]);
     }
     let program = match &arguments.program {
         Some(program) => program.clone(),
@@ -120,12 +120,12 @@ fn build(repository: &Path) -> Result<PathBuf> {
     let output =
         command.args(arguments).current_dir(repository).stderr(std::process::Stdio::inherit()).output()?;
     if !output.status.success() {
-        bail!("the program cannot be built");
+        bail!("cannot build the program");
     }
-    let said = String::from_utf8_lossy(&output.stdout);
+    let messages = String::from_utf8_lossy(&output.stdout);
     let path =
-        said.lines().rev().find_map(|line| Some(line.split_once("\"executable\":\"")?.1.split_once('"')?.0));
-    path.map(PathBuf::from).context("cargo did not say where the program is")
+        messages.lines().rev().find_map(|line| Some(line.split_once("\"executable\":\"")?.1.split_once('"')?.0));
+    path.map(PathBuf::from).context("cargo did not report the program's path")
 }
 
 /// Runs a program and returns its standard output. Fails if the program does.

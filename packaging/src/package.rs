@@ -93,7 +93,7 @@ pub struct StagingDir(pub PathBuf);
 impl StagingDir {
     pub fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<PathBuf> {
         let to = self.0.join(path);
-        fs::create_dir_all(to.parent().context("a file without a folder")?)?;
+        fs::create_dir_all(to.parent().context("the file has no parent directory")?)?;
         fs::write(&to, content).with_context(|| to.display().to_string())?;
         fs::set_permissions(&to, fs::Permissions::from_mode(mode))?;
         Ok(to)
@@ -102,9 +102,9 @@ impl StagingDir {
     /// Copies a file, or a directory recursively.
     fn copy(&self, from: &Path, to: &str) -> Result<()> {
         let named = || from.display().to_string();
-        let known = fs::metadata(from).with_context(named)?;
-        if known.is_file() {
-            let mode = if known.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
+        let metadata = fs::metadata(from).with_context(named)?;
+        if metadata.is_file() {
+            let mode = if metadata.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
             return self.write(to, mode, fs::read(from).with_context(named)?).map(drop);
         }
         for entry in fs::read_dir(from).with_context(named)? {
@@ -116,7 +116,7 @@ impl StagingDir {
 
     fn link(&self, path: &str, to: &str) -> Result<()> {
         let at = self.0.join(path);
-        fs::create_dir_all(at.parent().context("a link without a folder")?)?;
+        fs::create_dir_all(at.parent().context("the link has no parent directory")?)?;
         symlink(to, &at).with_context(|| at.display().to_string())
     }
 
@@ -167,17 +167,17 @@ fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     let subject = ManPageSubject {
         page: NAMES,
         command: NAMES,
-        about: "whose tool a name is, Plinth's or another package's",
+        about: "choose whether a command name runs Plinth or another package's tool",
     };
     let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
     tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];
     // Other packages ship completions for these tools: bash-completion, drbd-utils, pcs and crmsh.
-    let is_theirs = |tool: &str| {
+    let has_stock_completion = |tool: &str| {
         ["iscsiadm", "drbdadm", "pcs", "crm"].contains(&tool)
             || ["lv", "pv", "vg"].iter().any(|begin| tool.starts_with(begin))
     };
-    names.extend(commands.tools.iter().filter(|tool| !is_theirs(tool)).cloned());
+    names.extend(commands.tools.iter().filter(|tool| !has_stock_completion(tool)).cloned());
     let dir = "usr/share/bash-completion/completions";
     tree.write(&format!("{dir}/plinth"), 0o644, completions::bash(&commands.words(), &names))?;
     names.iter().skip(1).try_for_each(|name| tree.link(&format!("{dir}/{name}"), "plinth"))

@@ -12,11 +12,11 @@ use crate::package::{Package, SCRIPT_FUNCTIONS, StagingDir, VERSION};
 /// Builds `plinth` and `plinth-debuginfo` in `out`, and returns the path of the first. `work` is rpmbuild's directory.
 pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("rpm").args(["--eval", "%{_arch}"]))
-        .context("rpm and rpmbuild are needed (Debian's package rpm, or rpm-build)")?;
+        .context("rpm and rpmbuild are required (install rpm on Debian, or rpm-build elsewhere)")?;
     // All other directories belong to the system.
-    let folders = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
+    let directories = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
     let files = package.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
-    let entries: Vec<String> = folders.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
+    let entries: Vec<String> = directories.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
     let spec = package
         .fill(include_str!("../rpm/plinth.spec"), str::to_owned)
         .replace("@EVENTS@", &SCRIPT_FUNCTIONS.replace('%', "%%"))

@@ -49,7 +49,7 @@ pub struct ParseIncarnationError;
 
 impl fmt::Display for ParseIncarnationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a life is CLUSTER/NODE/INCARNATION/EPOCH, such as mycluster/4/12/17")
+        f.write_str("invalid incarnation: expected CLUSTER/NODE/INCARNATION/EPOCH, such as mycluster/4/12/17")
     }
 }
 
@@ -73,13 +73,13 @@ impl FromStr for NodeIncarnation {
         };
         let (node, incarnation, epoch) = (number()?, number()?, number()?);
         let node = NodeId(u32::try_from(node).map_err(|_| ParseIncarnationError)?);
-        let life = NodeIncarnation {
+        let parsed = NodeIncarnation {
             cluster: cluster.to_owned(),
             node,
             incarnation: Incarnation(incarnation),
             epoch: Epoch(epoch),
         };
-        if parts.next().is_none() { Ok(life) } else { Err(ParseIncarnationError) }
+        if parts.next().is_none() { Ok(parsed) } else { Err(ParseIncarnationError) }
     }
 }
 

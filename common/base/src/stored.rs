@@ -18,7 +18,7 @@ pub trait Stored: Serialize + DeserializeOwned {
     /// up to [`Self::VERSION`].
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         let _ = fields;
-        Err(format!("version {version} was never written"))
+        Err(format!("no release wrote format version {version}"))
     }
 }
 
@@ -43,12 +43,12 @@ impl fmt::Display for DecodeError {
         match self {
             DecodeError::Checksum => write!(
                 f,
-                "its checksum is wrong, it is damaged (whoever changed it by hand takes the last line away)"
+                "checksum mismatch: the file is corrupt (if you edited it by hand, remove its last line)"
             ),
             DecodeError::Newer { version, known } => {
-                write!(f, "a later release wrote it (version {version}; this one knows {known})")
+                write!(f, "the file was written by a newer release (version {version}; this release supports up to {known})")
             }
-            DecodeError::Content(why) => write!(f, "it is damaged: {why}"),
+            DecodeError::Content(reason) => write!(f, "the file is corrupt: {reason}"),
         }
     }
 }
@@ -81,7 +81,7 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
     let mut fields: Map<String, Value> = serde_json::from_slice(text).map_err(|e| content(&e))?;
     let version = match fields.remove(VERSION) {
         None => 0,
-        Some(version) => version.as_u64().ok_or_else(|| content(&"its version is no number"))?,
+        Some(version) => version.as_u64().ok_or_else(|| content(&"the version is not a number"))?,
     };
     let known = T::VERSION;
     let version =

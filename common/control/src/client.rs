@@ -33,7 +33,7 @@ pub enum CallError {
         waited: Duration,
     },
     /// The connection broke, or the reply is invalid.
-    #[error("the node daemon's answer to `{op}`: {source}")]
+    #[error("cannot get a reply to `{op}` from the node daemon: {source}")]
     Broken {
         /// The requested operation.
         op: String,
@@ -49,10 +49,10 @@ fn connect_error_message(path: &Path, source: &io::Error) -> String {
     let path = path.display();
     match source.kind() {
         io::ErrorKind::PermissionDenied => format!(
-            "this user may not ask the node daemon ({path}: {source}); root may, and the group that `plinthd --view-group` names may \
-             look at its status"
+            "this user may not access the node daemon ({path}: {source}); root has full access, and the group given to `plinthd \
+             --view-group` can view its status"
         ),
-        _ => format!("no node daemon answers at {path}: {source}; `plinthd` starts one"),
+        _ => format!("cannot connect to the node daemon at {path}: {source}; start it with `plinthd`"),
     }
 }
 

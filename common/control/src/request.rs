@@ -53,12 +53,12 @@ impl<'a> ControlRequest<'a> {
     }
 
     /// Sends a progress report to the client.
-    pub fn tell(&mut self, now: impl Serialize) {
-        (self.progress)(json!(now));
+    pub fn tell(&mut self, report: impl Serialize) {
+        (self.progress)(json!(report));
     }
 
     /// The error for an unknown operation.
     pub fn unknown(&self) -> Failure {
-        Failure::new(Failure::UNKNOWN_OP, format!("this daemon has no operation `{}`", self.op))
+        Failure::new(Failure::UNKNOWN_OP, format!("this daemon does not support the operation `{}`", self.op))
     }
 }

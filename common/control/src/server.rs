@@ -77,22 +77,22 @@ impl ControlServer {
 
     fn bind_with_access(
         path: &Path,
-        audience: SocketAccess,
+        access: SocketAccess,
         handler: Arc<dyn ControlHandler>,
     ) -> io::Result<ControlServer> {
         if let Some(dir) = path.parent() {
             state::make_dir(dir)?;
         }
         if UnixStream::connect(path).is_ok() {
-            let text = format!("{}: another daemon answers there", path.display());
+            let text = format!("{}: another daemon is already listening on this socket", path.display());
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
         match std::fs::remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let listener = listen(path, audience)?;
-        ControlServer::serve(listener, Some(path.to_owned()), path, (audience, handler))
+        let listener = listen(path, access)?;
+        ControlServer::serve(listener, Some(path.to_owned()), path, (access, handler))
     }
 
     /// Serves a socket that a supervisor created (sd_listen_fds(3)). Its file is never removed.
@@ -106,7 +106,7 @@ impl ControlServer {
         listener: UnixListener,
         owned: Option<PathBuf>,
         connect: &Path,
-        (audience, handler): (SocketAccess, Arc<dyn ControlHandler>),
+        (access, handler): (SocketAccess, Arc<dyn ControlHandler>),
     ) -> io::Result<ControlServer> {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&stopping);
@@ -118,9 +118,9 @@ impl ControlServer {
                     continue;
                 }
                 match listener.accept() {
-                    Ok((stream, _)) => start(stream, audience, &handler, &open),
+                    Ok((stream, _)) => start(stream, access, &handler, &open),
                     Err(e) => {
-                        tracing::error!("the control socket: {e}");
+                        tracing::error!(error = %e, "cannot accept a control connection");
                         std::thread::sleep(Duration::from_millis(100));
                     }
                 }
@@ -140,17 +140,17 @@ impl Drop for ControlServer {
             && let Err(e) = std::fs::remove_file(path)
             && e.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!("{}: {e}", path.display());
+            tracing::warn!(path = %path.display(), error = %e, "cannot remove the control socket");
         }
     }
 }
 
 /// Sets the file's owner and mode before listening, so that no client can connect earlier, whatever the umask is.
-fn listen(path: &Path, audience: SocketAccess) -> io::Result<UnixListener> {
+fn listen(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
     let socket =
         rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-    let mode = match audience {
+    let mode = match access {
         SocketAccess::Owner => 0o600,
         SocketAccess::Group(group) => {
             chown(path, None, Some(group))?;
@@ -164,53 +164,53 @@ fn listen(path: &Path, audience: SocketAccess) -> io::Result<UnixListener> {
 
 fn start(
     stream: UnixStream,
-    audience: SocketAccess,
+    access: SocketAccess,
     handler: &Arc<dyn ControlHandler>,
     open: &Arc<AtomicUsize>,
 ) {
     let (handler, count) = (Arc::clone(handler), Arc::clone(open));
     count.fetch_add(1, Ordering::AcqRel);
     let body = move || {
-        if let Err(e) = run_exchange(&stream, audience, &*handler) {
-            tracing::debug!("a control connection ended: {e}");
+        if let Err(e) = run_exchange(&stream, access, &*handler) {
+            tracing::debug!(error = %e, "control connection closed with an error");
         }
         count.fetch_sub(1, Ordering::AcqRel);
     };
     if let Err(e) = task::detach("control-client", body) {
-        tracing::error!("no thread for a control connection: {e}");
+        tracing::error!(error = %e, "cannot start a thread for a control connection");
         open.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-fn run_exchange(stream: &UnixStream, audience: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
+fn run_exchange(stream: &UnixStream, access: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let credentials = rustix::net::sockopt::socket_peercred(stream.as_fd())?;
     let peer = PeerCredentials { pid: credentials.pid.as_raw_nonzero().get(), uid: credentials.uid.as_raw() };
     let (mut input, mut output) = (BufReader::new(stream), stream);
-    let own = rustix::process::geteuid().as_raw();
+    let daemon_uid = rustix::process::geteuid().as_raw();
     // For a group's socket, the kernel has already checked the membership on connect.
-    if audience == SocketAccess::Owner && peer.uid != 0 && peer.uid != own {
-        let text = format!("user {} may not ask this daemon; user {own} and root may", peer.uid);
+    if access == SocketAccess::Owner && peer.uid != 0 && peer.uid != daemon_uid {
+        let text = format!("user {} may not access this daemon; only user {daemon_uid} and root may", peer.uid);
         return write_line(&mut output, &WireReply::Error(Failure::new(Failure::ACCESS, text)));
     }
-    while let Some(question) = read_line::<WireRequest>(&mut input)? {
-        if question.version != VERSION {
+    while let Some(request) = read_line::<WireRequest>(&mut input)? {
+        if request.version != VERSION {
             let text = format!(
-                "the command speaks version {} of the control protocol, the daemon version {VERSION}: \
-                 restart the daemon after an update",
-                question.version
+                "control protocol mismatch: the command uses version {}, but the daemon uses version {VERSION}; restart the daemon \
+                 after an upgrade",
+                request.version
             );
             return write_line(&mut output, &WireReply::Error(Failure::new(Failure::VERSION, text)));
         }
-        let mut broken = None;
-        let mut tell = |value| {
-            if broken.is_none() {
-                broken = write_line(&mut output, &WireReply::Progress(value)).err();
+        let mut write_error = None;
+        let mut send_progress = |value| {
+            if write_error.is_none() {
+                write_error = write_line(&mut output, &WireReply::Progress(value)).err();
             }
         };
-        let result = handler.handle(peer, &question.op, question.body, &mut tell);
-        if let Some(e) = broken {
+        let result = handler.handle(peer, &request.op, request.body, &mut send_progress);
+        if let Some(e) = write_error {
             return Err(e);
         }
         write_line(&mut output, &result.map_or_else(WireReply::Error, WireReply::Ok))?;

@@ -40,10 +40,10 @@ pub fn read_line<T: for<'a> Deserialize<'a>>(from: &mut impl BufRead) -> io::Res
         return Ok(None);
     }
     if line.last() != Some(&b'\n') {
-        let what = if line.len() as u64 == LINE_BYTES_MAX { "is too long" } else { "is not complete" };
+        let what = if line.len() as u64 == LINE_BYTES_MAX { "is too long" } else { "is incomplete" };
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("a line of the control socket {what}"),
+            format!("a line on the control socket {what}"),
         ));
     }
     serde_json::from_slice(&line).map(Some).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))

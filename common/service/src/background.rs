@@ -50,7 +50,7 @@ impl StartingDaemon {
             let _ = out.write_all(READY).and_then(|()| out.flush());
             logging::stop_logging_to_caller();
             if let Err(e) = redirect_output_to_null() {
-                tracing::error!("the outputs of whoever started this daemon stay open: {e}");
+                tracing::error!(error = %e, "cannot detach from the caller's standard output and standard error");
             }
         }
         notify::ready();
@@ -59,33 +59,33 @@ impl StartingDaemon {
 
 /// Runs `body` as a daemon, or starts a daemon in the background. Returns when the daemon has exited, or when the background
 /// daemon is ready.
-pub fn run(how: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<()>) -> Result<()> {
-    let in_background = std::env::var_os(BACKGROUND_VARIABLE).is_some_and(|name| name == how.name);
-    if !how.foreground && !in_background {
-        return spawn_in_background(how);
+pub fn run(options: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<()>) -> Result<()> {
+    let in_background = std::env::var_os(BACKGROUND_VARIABLE).is_some_and(|name| name == options.name);
+    if !options.foreground && !in_background {
+        return spawn_in_background(options);
     }
     crate::panics::install();
     // Set the process name for pidof, pkill and ps. By default, the kernel uses the executable's file name.
     if let Err(e) =
-        CString::new(how.name).map_err(io::Error::from).and_then(|n| Ok(rustix::thread::set_name(&n)?))
+        CString::new(options.name).map_err(io::Error::from).and_then(|n| Ok(rustix::thread::set_name(&n)?))
     {
-        eprintln!("{}: the process keeps another name: {e}", how.name);
+        eprintln!("{}: cannot set the process name: {e}", options.name);
     }
     if in_background {
         // This fails only if the process already leads a group, and then it needs no new session.
         let _ = rustix::process::setsid();
-        logging::init_daemon_logging(how.name, how.debug);
+        logging::init_daemon_logging(options.name, options.debug);
     } else {
-        logging::start(how.debug);
+        logging::start(options.debug);
     }
     tighten_umask();
     raise_file_limit();
-    let ended = body(&StartingDaemon { in_background });
-    if in_background && let Err(e) = &ended {
+    let result = body(&StartingDaemon { in_background });
+    if in_background && let Err(e) = &result {
         logging::ended_by(e);
     }
     logging::flush();
-    ended
+    result
 }
 
 fn redirect_output_to_null() -> io::Result<()> {
@@ -111,14 +111,14 @@ fn cloexec_inherited_fds() {
 }
 
 /// Starts the same program in a new session, and waits until it is ready or has failed.
-fn spawn_in_background(how: StartOptions<'_>) -> Result<()> {
-    let program = std::env::current_exe().context("cannot find the program's own file")?;
+fn spawn_in_background(options: StartOptions<'_>) -> Result<()> {
+    let program = std::env::current_exe().context("cannot find the path of this executable")?;
     cloexec_inherited_fds();
     // Pass the daemon's name as the first argument, because a copy of or link to the executable may have another command's name.
     let mut child = Command::new(program)
-        .arg0(how.name)
-        .args(how.arguments)
-        .env(BACKGROUND_VARIABLE, how.name)
+        .arg0(options.name)
+        .args(options.arguments)
+        .env(BACKGROUND_VARIABLE, options.name)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -134,7 +134,7 @@ fn spawn_in_background(how: StartOptions<'_>) -> Result<()> {
         Ok(Ok(received)) if received == *READY => Ok(()),
         Ok(_) => {
             let status = child.wait().context("cannot wait for the daemon")?;
-            bail!("the daemon ended at its start ({status})")
+            bail!("the daemon exited during startup ({status})")
         }
         Err(_) => bail!("the daemon was not ready within {} s", READY_TIMEOUT.as_secs()),
     }
@@ -146,6 +146,6 @@ fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(e) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!("the limit of open files cannot be raised: {e}");
+        tracing::warn!(error = %e, "cannot raise the open file limit");
     }
 }

@@ -19,7 +19,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<ProgramOutput, ProgramError>
 }
 
 fn is_host_shutting_down() -> bool {
-    run("systemctl", &["is-system-running"]).is_ok_and(|ended| ended.last(100).trim() == "stopping")
+    run("systemctl", &["is-system-running"]).is_ok_and(|output| output.last(100).trim() == "stopping")
 }
 
 /// Unmounts file systems if systemd runs this daemon and is shutting the host down. `mount_points` lists those that are still
@@ -28,13 +28,13 @@ pub fn unmount(mount_points: impl Fn() -> Vec<PathBuf>) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() || mount_points().is_empty() || !is_host_shutting_down() {
         return;
     }
-    let began = Instant::now();
-    while began.elapsed() < UNMOUNT_TIMEOUT && !mount_points().is_empty() {
+    let started = Instant::now();
+    while started.elapsed() < UNMOUNT_TIMEOUT && !mount_points().is_empty() {
         for path in mount_points().iter().rev().map(|path| path.to_string_lossy()) {
             notify::status(&format!("unmounting {path}"));
             match run("umount", &["--recursive", &path]) {
-                Ok(ended) if ended.status.success() => {
-                    tracing::info!("{path} is unmounted: the machine ends");
+                Ok(output) if output.status.success() => {
+                    tracing::info!(%path, "unmounted for host shutdown");
                 }
                 // The file system's users are still being terminated.
                 _ => std::thread::sleep(UNMOUNT_RETRY_DELAY),
@@ -42,8 +42,8 @@ pub fn unmount(mount_points: impl Fn() -> Vec<PathBuf>) {
         }
     }
     for path in mount_points().iter().map(|path| path.to_string_lossy()) {
-        let is_synced = run("sync", &["--file-system", &path]).is_ok_and(|ended| ended.status.success());
-        let lost = if is_synced { "is written from now on" } else { "is not on the disk yet" };
-        tracing::error!("{path} stays mounted while the machine ends: what {lost} is lost");
+        let is_synced = run("sync", &["--file-system", &path]).is_ok_and(|output| output.status.success());
+        let lost = if is_synced { "all further writes" } else { "all unflushed writes" };
+        tracing::error!(%path, lost, "cannot unmount before host shutdown; writes will be lost");
     }
 }

@@ -47,8 +47,8 @@ impl LogQueue {
     pub fn start(out: impl LogSink) -> io::Result<LogQueue> {
         let (queue, lines) = sync_channel(LINES_MAX);
         let counts = Arc::<QueueCounts>::default();
-        let theirs = Arc::clone(&counts);
-        task::detach("log", move || write_all(&lines, &theirs, out))?;
+        let writer_counts = Arc::clone(&counts);
+        task::detach("log", move || write_all(&lines, &writer_counts, out))?;
         Ok(LogQueue { counts, queue })
     }
 
@@ -75,7 +75,7 @@ impl LogQueue {
 
 fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogSink) {
     let missing =
-        |n: u64| format!("{n} lines of this log were dropped here: nobody took them\n").into_bytes();
+        |n: u64| format!("{n} log lines were dropped here because the log's reader did not keep up\n").into_bytes();
     loop {
         let next = match lines.try_recv() {
             Err(TryRecvError::Empty) => {
@@ -113,8 +113,8 @@ mod tests {
     #[test]
     fn stalled_reader_does_not_block_and_dropped_lines_are_counted() {
         let (permit, permits) = sync_channel(2 * LINES_MAX);
-        let (tell, told) = sync_channel(2 * LINES_MAX);
-        let lines = LogQueue::start(Slow(permits, tell)).unwrap();
+        let (sender, receiver) = sync_channel(2 * LINES_MAX);
+        let lines = LogQueue::start(Slow(permits, sender)).unwrap();
         // The first line is either with the writer thread or still in the queue.
         let all = LINES_MAX + 100;
         (0..all).for_each(|n| lines.push(format!("{n}\n").into_bytes()));
@@ -124,10 +124,10 @@ mod tests {
         lines.flush(Duration::from_secs(60));
         lines.push(b"last\n".to_vec());
         lines.flush(Duration::from_secs(60));
-        let said: Vec<String> = told.try_iter().collect();
-        let kept = said.iter().take_while(|line| line.trim_end().parse::<usize>().is_ok()).count();
-        assert!((LINES_MAX..=LINES_MAX + 1).contains(&kept), "{kept}");
-        let missing = format!("{} lines of this log were dropped here: nobody took them\n", all + 1 - kept);
-        assert_eq!(said[kept..], [missing, "last\n".into()]);
+        let written: Vec<String> = receiver.try_iter().collect();
+        let queued = written.iter().take_while(|line| line.trim_end().parse::<usize>().is_ok()).count();
+        assert!((LINES_MAX..=LINES_MAX + 1).contains(&queued), "{queued}");
+        let missing = format!("{} lines of this log were dropped here: nobody took them\n", all + 1 - queued);
+        assert_eq!(written[queued..], [missing, "last\n".into()]);
     }
 }

@@ -61,7 +61,7 @@ fn init_log_output(level: LevelFilter, out: impl LogSink, terminal: Option<bool>
     }
     let lines = match LogQueue::start(out) {
         Ok(lines) => lines,
-        Err(e) => return complain(&format!("there is no log: its thread cannot be started: {e}")),
+        Err(e) => return complain(&format!("logging is disabled: cannot start the log thread: {e}")),
     };
     let (filter, handle) = reload::Layer::new(level);
     let layer = tracing_subscriber::fmt::layer()
@@ -103,9 +103,7 @@ pub(crate) fn ended_by(error: &anyhow::Error) {
 /// Stops sending a background daemon's lines to its caller.
 pub(crate) fn stop_logging_to_caller() {
     if CALLER_READS.load(Ordering::Acquire) {
-        tracing::warn!(
-            "nobody listens at /dev/log: the log of this daemon begins when somebody does (--foreground has it on standard error)"
-        );
+        tracing::warn!("no syslog daemon is listening on /dev/log; logging resumes when one starts (use --foreground to log to standard error)");
         flush();
         CALLER_READS.store(false, Ordering::Release);
     }
@@ -114,7 +112,7 @@ pub(crate) fn stop_logging_to_caller() {
 /// Turns debug messages on or off.
 pub fn set_debug(on: bool) {
     if let Some(Err(e)) = LEVEL.get().map(|handle| handle.reload(level(on))) {
-        tracing::error!("the log level cannot be changed: {e}");
+        tracing::error!(error = %e, "cannot change the log level");
     }
 }
 

@@ -85,7 +85,7 @@ async fn scrape(registry: Arc<Registry>, scrapes: Arc<Semaphore>) -> Response {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
             ([(header::CONTENT_TYPE, kind)], text).into_response()
         }
-        _ => (StatusCode::INTERNAL_SERVER_ERROR, "the counters could not be gathered\n").into_response(),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, "could not gather the metrics\n").into_response(),
     }
 }
 

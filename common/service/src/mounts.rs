@@ -22,8 +22,8 @@ pub struct MountEntry {
 }
 
 /// Decodes a field, in which whitespace and backslashes are escaped as three octal digits.
-fn unescaped(word: &[u8]) -> PathBuf {
-    let (mut bytes, mut rest) = (Vec::new(), word);
+fn unescaped(field: &[u8]) -> PathBuf {
+    let (mut bytes, mut rest) = (Vec::new(), field);
     while let [first, more @ ..] = rest {
         let digits = more.get(..3).filter(|_| *first == b'\\');
         let byte = digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
@@ -35,20 +35,20 @@ fn unescaped(word: &[u8]) -> PathBuf {
 
 /// Parses a mountinfo table. Paths may contain arbitrary bytes.
 pub fn places(mountinfo: &[u8]) -> Vec<MountEntry> {
-    let place = |line: &[u8]| {
-        let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let (major, minor) = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
-        let more = &words[words.iter().position(|word| word == b"-")?..];
+    let parse_line = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let (major, minor) = std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?;
+        let more = &fields[fields.iter().position(|field| field == b"-")?..];
         Some(MountEntry {
-            id: std::str::from_utf8(words.first()?).ok()?.parse().ok()?,
+            id: std::str::from_utf8(fields.first()?).ok()?.parse().ok()?,
             number: (major.parse().ok()?, minor.parse().ok()?),
-            root: unescaped(words.get(3)?),
-            at: unescaped(words.get(4)?),
+            root: unescaped(fields.get(3)?),
+            at: unescaped(fields.get(4)?),
             kind: String::from_utf8_lossy(more.get(1)?).into_owned(),
             source: unescaped(more.get(2)?),
         })
     };
-    mountinfo.split(|byte| *byte == b'\n').filter_map(place).collect()
+    mountinfo.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 
 /// Returns the mounts that this process sees.
@@ -67,7 +67,7 @@ fn non_utf8_mount_point_does_not_hide_mounts() {
         b"1 0 8:1 / /m\xe4rz rw - ext4 /dev/sda1 rw\n7 1 7:3 / /a\\040b rw shared:4 - xfs /dev/loop3 rw\n",
     );
     assert_eq!(
-        all.iter().map(|place| (place.id, place.number)).collect::<Vec<_>>(),
+        all.iter().map(|mount| (mount.id, mount.number)).collect::<Vec<_>>(),
         [(1, (8, 1)), (7, (7, 3))]
     );
     assert_eq!((all[1].at.to_str(), all[1].source.to_str()), (Some("/a b"), Some("/dev/loop3")));

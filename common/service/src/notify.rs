@@ -38,14 +38,14 @@ pub fn watchdog_interval() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|us| *us > 0).map(Duration::from_micros)
 }
 
-fn say(what: &str) {
+fn say(notification: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    if let Err(e) = send(path.as_bytes(), what) {
-        tracing::warn!("systemd could not be told {what}: {e}");
+    if let Err(e) = send(path.as_bytes(), notification) {
+        tracing::warn!(notification, error = %e, "could not notify systemd");
     }
 }
 
-fn send(path: &[u8], what: &str) -> std::io::Result<()> {
+fn send(path: &[u8], notification: &str) -> std::io::Result<()> {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::SocketAddr;
     let socket = UnixDatagram::unbound()?;
@@ -53,5 +53,5 @@ fn send(path: &[u8], what: &str) -> std::io::Result<()> {
         Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(path))?,
     };
-    socket.send_to_addr(what.as_bytes(), &address).map(drop)
+    socket.send_to_addr(notification.as_bytes(), &address).map(drop)
 }

@@ -28,7 +28,7 @@ pub(crate) fn install() {
 fn on_panic(panic: &PanicHookInfo<'_>) {
     static PANICKED: OnceLock<Probe> = OnceLock::new();
     let thread = std::thread::current();
-    let name = thread.name().unwrap_or("without a name");
+    let name = thread.name().unwrap_or("<unnamed>");
     // To the log, because standard error may have no reader.
     tracing::error!("thread {name}: {panic}\n{}", std::backtrace::Backtrace::capture());
     if !IS_ISOLATED.get() {
@@ -43,7 +43,7 @@ fn on_panic(panic: &PanicHookInfo<'_>) {
         remedy: String::new(),
     };
     let failure = format!(
-        "its thread {name} has panicked; report the log's message as a bug, and run `plinth restart`"
+        "thread {name} has panicked; report the logged message as a bug, and run `plinth restart`"
     );
     PANICKED.get_or_init(|| Probe::new(subject())).set_failure(Some(failure));
 }

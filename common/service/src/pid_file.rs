@@ -17,7 +17,7 @@ pub struct PidFile {
 #[derive(Debug, thiserror::Error)]
 pub enum PidFileError {
     /// Another daemon holds the lock.
-    #[error("another daemon runs{}: it holds {}", pid_text(*pid), path.display())]
+    #[error("another daemon is already running{}: it holds the lock on {}", pid_text(*pid), path.display())]
     Taken {
         /// The file.
         path: PathBuf,
@@ -49,7 +49,7 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         if let Err(e) = std::fs::remove_file(&self.path) {
-            tracing::warn!("{}: {e}", self.path.display());
+            tracing::warn!(path = %self.path.display(), error = %e, "cannot remove the pid file");
         }
     }
 }

@@ -52,7 +52,7 @@ pub enum ProgramError {
         source: io::Error,
     },
     /// The program timed out and was killed.
-    #[error("{}: no end within {} s", program.display(), limit.as_secs())]
+    #[error("{}: timed out after {} s", program.display(), limit.as_secs())]
     TimedOut {
         /// The program's path.
         program: PathBuf,
@@ -60,7 +60,7 @@ pub enum ProgramError {
         limit: Duration,
     },
     /// The program exceeded its output limit and was killed.
-    #[error("{}: it said more than {bytes_max} bytes, and was ended", program.display())]
+    #[error("{}: killed because its output exceeded {bytes_max} bytes", program.display())]
     TooMuch {
         /// The program's path.
         program: PathBuf,
@@ -85,16 +85,16 @@ impl Program<'_> {
         let (mut command, pipe) = self.command().map_err(failed)?;
         let said = RefCell::new(Vec::new());
         // Processes that the program leaves behind may keep the pipe open. Their later output is ignored.
-        let says_too_much = || {
+        let exceeds_output_limit = || {
             let mut said = said.borrow_mut();
             // The read ends with `WouldBlock`, and end of file may never come.
             let _ = (&pipe).take(self.output_bytes_max + 1 - said.len() as u64).read_to_end(&mut said);
             said.len() as u64 > self.output_bytes_max
         };
-        let ended = run_while(&mut command, Instant::now() + self.limit, || !says_too_much());
-        let too_much = says_too_much();
-        match ended.map_err(failed)? {
-            _ if too_much => {
+        let result = run_while(&mut command, Instant::now() + self.limit, || !exceeds_output_limit());
+        let is_over_limit = exceeds_output_limit();
+        match result.map_err(failed)? {
+            _ if is_over_limit => {
                 Err(ProgramError::TooMuch { program: program(), bytes_max: self.output_bytes_max })
             }
             Some(status) => Ok(ProgramOutput { status, said: said.into_inner() }),
@@ -105,14 +105,14 @@ impl Program<'_> {
     /// Returns the command and the read end of its output pipe. With a file instead of a pipe, a script that opens /dev/stderr
     /// would truncate its earlier output.
     fn command(&self) -> io::Result<(Command, File)> {
-        let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
-        fcntl_setfl(&ours, OFlags::NONBLOCK)?;
+        let (read_end, write_end) = pipe_with(PipeFlags::CLOEXEC)?;
+        fcntl_setfl(&read_end, OFlags::NONBLOCK)?;
         // With a smaller pipe, the program only blocks occasionally.
-        let _ = fcntl_setpipe_size(&ours, PIPE_BYTES);
+        let _ = fcntl_setpipe_size(&read_end, PIPE_BYTES);
         let mut command = Command::new(self.path);
         command.args(self.arguments).envs(self.variables.iter().copied()).process_group(0).current_dir("/");
-        command.stdin(scratch(self.input)?).stdout(theirs.try_clone()?).stderr(theirs);
-        Ok((command, File::from(ours)))
+        command.stdin(scratch(self.input)?).stdout(write_end.try_clone()?).stderr(write_end);
+        Ok((command, File::from(read_end)))
     }
 }
 
@@ -140,37 +140,37 @@ pub fn scratch(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Runs `command` to completion. If `until` passes or `may` returns false first, kills the process and any process group that it
-/// leads, and returns `None`.
+/// Runs `command` to completion. If `until` passes or `should_continue` returns false first, kills the process and any process
+/// group that it leads, and returns `None`.
 pub fn run_while(
     command: &mut Command,
     until: Instant,
-    may: impl Fn() -> bool,
+    should_continue: impl Fn() -> bool,
 ) -> io::Result<Option<ExitStatus>> {
     let mut child = command.spawn()?;
-    let ended = wait_while(&mut child, until, may);
-    if !matches!(ended, Ok(Some(_))) {
+    let result = wait_while(&mut child, until, should_continue);
+    if !matches!(result, Ok(Some(_))) {
         kill(child)?;
     }
-    ended
+    result
 }
 
-/// Waits for a child to exit. Returns `None` if `until` passes or `may` returns false first.
+/// Waits for a child to exit. Returns `None` if `until` passes or `should_continue` returns false first.
 pub fn wait_while(
     child: &mut Child,
     until: Instant,
-    may: impl Fn() -> bool,
+    should_continue: impl Fn() -> bool,
 ) -> io::Result<Option<ExitStatus>> {
-    let mut pause = POLL_INTERVAL_MIN;
+    let mut interval = POLL_INTERVAL_MIN;
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        if Instant::now() >= until || !may() {
+        if Instant::now() >= until || !should_continue() {
             return Ok(None);
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(POLL_INTERVAL_MAX);
+        std::thread::sleep(interval);
+        interval = (interval * 2).min(POLL_INTERVAL_MAX);
     }
 }
 
@@ -193,9 +193,9 @@ fn pid(child: &Child) -> Option<Pid> {
 pub fn leave(mut child: Child) {
     static LEFT: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
-    let ended = matches!(child.try_wait(), Ok(Some(_)));
+    let has_exited = matches!(child.try_wait(), Ok(Some(_)));
     let mut left = LEFT.lock().unwrap_or_else(PoisonError::into_inner);
-    left.extend(pid(&child).filter(|_| !ended));
+    left.extend(pid(&child).filter(|_| !has_exited));
     left.retain(|&pid| matches!(waitpid(Some(pid), WaitOptions::NOHANG), Ok(None)));
 }
 
@@ -212,8 +212,8 @@ mod tests {
             limit,
             output_bytes_max: 1 << 20,
         };
-        let ended = program.run().map_err(|e| e.to_string());
-        ended.map(|ended| (ended.status.code(), ended.last(100)))
+        let result = program.run().map_err(|e| e.to_string());
+        result.map(|output| (output.status.code(), output.last(100)))
     }
 
     #[test]
@@ -222,13 +222,13 @@ mod tests {
         assert_eq!(sh("cat; echo no >&2; exit 3", long), Ok((Some(3), "port=7\nno\n".into())));
         assert_eq!(sh("kill -9 $$", long), Ok((None, String::new())));
         assert_eq!(sh("echo $PLACE", long), Ok((Some(0), "here\n".into())));
-        let anew = "echo one; echo two >/dev/stderr; sleep 1 & echo three";
-        assert_eq!(sh(anew, long), Ok((Some(0), "one\ntwo\nthree\n".into())));
+        let reopens_stderr = "echo one; echo two >/dev/stderr; sleep 1 & echo three";
+        assert_eq!(sh(reopens_stderr, long), Ok((Some(0), "one\ntwo\nthree\n".into())));
         let begin = Instant::now();
         let late = sh("sleep 600 & sleep 600", Duration::from_millis(50));
         assert_eq!(late, Err("/bin/sh: no end within 0 s".into()));
-        let much = sh("exec cat /dev/zero", long).unwrap_err();
-        assert!(much.contains("said more than 1048576 bytes") && begin.elapsed() < long, "{much}");
+        let error = sh("exec cat /dev/zero", long).unwrap_err();
+        assert!(error.contains("said more than 1048576 bytes") && begin.elapsed() < long, "{error}");
     }
 
     #[test]
@@ -241,7 +241,7 @@ mod tests {
             limit: Duration::from_secs(60),
             output_bytes_max: 100,
         };
-        let ended = program.run().unwrap();
-        assert_eq!((ended.first(5), ended.last(5)), ("first".into(), "last\n".into()));
+        let output = program.run().unwrap();
+        assert_eq!((output.first(5), output.last(5)), ("first".into(), "last\n".into()));
     }
 }

@@ -31,9 +31,9 @@ pub struct ShutdownSender(SyncSender<ShutdownReason>);
 
 impl ShutdownSender {
     /// Requests a shutdown. If there are several requests, the first one counts.
-    pub fn end(&self, why: ShutdownReason) {
+    pub fn end(&self, reason: ShutdownReason) {
         // If the queue is full, the daemon is already shutting down.
-        let _ = self.0.try_send(why);
+        let _ = self.0.try_send(reason);
     }
 }
 
@@ -53,10 +53,10 @@ impl ShutdownReceiver {
     /// Waits for a shutdown request. Returns an error if the cause is a failure.
     pub fn wait(&self) -> Result<()> {
         match self.told.recv() {
-            Ok(ShutdownReason::Request) => tracing::info!("asked to end"),
-            Ok(ShutdownReason::Signal(n)) => tracing::info!("signal {n}"),
-            Ok(ShutdownReason::Failed(why)) => bail!(why),
-            Err(_) => bail!("nobody is left who could end the daemon"),
+            Ok(ShutdownReason::Request) => tracing::info!("shutting down on request"),
+            Ok(ShutdownReason::Signal(n)) => tracing::info!(signal = n, "shutting down on a signal"),
+            Ok(ShutdownReason::Failed(reason)) => bail!(reason),
+            Err(_) => bail!("all senders of shutdown requests have been dropped"),
         }
         Ok(())
     }
@@ -68,24 +68,22 @@ impl ShutdownReceiver {
         let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;
         let teller = self.teller();
         let body = move || {
-            let mut ending = false;
+            let mut is_shutting_down = false;
             for number in signals.forever() {
                 if number == SIGHUP {
                     reread();
                     continue;
                 }
                 if ![SIGTERM, SIGINT].contains(&number) {
-                    tracing::info!(
-                        "ignoring signal {number}; `plinth status --json` shows the daemon's state"
-                    );
+                    tracing::info!(signal = number, "ignoring a signal; `plinth status --json` shows the daemon's state");
                     continue;
                 }
-                if ending {
-                    tracing::warn!("signal {number} again: ending at once");
+                if is_shutting_down {
+                    tracing::warn!(signal = number, "received a second signal; exiting immediately");
                     crate::logging::flush();
                     std::process::exit(128 + number);
                 }
-                ending = true;
+                is_shutting_down = true;
                 teller.end(ShutdownReason::Signal(number));
             }
         };

@@ -25,14 +25,14 @@ fn local_listener(fd: i32) -> Option<UnixListener> {
     use rustix::net::{AddressFamily, sockopt};
     // SAFETY: the supervisor reports that the descriptor is open, and nothing closes it during this borrow. If it were not open,
     // the calls would fail.
-    let seen = unsafe { BorrowedFd::borrow_raw(fd) };
-    let listens = sockopt::socket_acceptconn(seen).unwrap_or(false)
-        && sockopt::socket_domain(seen).is_ok_and(|d| d == AddressFamily::UNIX);
+    let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
+    let listens = sockopt::socket_acceptconn(borrowed).unwrap_or(false)
+        && sockopt::socket_domain(borrowed).is_ok_and(|d| d == AddressFamily::UNIX);
     if !listens {
-        tracing::warn!("descriptor {fd} of the supervisor is no listening local socket; it is not used");
+        tracing::warn!(fd, "ignoring a descriptor from the supervisor: not a listening Unix socket");
         return None;
     }
-    rustix::io::fcntl_setfd(seen, rustix::io::FdFlags::CLOEXEC).ok()?;
+    rustix::io::fcntl_setfd(borrowed, rustix::io::FdFlags::CLOEXEC).ok()?;
     // SAFETY: the supervisor transferred the descriptor to this process (LISTEN_PID is its ID), and `control` is called only
     // once.
     Some(unsafe { OwnedFd::from_raw_fd(fd) }.into())

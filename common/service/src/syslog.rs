@@ -70,17 +70,17 @@ mod tests {
             let daemon = UnixDatagram::bind(&path).unwrap();
             lines.push(format!("{round}, late\n").into_bytes());
             // Receive on a thread, so that a missing line fails the test instead of hanging it.
-            let (tell, told) = channel();
+            let (sender, receiver) = channel();
             std::thread::spawn(move || {
                 for _ in 0..2 {
                     let mut message = [0; 100];
                     let n = daemon.recv(&mut message).unwrap();
-                    tell.send(String::from_utf8_lossy(&message[..n]).into_owned()).unwrap();
+                    sender.send(String::from_utf8_lossy(&message[..n]).into_owned()).unwrap();
                 }
             });
             for when in ["early", "late"] {
                 let wanted = format!("<30>x[{}]: {round}, {when}", std::process::id());
-                assert_eq!(told.recv_timeout(Duration::from_secs(60)).unwrap(), wanted);
+                assert_eq!(receiver.recv_timeout(Duration::from_secs(60)).unwrap(), wanted);
             }
             std::fs::remove_file(&path).unwrap();
         }

@@ -22,7 +22,7 @@ pub struct Watchdog {
 impl Watchdog {
     /// Arms the device, with the timeout that it offers for `seconds`.
     pub fn arm(path: &Path, seconds: u16) -> io::Result<Watchdog> {
-        let no_watchdog = || io::Error::new(io::ErrorKind::InvalidInput, "it is not a watchdog device");
+        let no_watchdog = || io::Error::new(io::ErrorKind::InvalidInput, "not a watchdog device");
         if !path.metadata()?.file_type().is_char_device() {
             return Err(no_watchdog());
         }

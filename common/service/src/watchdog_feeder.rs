@@ -33,11 +33,7 @@ impl WatchdogFeeder {
                 path.display()
             )
         })?;
-        tracing::info!(
-            "watchdog {} armed with a timeout of {} s",
-            path.display(),
-            watchdog.timeout().as_secs()
-        );
+        tracing::info!(path = %path.display(), timeout_s = watchdog.timeout().as_secs(), "watchdog armed");
         let startup = Probe::new(ProbeSubject {
             name: "the daemon's startup".into(),
             scope: FailureScope::Node,
@@ -57,7 +53,7 @@ impl WatchdogFeeder {
     /// Disarms the watchdog. Call this only if the daemon exits and leaves nothing running that the cluster will start elsewhere.
     pub fn disarm(self) {
         if self.disarm.send(()).is_err() || self.task.join().is_none() {
-            tracing::error!("cannot disarm the watchdog: it will reset this machine");
+            tracing::error!("cannot disarm the watchdog; it will reset this host");
         }
     }
 }
@@ -70,10 +66,10 @@ fn feed(watchdog: Watchdog, disarmed: &Receiver<()>) {
             None => watchdog.feed().map_err(|error| error.to_string()),
         };
         match &fed {
-            Err(why) if was_fed => {
-                tracing::error!("the watchdog is not fed, and will reset this machine: {why}");
+            Err(reason) if was_fed => {
+                tracing::error!(%reason, "the watchdog is no longer being fed; it will reset this host");
             }
-            Ok(()) if !was_fed => tracing::warn!("the watchdog is fed again"),
+            Ok(()) if !was_fed => tracing::warn!("resumed feeding the watchdog"),
             _ => {}
         }
         was_fed = fed.is_ok();
@@ -85,6 +81,6 @@ fn feed(watchdog: Watchdog, disarmed: &Receiver<()>) {
     }
     match watchdog.disarm() {
         Ok(()) => tracing::info!("watchdog disarmed"),
-        Err(error) => tracing::error!("cannot disarm the watchdog, which will reset this machine: {error}"),
+        Err(error) => tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),
     }
 }

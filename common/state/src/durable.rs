@@ -22,10 +22,10 @@ pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     sync_parent_dir(path)
 }
 
-/// Returns `path` with the suffix `end`.
-pub(crate) fn beside(path: &Path, end: &str) -> PathBuf {
+/// Returns `path` with `suffix` appended.
+pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(end);
+    name.push(suffix);
     name.into()
 }
 

@@ -27,7 +27,7 @@ const BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// A file system operation failed.
-    #[error("{}: cannot {what} it: {source}", path.display())]
+    #[error("cannot {what} {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,

@@ -22,7 +22,7 @@ pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()>
     match write_durably(path, text, mode) {
         Ok(()) => {
             // The text is durable either way, and the next write tries again.
-            let _ = SPARES.iter().try_for_each(|end| preallocate_spare(&beside(path, end), text.len(), mode));
+            let _ = SPARES.iter().try_for_each(|suffix| preallocate_spare(&beside(path, suffix), text.len(), mode));
             Ok(())
         }
         Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
@@ -33,7 +33,7 @@ pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()>
 }
 
 fn preallocate_spare(spare: &Path, bytes: usize, mode: u32) -> io::Result<()> {
-    if fs::metadata(spare).is_ok_and(|is| is.len() >= (bytes + GROWTH_BYTES) as u64) {
+    if fs::metadata(spare).is_ok_and(|metadata| metadata.len() >= (bytes + GROWTH_BYTES) as u64) {
         return Ok(());
     }
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(spare)?;
@@ -48,7 +48,7 @@ fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
 }
 
 fn write_via_spare(path: &Path, text: &[u8]) -> io::Result<()> {
-    let [spare, second] = SPARES.map(|end| beside(path, end));
+    let [spare, second] = SPARES.map(|suffix| beside(path, suffix));
     // Until the previous exchange is durable, a crash would make the spare the current file again.
     sync_parent_dir(path)?;
     let file = OpenOptions::new().write(true).open(&spare)?;
@@ -76,20 +76,20 @@ mod tests {
         assert!(write_via_spare(&path, b"nothing was set aside").is_err() && !path.exists());
         write_with_reserve(&path, b"first", 0o600).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"first");
-        let room = |end| fs::metadata(beside(&path, end)).map(|is| (is.ino(), is.len(), is.mode() & 0o777));
-        let spares = SPARES.map(|end| room(end).unwrap());
+        let stat = |suffix| fs::metadata(beside(&path, suffix)).map(|metadata| (metadata.ino(), metadata.len(), metadata.mode() & 0o777));
+        let spares = SPARES.map(|suffix| stat(suffix).unwrap());
         assert!(spares.iter().all(|&(_, bytes, mode)| bytes > GROWTH_BYTES as u64 && mode == 0o600));
-        for (turn, bytes) in [GROWTH_BYTES, GROWTH_BYTES + 5, 1, 9000, 2].into_iter().enumerate() {
-            let text = vec![b'a' + turn as u8; bytes];
+        for (round, bytes) in [GROWTH_BYTES, GROWTH_BYTES + 5, 1, 9000, 2].into_iter().enumerate() {
+            let text = vec![b'a' + round as u8; bytes];
             write_via_spare(&path, &text).unwrap();
             assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), text);
             assert_eq!(
-                [room("").unwrap(), room(SPARES[0]).unwrap()],
-                [spares[turn % 2], spares[1 - turn % 2]]
+                [stat("").unwrap(), stat(SPARES[0]).unwrap()],
+                [spares[round % 2], spares[1 - round % 2]]
             );
         }
         write_with_reserve(&path, b"there is room again", 0o600).unwrap();
-        assert!(SPARES.iter().all(|end| room(end).is_ok()));
+        assert!(SPARES.iter().all(|suffix| stat(suffix).is_ok()));
         fs::remove_file(&path).unwrap();
         write_via_spare(&path, b"anew").unwrap();
         assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), b"anew");

@@ -27,7 +27,7 @@
 //! }
 //!
 //! fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-//!     // Where no daemon answers, `?` ends the command with the exit code for that.
+//!     // If no daemon is running, `?` ends the command with the corresponding exit code.
 //!     let all = query::<ListVolumes>(&t.root)?;
 //!     if given.has(JSON) {
 //!         return Ok(t.json(&all)?);

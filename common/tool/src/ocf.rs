@@ -28,8 +28,8 @@ pub enum OcfCode {
 pub struct OcfError(pub OcfCode, pub String);
 
 /// A failure after which the same node may try again.
-pub fn generic(why: impl Into<String>) -> OcfError {
-    OcfError(OcfCode::Generic, why.into())
+pub fn generic(reason: impl Into<String>) -> OcfError {
+    OcfError(OcfCode::Generic, reason.into())
 }
 
 /// A parameter of an agent.
@@ -125,8 +125,8 @@ impl AgentMetadata {
         t: &mut Terminal<'_>,
         act: impl FnOnce(&str, &mut Terminal<'_>) -> Result<OcfCode, OcfError>,
     ) -> i32 {
-        let asks = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h"));
-        let done = match if asks { "usage" } else { args.get(1).map_or("", String::as_str) } {
+        let wants_help = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h"));
+        let result = match if wants_help { "usage" } else { args.get(1).map_or("", String::as_str) } {
             "meta-data" => {
                 t.print(&self.meta_data());
                 Ok(OcfCode::Success)
@@ -141,11 +141,11 @@ impl AgentMetadata {
             }
             action => act(action, t),
         };
-        done.unwrap_or_else(|OcfError(code, why)| {
+        result.unwrap_or_else(|OcfError(code, reason)| {
             // Pacemaker shows the text after this prefix with the failed action.
             let prefix = t.variable("OCF_EXIT_REASON_PREFIX").unwrap_or("ocf-exit-reason:").to_owned();
-            if !why.is_empty() {
-                t.complain(&format!("{prefix}{why}\n"));
+            if !reason.is_empty() {
+                t.complain(&format!("{prefix}{reason}\n"));
             }
             code
         }) as i32
@@ -161,13 +161,13 @@ impl AgentMetadata {
         );
         for AgentParameter { name, kind, default, is_unique, about } in self.parameters {
             let unique = if *is_unique { " unique=\"1\"" } else { "" };
-            let must = if default.is_none() { " required=\"1\"" } else { "" };
+            let required = if default.is_none() { " required=\"1\"" } else { "" };
             let about = escaped(about);
             let short = about.split(['.', ':']).next().unwrap_or_default();
             let default = default.map(|default| format!(" default=\"{default}\"")).unwrap_or_default();
             let _ = write!(
                 out,
-                "<parameter name=\"{name}\"{unique}{must}>\n<longdesc lang=\"en\">{about}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
+                "<parameter name=\"{name}\"{unique}{required}>\n<longdesc lang=\"en\">{about}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
                  <content type=\"{kind}\"{default}/>\n</parameter>\n"
             );
         }

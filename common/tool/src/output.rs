@@ -54,8 +54,8 @@ pub fn escape_for_shell(word: &str) -> String {
 
 /// Whether the reader of standard output has closed the pipe.
 pub fn is_stdout_closed() -> bool {
-    let lost = STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner);
-    lost.as_ref().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
+    let error = STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner);
+    error.as_ref().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
 
 /// Flushes the output and returns the final exit code of a command that ended with `code`.
@@ -63,7 +63,7 @@ pub fn finish(code: i32) -> i32 {
     let _ = CheckedStdout.flush();
     match STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take() {
         Some(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            complain(format_args!("the output could not be written: {e}\n"));
+            complain(format_args!("could not write the output: {e}\n"));
             if code == 0 { 1 } else { code }
         }
         _ => code,
@@ -78,24 +78,24 @@ mod tests {
     fn shell_quoting_round_trips() {
         for word in ["/srv/disk1.img", "a b", "it's", "", "$HOME;x", "\u{e9}"] {
             let command = format!("printf %s {}", escape_for_shell(word));
-            let said = std::process::Command::new("sh").args(["-c", &command]).output().unwrap().stdout;
-            assert_eq!(String::from_utf8(said).unwrap(), word);
+            let printed = std::process::Command::new("sh").args(["-c", &command]).output().unwrap().stdout;
+            assert_eq!(String::from_utf8(printed).unwrap(), word);
         }
         assert_eq!(escape_for_shell("/srv/disk1.img"), "/srv/disk1.img");
     }
 
     #[test]
     fn full_disk_is_an_error_but_closed_pipe_is_not() {
-        let lose = |code| kept::<()>(Err(io::Error::from_raw_os_error(code))).unwrap_err();
+        let fail_with = |code| kept::<()>(Err(io::Error::from_raw_os_error(code))).unwrap_err();
         assert_eq!((finish(0), finish(3)), (0, 3));
-        lose(rustix::io::Errno::NOSPC.raw_os_error());
-        lose(rustix::io::Errno::PIPE.raw_os_error());
-        assert!(!is_stdout_closed(), "the first counts");
+        fail_with(rustix::io::Errno::NOSPC.raw_os_error());
+        fail_with(rustix::io::Errno::PIPE.raw_os_error());
+        assert!(!is_stdout_closed(), "only the first error is recorded");
         assert_eq!((finish(0), finish(0)), (1, 0));
-        lose(rustix::io::Errno::PIPE.raw_os_error());
+        fail_with(rustix::io::Errno::PIPE.raw_os_error());
         assert!(is_stdout_closed());
         assert_eq!(finish(3), 3);
-        lose(rustix::io::Errno::NOSPC.raw_os_error());
+        fail_with(rustix::io::Errno::NOSPC.raw_os_error());
         assert_eq!(finish(28), 28);
     }
 }

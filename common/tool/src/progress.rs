@@ -24,7 +24,7 @@ impl Progress {
         Progress::new(total, template, quiet)
     }
 
-    /// Creates a bar for steps described by `what`, as in `3 of 7 devices asked`. [`Progress::of`] sets their number.
+    /// Creates a bar for steps described by `what`, as in `3 of 7 devices queried`. [`Progress::of`] sets their number.
     pub fn steps(what: &str, quiet: bool) -> Progress {
         Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {what}, {{elapsed}}"), quiet)
     }

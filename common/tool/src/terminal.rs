@@ -102,19 +102,19 @@ impl Terminal<'_> {
     }
 
     /// Returns the exit code of the command `name`, after printing its error message, if any.
-    pub fn end(&mut self, name: &str, done: Result<i32, ExitError>) -> i32 {
-        done.unwrap_or_else(|stop| {
-            if !stop.message.is_empty() {
-                self.complain(&format!("{name}: {}\n", stop.message));
+    pub fn end(&mut self, name: &str, result: Result<i32, ExitError>) -> i32 {
+        result.unwrap_or_else(|error| {
+            if !error.message.is_empty() {
+                self.complain(&format!("{name}: {}\n", error.message));
             }
-            stop.code
+            error.code
         })
     }
 
-    /// Prompts with `question` and returns the trimmed reply, which is cut off at a length limit. Returns `None` if it cannot be
+    /// Prompts with `prompt` and returns the trimmed reply, which is cut off at a length limit. Returns `None` if it cannot be
     /// read as text.
-    pub fn answer(&mut self, question: &str) -> Option<String> {
-        self.print(question);
+    pub fn answer(&mut self, prompt: &str) -> Option<String> {
+        self.print(prompt);
         let _ = self.out.flush();
         let mut line = String::new();
         Read::take(&mut *self.input, ANSWER_BYTES_MAX).read_line(&mut line).ok()?;
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn terminal_captures_input_output_and_exit_code() {
-        let said = Terminal::capture(&Root::new("/r"), " yes \n", |t| {
+        let captured = Terminal::capture(&Root::new("/r"), " yes \n", |t| {
             assert_eq!(t.answer("Sure? ").as_deref(), Some("yes"));
             t.json(&[1]).unwrap();
             t.end("tool", Err(ExitError::new(3, "no")))
         });
-        assert_eq!(said, (3, "Sure? [\n  1\n]\n".into(), "tool: no\n".into()));
+        assert_eq!(captured, (3, "Sure? [\n  1\n]\n".into(), "tool: no\n".into()));
         let silent = Terminal::capture(&Root::new("/r"), "", |t| t.end("tool", Err(ExitError::said(2))));
         assert_eq!(silent, (2, String::new(), String::new()));
     }

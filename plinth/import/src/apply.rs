@@ -18,18 +18,18 @@ const BACKUPS_MAX: usize = 100;
 pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
     let mut locks = Vec::new();
     for file in files.iter() {
-        let folder = file.path.parent().unwrap_or(Path::new("/"));
-        if locks.iter().all(|(locked, _)| locked != folder) {
-            state::make_dir(folder).with_context(|| folder.display().to_string())?;
-            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path).map_err(|e| anyhow!(e))?));
+        let directory = file.path.parent().unwrap_or(Path::new("/"));
+        if locks.iter().all(|(locked, _)| locked != directory) {
+            state::make_dir(directory).with_context(|| directory.display().to_string())?;
+            locks.push((directory.to_owned(), ha_ctl::conf_file::lock(&file.path).map_err(|e| anyhow!(e))?));
         }
         if input::bytes(&file.path).ok() != file.before {
-            bail!("{} has changed meanwhile; run this again", file.path.display());
+            bail!("{} changed after it was read; run the import again", file.path.display());
         }
     }
     for file in files.iter_mut() {
-        let kept = file.before.as_ref().map(|before| keep(&file.path, before)).transpose();
-        file.kept = kept.with_context(|| format!("{} cannot be kept", file.path.display()))?;
+        let backup = file.before.as_ref().map(|before| keep(&file.path, before)).transpose();
+        file.kept = backup.with_context(|| format!("cannot back up {}", file.path.display()))?;
     }
     for file in files {
         // Write through a symlink instead of replacing it.
@@ -48,7 +48,7 @@ fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
         name.push(if number == 0 { ".before-import".into() } else { format!(".before-import.{number}") });
         let name = PathBuf::from(name);
         match input::bytes(&name) {
-            Ok(there) if there == bytes => return Ok(name),
+            Ok(existing) if existing == bytes => return Ok(name),
             Ok(_) => {}
             Err(e) if e.kind() == ErrorKind::NotFound => {
                 return state::write_durably(&name, bytes, MODE).map(|()| name);
@@ -56,5 +56,5 @@ fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
             Err(e) => return Err(e),
         }
     }
-    Err(io::Error::other(format!("there are {BACKUPS_MAX} files *.before-import* of it; remove some")))
+    Err(io::Error::other(format!("it already has {BACKUPS_MAX} backups (*.before-import*); remove some")))
 }

@@ -34,34 +34,36 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         return;
     }
     let ParsedConfig { configuration, warnings } = match settle(&given, machine, plan) {
-        Ok(reading) => reading,
+        Ok(parsed) => parsed,
         Err(problems) => return problems.iter().for_each(|problem| plan.error(problem)),
     };
     warnings.iter().for_each(|warning| plan.changed(warning.to_string()));
     if configuration.resources.is_empty() {
-        return plan.carried(format!("{} has no resource", given.join(", ")));
+        return plan.carried(format!("{} defines no resources", given.join(", ")));
     }
-    let own = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
-    let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
-    plan.add_todo("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
+    let local_sections = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
+    let local_sections = local_sections.map_err(|reason| plan.error(reason)).unwrap_or_default();
+    plan.add_todo("on each DRBD node, starting with the secondary: stop all users of the devices, run `drbdadm down all` with the stock \
+             drbdadm, then `systemctl disable drbd`");
     for resource in &configuration.resources {
         let name = &resource.name;
-        if let Some(why) = obstacle(resource) {
+        if let Some(reason) = obstacle(resource) {
             plan.lost(format!(
-                "resource {name} ({}): {why}; leave it to the kernel, in a file of its own",
+                "resource {name} ({}): {reason}; keep it on the kernel's DRBD, in a separate file",
                 resource.place
             ));
             continue;
         }
         options(&configuration, resource, plan);
-        match own.iter().find(|(own, _)| own == name) {
+        match local_sections.iter().find(|(local_name, _)| local_name == name) {
             Some((_, host)) => host.volumes.iter().for_each(|volume| metadata(name, volume, machine, plan)),
             None => plan.changed(format!(
-                "resource {name} has no host that is this machine: its metadata were not looked at"
+                "resource {name} has no section for this host, so its metadata was not checked"
             )),
         }
     }
-    plan.add_final_todo("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
+    plan.add_final_todo("once plinthd is running, run `drbdadm up all` with Plinth's drbdadm; unless a cluster brings the resources up, also run \
+             `systemctl enable plinth-drbd`");
 }
 
 /// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
@@ -71,11 +73,11 @@ fn settle(given: &[String], machine: &HostInfo, plan: &mut ImportPlan) -> Result
     let main = main_file(root);
     let main_name: Vec<String> = main.iter().map(|path| path.to_string_lossy().into_owned()).collect();
     let alone = read_files(root, given)?;
-    let reading = match main.is_some().then(|| read_files(root, &main_name)).transpose()? {
+    let parsed = match main.is_some().then(|| read_files(root, &main_name)).transpose()? {
         None => alone,
         Some(present) => {
             let (new, old) = (&alone.configuration, &present.configuration);
-            let is_there = |r: &ResourceSection| {
+            let is_present = |r: &ResourceSection| {
                 old.resource(&r.name).is_some_and(|old| {
                     plain(&dump_resource(old, &ANONYMOUS_NODE)) == plain(&dump_resource(r, &ANONYMOUS_NODE))
                 })
@@ -86,21 +88,21 @@ fn settle(given: &[String], machine: &HostInfo, plan: &mut ImportPlan) -> Result
                     &ANONYMOUS_NODE,
                 )
             };
-            if new.resources.iter().all(is_there) && (new.common.is_none() || common(new) == common(old)) {
+            if new.resources.iter().all(is_present) && (new.common.is_none() || common(new) == common(old)) {
                 return Ok(present);
             }
             if old.resources.is_empty() { alone } else { read_files(root, &[&main_name, given].concat())? }
         }
     };
-    let text = plain(&dump(&reading.configuration, &ANONYMOUS_NODE));
+    let text = plain(&dump(&parsed.configuration, &ANONYMOUS_NODE));
     let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
     replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     plan.changed(
-        "the new drbd.conf is one file: it has what the given ones include, and none of their comments",
+        "the new drbd.conf is a single file: includes are inlined, and comments are dropped",
     );
     plan.write(main.unwrap_or_else(|| root.join("/etc/drbd.conf")), text);
-    Ok(reading)
+    Ok(parsed)
 }
 
 /// Strips the comments from a dump. They only say where each part came from and which host it is for.
@@ -116,11 +118,11 @@ fn obstacle(resource: &ResourceSection) -> Option<String> {
         .find(|f| matches!(f, TransportFamily::Sdp | TransportFamily::Ssocks));
     match resource.hosts.len() {
         _ if resource.is_stacked() => {
-            Some("it is stacked on another one for a third node, and Plinth replicates between two".into())
+            Some("it is stacked on another resource for a third node, but Plinth replicates between only two nodes".into())
         }
-        _ if resource.hosts.iter().any(|host| host.proxy.is_some()) => Some("there is no DRBD Proxy".into()),
-        nodes @ 3.. => Some(format!("it has {nodes} nodes, and Plinth replicates between two")),
-        _ => family.map(|family| format!("there is TCP, and no {}", family.name())),
+        _ if resource.hosts.iter().any(|host| host.proxy.is_some()) => Some("DRBD Proxy is not supported".into()),
+        nodes @ 3.. => Some(format!("it has {nodes} nodes, but Plinth replicates between only two")),
+        _ => family.map(|family| format!("the {} transport is not supported, only TCP", family.name())),
     }
 }
 
@@ -131,13 +133,14 @@ fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut
     let settings = [OptionSection::Net, OptionSection::Disk, OptionSection::Options]
         .map(|section| configuration.settings(resource, section));
     let unused = settings.iter().flatten().filter(|setting| idle(setting.option).is_some());
-    plan.idle(&format!("resource {name}: without effect"), unused.map(|setting| setting.option.name));
+    plan.idle(&format!("resource {name}: ignored options"), unused.map(|setting| setting.option.name));
     for handler in configuration.settings(resource, OptionSection::Handlers) {
         if let Some(program) =
             FOREIGN_CLUSTER_HANDLERS.iter().find(|program| handler.value.contains(**program))
         {
             plan.changed(format!(
-                "{}: {program} works with its own cluster manager only. Take the handler out when the nodes are a cluster of Plinth, which fences by itself",
+                "{}: {program} works only with its own cluster manager. Remove the handler once the nodes form a Plinth cluster, which \
+                 fences automatically",
                 handler.place
             ));
         }
@@ -152,7 +155,7 @@ fn is_listed(machine: &HostInfo, file: &str, minor: u32) -> bool {
 }
 
 fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &mut ImportPlan) {
-    let (disk, place) = match &volume.meta_disk {
+    let (disk, location) = match &volume.meta_disk {
         MetaDisk::Internal => (&volume.disk, MetadataLocation::Internal),
         MetaDisk::Whole(disk) => (disk, MetadataLocation::Flexible),
         MetaDisk::Indexed(disk, index) => (disk, MetadataLocation::Indexed(*index)),
@@ -161,28 +164,30 @@ fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &m
     if is_listed(machine, "/run/plinth/proc/drbd", minor)
         && tool::query::<GetStatus<Done>>(&machine.root).is_ok()
     {
-        return plan.carried(format!("{what}: Plinth has it already"));
+        return plan.carried(format!("{what}: already served by Plinth"));
     }
     // The DRBD 9 module lists no devices in /proc/drbd, so also check sysfs.
     let in_kernel = is_listed(machine, "/proc/drbd", minor)
         || machine.root.join(format!("/sys/block/drbd{minor}")).exists();
-    let (block, bytes) = match superblock_at(disk, place) {
+    let (block, bytes) = match superblock_at(disk, location) {
         Ok(found) => found,
-        Err(why) => {
-            return plan.lost(format!("{resource}/{}: its metadata cannot be read: {why}", volume.number));
+        Err(reason) => {
+            return plan.lost(format!("{resource}/{}: cannot read the metadata: {reason}", volume.number));
         }
     };
-    match Superblock::decode(&block, place, bytes) {
+    match Superblock::decode(&block, location, bytes) {
         Err(SuperblockError::Magic(MAGIC_V09)) => plan.lost(format!(
-            "{what}: the metadata are DRBD 9's (v09), and Plinth reads v08. With the resource down on both nodes, DRBD's own `drbdmeta {minor} v08 {disk} {place} create-md` offers to convert those of two nodes; save them first with its dump-md"
+            "{what}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down on both nodes, the stock \
+             `drbdmeta {minor} v08 {disk} {location} create-md` offers to convert two-node metadata; back it up with dump-md first"
         )),
         Err(SuperblockError::Magic(_)) => plan.lost(format!(
-            "{what}: there are no metadata. If the disk has grown, `drbdadm check-resize {resource}` finds them; if it is new, `drbdadm create-md {resource}` makes them"
+            "{what}: no metadata found. If the disk has grown, run `drbdadm check-resize {resource}` to locate it; if the disk is new, \
+             run `drbdadm create-md {resource}`"
         )),
         Err(e) => plan.lost(format!("{what}: {e}")),
         Ok((superblock, _)) if in_kernel => {
             plan.carried(format!("{what}: metadata v08, generation {:016X}", superblock.current));
-            plan.add_todo(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
+            plan.add_todo(format!("{what} is IN USE by the kernel's DRBD: take it down there before you bring it up in Plinth"));
         }
         Ok((superblock, _)) => state(&what, &superblock, plan),
     }
@@ -194,10 +199,11 @@ fn state(what: &str, superblock: &Superblock, plan: &mut ImportPlan) {
     let has = |flag| superblock.flags.has(flag);
     if superblock.is_attached || has(SuperblockFlags::PRIMARY) || has(SuperblockFlags::CRASHED_PRIMARY) {
         plan.changed(format!(
-            "{what} is unclean: it was not taken down in order. `drbdadm up` applies its activity log, and what was written last is copied again"
+            "{what} is unclean: it was not shut down properly. `drbdadm up` applies its activity log, and the most recently written \
+             extents are resynced"
         ));
     }
     if matches!(state, DiskState::Inconsistent | DiskState::Outdated) {
-        plan.changed(format!("{what} is {state}: it needs its peer before it can be primary"));
+        plan.changed(format!("{what} is {state}: it needs its peer before it can become primary"));
     }
 }

@@ -42,18 +42,18 @@ pub enum InputKind {
 impl InputKind {
     pub fn about(self) -> &'static str {
         match self {
-            InputKind::Lio => "LIO's configuration",
-            InputKind::TargetsConf => "tgt's configuration",
-            InputKind::TgtDump => "a dump of tgt-admin",
-            InputKind::TgtShow => "what a tgtd has",
-            InputKind::Drbd => "DRBD's configuration",
-            InputKind::ClusterConf => "a cluster.conf",
-            InputKind::HaCf => "heartbeat's cluster",
-            InputKind::Haresources => "heartbeat's resources",
-            InputKind::Authkeys => "heartbeat's keys",
-            InputKind::Corosync => "corosync's cluster",
-            InputKind::Cib => "pacemaker's CIB",
-            InputKind::Commands => "commands of pcs",
+            InputKind::Lio => "LIO configuration",
+            InputKind::TargetsConf => "tgt configuration",
+            InputKind::TgtDump => "tgt-admin dump",
+            InputKind::TgtShow => "tgtd state",
+            InputKind::Drbd => "DRBD configuration",
+            InputKind::ClusterConf => "cluster.conf",
+            InputKind::HaCf => "Heartbeat cluster configuration",
+            InputKind::Haresources => "Heartbeat resources",
+            InputKind::Authkeys => "Heartbeat keys",
+            InputKind::Corosync => "Corosync configuration",
+            InputKind::Cib => "Pacemaker CIB",
+            InputKind::Commands => "pcs commands",
         }
     }
 
@@ -76,7 +76,7 @@ impl InputKind {
             (InputKind::Haresources, r"\A(\s*(#.*)?\n)*\s*[\w.-]+\s+(\\\n\s*)?[\w/][^\s=]*(\s|::|$)"),
         ];
         static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
-            MARKS.iter().map(|(_, mark)| Regex::new(mark).expect("the marks are constant")).collect()
+            MARKS.iter().map(|(_, pattern)| Regex::new(pattern).expect("the patterns are constant")).collect()
         });
         let (kind, _) = MARKS[RULES.iter().position(|rule| rule.is_match(text))?];
         Some(if kind == InputKind::TargetsConf && is_dump(text) { InputKind::TgtDump } else { kind })
@@ -86,8 +86,8 @@ impl InputKind {
 /// Whether `text` is the output of `crm configure show` or a script of such commands. Its `node` lines resemble those of ha.cf.
 fn is_crm_syntax(text: &str) -> bool {
     static STATEMENT: LazyLock<Regex> = LazyLock::new(|| {
-        let mark = r"(?m)^[ \t]*(crm[ \t]+configure[ \t]+)?(primitive[ \t]+[\w.-]+[ \t]+\S|(property|rsc_defaults|op_defaults)[ \t]+\S*[=:\\]|node[ \t]+(\d+:[ \t]|\$id=))";
-        Regex::new(mark).expect("the mark is constant")
+        let pattern = r"(?m)^[ \t]*(crm[ \t]+configure[ \t]+)?(primitive[ \t]+[\w.-]+[ \t]+\S|(property|rsc_defaults|op_defaults)[ \t]+\S*[=:\\]|node[ \t]+(\d+:[ \t]|\$id=))";
+        Regex::new(pattern).expect("the pattern is constant")
     });
     matches!(InputKind::of(text), None | Some(InputKind::HaCf | InputKind::Haresources))
         && STATEMENT.is_match(text)
@@ -131,7 +131,7 @@ impl InputFile {
         let text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
         if is_crm_syntax(&text) {
             bail!(
-                "{name} is in the syntax of `crm configure`, which cannot be imported: run `cibadmin --query > cib.xml` on the old cluster, \
+                "{name} uses `crm configure` syntax, which cannot be imported: run `cibadmin --query > cib.xml` on the old cluster, \
                  and import that CIB instead"
             );
         }
@@ -140,7 +140,8 @@ impl InputFile {
             *kind != InputKind::Haresources || name.contains("haresources") || has_resource(&text)
         };
         let kind = InputKind::of(&text).filter(is_plausible).with_context(|| {
-            format!("{name} is none of saveconfig.json, targets.conf, tgt's dump or show, drbd.conf, cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or commands of pcs")
+            format!("cannot recognize {name}: expected saveconfig.json, targets.conf, tgt's dump or show output, drbd.conf, \
+                     cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or pcs commands")
         })?;
         Ok(InputFile {
             path: path.into(),
@@ -158,20 +159,20 @@ impl InputFile {
     /// Whether this input is the file at `path`, after resolving links.
     pub fn is_at(&self, path: &Path) -> bool {
         std::fs::canonicalize(path)
-            .is_ok_and(|path| std::fs::canonicalize(&self.path).is_ok_and(|own| own == path))
+            .is_ok_and(|path| std::fs::canonicalize(&self.path).is_ok_and(|own_path| own_path == path))
     }
 
     /// The lines with their numbers, without comments and blank lines. A trailing `\` continues a line.
     pub fn lines(&self) -> Vec<(usize, String)> {
-        let (mut all, mut goes_on) = (Vec::<(usize, String)>::new(), false);
+        let (mut all, mut continues) = (Vec::<(usize, String)>::new(), false);
         for (at, line) in self.text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             let words = line.trim_end_matches('\\');
-            match all.last_mut().filter(|_| goes_on) {
+            match all.last_mut().filter(|_| continues) {
                 Some((_, whole)) => whole.extend([" ", words]),
                 None => all.push((at + 1, words.into())),
             }
-            goes_on = line.ends_with('\\');
+            continues = line.ends_with('\\');
         }
         all.retain(|(_, line)| !line.trim().is_empty());
         all
@@ -189,7 +190,7 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!("the file is larger than {BYTES_MAX} bytes")));
     }
     Ok(bytes)
 }
@@ -204,7 +205,7 @@ pub fn one<'a>(inputs: &'a [InputFile], kind: InputKind, plan: &mut ImportPlan) 
     let mut all = inputs.iter().filter(|input| input.kind == kind);
     let first = all.next()?;
     if let Some(second) = all.next() {
-        plan.error(format!("{} and {} are both {}: name one of them", first.name, second.name, kind.about()));
+        plan.error(format!("{} and {} are the same kind of input ({}); specify only one", first.name, second.name, kind.about()));
     }
     Some(first)
 }
@@ -215,7 +216,7 @@ pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
         match InputFile::read(path) {
             Ok(_) if all.iter().any(|other| other.is_at(path)) => {}
             Ok(input) => all.push(input),
-            Err(why) => plan.error(format!("{why:#}")),
+            Err(error) => plan.error(format!("{error:#}")),
         }
     }
     all
@@ -225,15 +226,16 @@ pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
 pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     let root = &machine.root;
     // Treat an inaccessible file as present, so that reading it reports an error.
-    let first = |places: &[&str]| {
-        places.iter().map(|place| root.join(place)).find(|path| path.try_exists().unwrap_or(true))
+    let first = |locations: &[&str]| {
+        locations.iter().map(|location| root.join(location)).find(|path| path.try_exists().unwrap_or(true))
     };
     let mut found: Vec<(PathBuf, InputKind)> = Vec::new();
     found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
     let running = running_tgtd(machine);
     match first(&[TARGETS_CONF]) {
         Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.changed(format!(
-            "{0} stays as it is: Plinth has served this machine's targets already. If initiators know them from tgt, say `plinth import {0}`",
+            "{0} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
+             `plinth import {0}`",
             path.display()
         )),
         path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
@@ -242,10 +244,10 @@ pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     let mut older: Vec<(PathBuf, InputKind)> = Vec::new();
     older.extend(first(&COROSYNC).map(|path| (path, InputKind::Corosync)));
     if let Some(path) = first(&HEARTBEAT) {
-        let beside = [("haresources", InputKind::Haresources), ("authkeys", InputKind::Authkeys)];
+        let siblings = [("haresources", InputKind::Haresources), ("authkeys", InputKind::Authkeys)];
         older.push((path.clone(), InputKind::HaCf));
         older.extend(
-            beside
+            siblings
                 .map(|(name, kind)| (path.with_file_name(name), kind))
                 .into_iter()
                 .filter(|(path, _)| path.exists()),
@@ -253,7 +255,7 @@ pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     }
     older.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
     if let Some(path) = first(&[ha_ctl::conf_file::CONFIG_PATH]) {
-        let what = format!("{} is there, so these are not read unless they are named", path.display());
+        let what = format!("{} exists, so these files are read only if you specify them", path.display());
         plan.idle(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
         found.push((path, InputKind::ClusterConf));
     }
@@ -292,14 +294,14 @@ fn running_tgtd(machine: &HostInfo) -> Option<InputFile> {
 }
 
 pub fn nothing_found(root: &Root) -> String {
-    let places = [
+    let locations = [
         &LIO[..],
         &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG_PATH],
         &HEARTBEAT[..1],
         &COROSYNC,
         &CIB[..1],
     ];
-    let places: String =
-        places.concat().iter().map(|place| format!("\n  {}", root.join(place).display())).collect();
-    format!("there is nothing to import; name the files, or put them at one of{places}")
+    let locations: String =
+        locations.concat().iter().map(|location| format!("\n  {}", root.join(location).display())).collect();
+    format!("nothing to import; specify the files, or put them in one of these locations:{locations}")
 }

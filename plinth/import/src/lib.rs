@@ -31,29 +31,32 @@ use crate::plan::{ImportPlan, NoteLevel};
 /// The exit code if something could not be carried over.
 const EXIT_INCOMPLETE: i32 = 3;
 
-/// Takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker
+/// Import the configuration of LIO, tgt, DRBD, RHCS, Heartbeat or Pacemaker
 ///
-/// It shows the files that it would write, what is carried over, what has another meaning, what cannot be carried and what is left to
-/// do, and asks. Files that it replaces are kept. It starts and stops nothing, and writes to no disk of data.
+/// Shows the files that would be written, what is imported, what behaves differently, what cannot be imported and what is left to do,
+/// and then asks for confirmation. Replaced files are backed up. The command starts and stops nothing, and never writes to a data
+/// disk.
 ///
-/// Exit codes: 0 all is carried over; 3 something is not; 1 nothing was written; 2 wrong arguments.
+/// Exit codes: 0 everything was imported; 3 something was not imported; 1 nothing was written; 2 invalid arguments.
 #[derive(Parser)]
 #[command(name = "plinth import", bin_name = "plinth import")]
 struct Arguments {
-    /// saveconfig.json; targets.conf, the output of `tgtadm --mode target --op show` or of `tgt-admin --dump`; drbd.conf; cluster.conf;
-    /// ha.cf, haresources; corosync.conf, cib.xml, the output of `pcs config --output-format=cmd`. Without any, those at their usual places
+    /// Files to import: saveconfig.json; targets.conf, or the output of `tgtadm --mode target --op show` or `tgt-admin --dump`;
+    /// drbd.conf; cluster.conf; ha.cf, haresources; corosync.conf, cib.xml, or the output of `pcs config --output-format=cmd`. By
+    /// default, the standard locations are searched
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// write without a question
+    /// Write the files without asking for confirmation
     #[arg(short, long, conflicts_with = "dry_run")]
     yes: bool,
-    /// only say what would be done
+    /// Only show what would be done
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// put targets online that are known by `tgt-admin --dump` alone, which tells neither of read-only units nor of closed targets
+    /// Bring targets online even if they are known only from `tgt-admin --dump`, which shows neither read-only LUNs nor closed
+    /// targets
     #[arg(long)]
     trust_dump: bool,
-    /// print one JSON object, and ask nothing: without --yes nothing is written
+    /// Print one JSON object and never prompt; nothing is written without --yes
     #[arg(long)]
     json: bool,
 }
@@ -76,8 +79,8 @@ pub fn main(args: &[OsString]) -> i32 {
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match tool::arguments(args, t) {
         Ok(arguments) => {
-            let done = import(&arguments, t);
-            t.end("plinth import", done)
+            let result = import(&arguments, t);
+            t.end("plinth import", result)
         }
         Err(code) => code,
     }
@@ -98,9 +101,9 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     if !arguments.json {
         t.print(&report::text(&plan));
     }
-    let is_open = !plan.has(NoteLevel::Error) && !plan.files.is_empty() && !arguments.dry_run;
+    let can_write = !plan.has(NoteLevel::Error) && !plan.files.is_empty() && !arguments.dry_run;
     let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
-    let writes = is_open
+    let writes = can_write
         && (arguments.yes || !arguments.json && t.answer("Write these files? [y/N] ").is_some_and(is_yes));
     let applied = if writes { apply::apply(&mut plan.files) } else { Ok(()) };
     match arguments.json {
@@ -108,7 +111,7 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
         false => t.print(&report::outcome(&plan)),
     }
     applied?;
-    if plan.has(NoteLevel::Error) || (is_open && !writes && !arguments.json) {
+    if plan.has(NoteLevel::Error) || (can_write && !writes && !arguments.json) {
         return Ok(1);
     }
     Ok(if plan.has(NoteLevel::Lost) { EXIT_INCOMPLETE } else { 0 })
@@ -134,6 +137,6 @@ pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
         .collect();
     let mut plan = ImportPlan::default();
     make(&inputs, &machine, &mut plan);
-    let said = report::text(&plan);
-    (plan.files.into_iter().map(|file| (file.path, file.text)).collect(), said)
+    let report_text = report::text(&plan);
+    (plan.files.into_iter().map(|file| (file.path, file.text)).collect(), report_text)
 }

@@ -51,7 +51,7 @@ impl ImportPlan {
         let count = &mut self.counts[level as usize];
         let text = match *count {
             0..NOTES_MAX => base::text::shown(&tool::secret::hidden(text)).into_owned(),
-            _ => "there is more, which is not told".into(),
+            _ => "further notes are omitted".into(),
         };
         if self.told.insert((level, text.clone())) {
             *count += 1;
@@ -108,7 +108,7 @@ impl ImportPlan {
         }
         if text.contains(char::REPLACEMENT_CHARACTER) {
             return self.error(format!(
-                "{} would get letters that were no UTF-8: save the files as UTF-8",
+                "{} would contain characters from input that is not valid UTF-8; save the input files as UTF-8",
                 path.display()
             ));
         }

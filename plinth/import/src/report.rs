@@ -13,15 +13,15 @@ const VERSION: u32 = 1;
 const CONTEXT: usize = 2;
 
 const TITLES: [(NoteLevel, &str); 5] = [
-    (NoteLevel::Carried, "Carried over"),
-    (NoteLevel::Changed, "Different here"),
-    (NoteLevel::Lost, "NOT carried over"),
-    (NoteLevel::ToDo, "Left for you to do, in this order"),
-    (NoteLevel::Error, "In the way"),
+    (NoteLevel::Carried, "Imported"),
+    (NoteLevel::Changed, "Behaves differently in Plinth"),
+    (NoteLevel::Lost, "NOT imported"),
+    (NoteLevel::ToDo, "To do, in this order"),
+    (NoteLevel::Error, "Errors"),
 ];
 
 fn notes(plan: &ImportPlan, level: NoteLevel) -> Vec<&str> {
-    plan.notes.iter().filter(|(own, _)| *own == level).map(|(_, text)| text.as_str()).collect()
+    plan.notes.iter().filter(|(note_level, _)| *note_level == level).map(|(_, text)| text.as_str()).collect()
 }
 
 pub fn text(plan: &ImportPlan) -> String {
@@ -30,8 +30,8 @@ pub fn text(plan: &ImportPlan) -> String {
         out += &format!("Read {}: {}\n", base::text::shown(name), kind.about());
     }
     for file in &plan.files {
-        let how = if file.before.is_some() { "Changes" } else { "Makes" };
-        out += &format!("\n{how} {}:\n", file.path.display());
+        let action = if file.before.is_some() { "Changes" } else { "Creates" };
+        out += &format!("\n{action} {}:\n", file.path.display());
         out.extend(difference(file).iter().map(|line| format!("  {line}\n")));
     }
     for (level, title) in TITLES {
@@ -46,12 +46,12 @@ pub fn text(plan: &ImportPlan) -> String {
 
 pub fn outcome(plan: &ImportPlan) -> String {
     let line = |file: &PlannedFile| match &file.kept {
-        Some(kept) => format!("Wrote {}; what it was is in {}.\n", file.path.display(), kept.display()),
+        Some(backup) => format!("Wrote {}; the previous version is saved as {}.\n", file.path.display(), backup.display()),
         None => format!("Wrote {}.\n", file.path.display()),
     };
     match plan.files.iter().filter(|file| file.is_written).map(line).collect::<String>() {
         lines if !lines.is_empty() => lines,
-        _ if plan.files.is_empty() && !plan.has(NoteLevel::Error) => "No file has to change.\n".into(),
+        _ if plan.files.is_empty() && !plan.has(NoteLevel::Error) => "No files need to change.\n".into(),
         _ => "Nothing was written.\n".into(),
     }
 }
@@ -60,7 +60,7 @@ pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
     let file = |file: &PlannedFile| {
         json!({
             "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
-            "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|kept| kept.to_string_lossy()),
+            "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|backup| backup.to_string_lossy()),
         })
     };
     let failure = failure.map(|error| format!("{error:#}"));
@@ -101,16 +101,16 @@ fn difference(file: &PlannedFile) -> Vec<String> {
 /// Computes a diff in linear time, though not a minimal one. If two lines differ, the old line is removed unless it occurs later
 /// in the new text.
 fn marked<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
-    let mut to_come: BTreeMap<&str, usize> = BTreeMap::new();
-    new.iter().for_each(|line| *to_come.entry(line).or_default() += 1);
+    let mut remaining: BTreeMap<&str, usize> = BTreeMap::new();
+    new.iter().for_each(|line| *remaining.entry(line).or_default() += 1);
     let (mut out, mut old) = (Vec::new(), old.iter().copied().peekable());
     for &line in new {
-        while let Some(gone) = old.next_if(|old| to_come.get(old).is_none_or(|count| *count == 0)) {
-            out.push(('-', gone));
+        while let Some(removed) = old.next_if(|old| remaining.get(old).is_none_or(|count| *count == 0)) {
+            out.push(('-', removed));
         }
         out.push((if old.next_if_eq(&line).is_some() { ' ' } else { '+' }, line));
-        to_come.entry(line).and_modify(|count| *count -= 1);
+        remaining.entry(line).and_modify(|count| *count -= 1);
     }
-    out.extend(old.map(|gone| ('-', gone)));
+    out.extend(old.map(|removed| ('-', removed)));
     out
 }

@@ -22,13 +22,13 @@ pub fn replaced(
 ) -> Option<(&'static str, bool)> {
     if REDUNDANT_AGENTS.contains(&agent) {
         plan.changed(format!(
-            "{id} is {NO_OP_AGENT}, which does nothing and keeps its constraints: plinthd does what {agent} did"
+            "{id} now uses {NO_OP_AGENT}, which does nothing but keeps its constraints: plinthd replaces {agent}"
         ));
         return Some((NO_OP_AGENT, false));
     }
     if matches!(agent, "ocf:heartbeat:Filesystem" | "Filesystem") && fstype == Some("gfs2") {
         plan.changed(format!(
-            "{id} is ocf:plinth:Filesystem: the stock agent would mount with the kernel's GFS2"
+            "{id} now uses ocf:plinth:Filesystem, because the stock agent would mount with the kernel's GFS2"
         ));
         return Some(("ocf:plinth:Filesystem", true));
     }
@@ -43,19 +43,19 @@ pub fn look_at(
     machine: &HostInfo,
     plan: &mut ImportPlan,
 ) {
-    let instead = "ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit have Plinth serve its disks";
+    let remedy = "to serve its disks from Plinth, use ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit";
     match agent.split(':').collect::<Vec<_>>()[..] {
         ["lsb" | "service" | "systemd", name]
             if TARGET_SERVICES.contains(&name.trim_end_matches(".service")) =>
         {
-            plan.add_todo(format!("{id} still starts the old target ({name}); {instead}"));
+            plan.add_todo(format!("{id} still starts the old target ({name}); {remedy}"));
         }
         ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.add_todo(format!(
-            "{id} still drives the old target ({}); {instead}",
+            "{id} still controls the old target ({}); {remedy}",
             implementation.unwrap_or("whichever is installed")
         )),
         ["ocf", "heartbeat", "iSCSITarget"] if !machine.root.join(TARGETS_CONF).exists() => {
-            plan.add_todo(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
+            plan.add_todo(format!("{id} requires {TARGETS_CONF} on all nodes; the file may be empty"));
         }
         _ => {}
     }

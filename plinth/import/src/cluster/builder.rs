@@ -29,12 +29,12 @@ pub struct ClusterBasics {
 
 impl ClusterBasics {
     pub fn set(&mut self, section: &'static str, name: &'static str, value: impl Into<String>) {
-        self.settings.retain(|(own, attribute, _)| (*own, *attribute) != (section, name));
+        self.settings.retain(|(other_section, attribute, _)| (*other_section, *attribute) != (section, name));
         self.settings.push((section, name, value.into()));
     }
 
     pub fn has(&self, name: &str) -> bool {
-        self.settings.iter().any(|(_, own, _)| *own == name)
+        self.settings.iter().any(|(_, attribute, _)| *attribute == name)
     }
 
     /// Enables two-node mode, in which one node continues alone after it has fenced the other.
@@ -82,7 +82,7 @@ pub struct ClusterConfBuilder<'a> {
 impl<'a> ClusterConfBuilder<'a> {
     pub fn new(members: &ClusterBasics, machine: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
         if members.nodes.is_empty() {
-            bail!("no file names the cluster's nodes: give the CIB as well");
+            bail!("no input file lists the cluster's nodes; specify the CIB as well");
         }
         validate(&members.text(&[])?)?;
         let mut settings: Vec<_> = members.settings.iter().collect();
@@ -90,8 +90,8 @@ impl<'a> ClusterConfBuilder<'a> {
             settings.clear();
             for setting @ (_, name, _) in &members.settings {
                 settings.push(setting);
-                if let Err(why) = validate(&members.text(&settings)?) {
-                    plan.lost(format!("{name}: {why:#}"));
+                if let Err(error) = validate(&members.text(&settings)?) {
+                    plan.lost(format!("{name}: {error:#}"));
                     settings.pop();
                 }
             }
@@ -138,7 +138,7 @@ impl<'a> ClusterConfBuilder<'a> {
         if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
             resource.set("target-role", "Stopped");
             self.plan.lost(format!(
-                "{top} is STOPPED for that; once it can do without, `pcs resource enable {top}`"
+                "{top} is STOPPED as a result; once it can run without what is missing, run `pcs resource enable {top}`"
             ));
         }
     }

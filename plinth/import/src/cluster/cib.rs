@@ -33,13 +33,13 @@ pub fn open(input: &InputFile) -> Result<Document<'_>> {
             depth + usize::from(!tag.contains("/>"))
         };
         if depth > DEPTH_MAX {
-            bail!("{}: more than {DEPTH_MAX} elements in each other", input.name);
+            bail!("{}: elements are nested more than {DEPTH_MAX} levels deep", input.name);
         }
     }
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
     let document = Document::parse_with_options(input.text.trim_start(), options)
         .map_err(|e| anyhow!("{}: {e}", input.name))?;
-    configuration(&document).with_context(|| format!("{} has no configuration", input.name))?;
+    configuration(&document).with_context(|| format!("{} has no configuration element", input.name))?;
     Ok(document)
 }
 
@@ -64,7 +64,7 @@ pub fn section<'a>(document: &'a Document<'_>, name: &'static str) -> impl Itera
     configuration(document)
         .into_iter()
         .flat_map(move |all| named(all, name))
-        .flat_map(|own| own.children())
+        .flat_map(|element| element.children())
         .filter(Xml::is_element)
 }
 
@@ -78,7 +78,7 @@ pub fn resolve_id_ref<'a>(node: Xml<'a, 'a>) -> Xml<'a, 'a> {
 }
 
 pub fn value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
-    pairs.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+    pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 /// Merges the name/value pairs of `sets`; the first value of each name wins. Also returns whether a set was skipped because it
@@ -88,7 +88,7 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
     sets.sort_by_key(|set| {
         std::cmp::Reverse(set.attribute("score").and_then(ha_conf::rm::Score::parse).unwrap_or_default())
     });
-    let (ruled, plain): (Vec<Xml>, Vec<Xml>) =
+    let (with_rule, plain): (Vec<Xml>, Vec<Xml>) =
         sets.into_iter().partition(|set| named(*set, "rule").next().is_some());
     let mut all = Pairs::new();
     for pair in
@@ -99,7 +99,7 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
             all.push((name.into(), resolve_id_ref(pair).attribute("value").unwrap_or_default().into()));
         }
     }
-    (all, !ruled.is_empty())
+    (all, !with_rule.is_empty())
 }
 
 pub fn is_on(text: Option<&str>) -> Option<bool> {
@@ -121,7 +121,7 @@ pub fn complete(document: &Document<'_>, members: &mut ClusterBasics, plan: &mut
             Some(node) if has_list => {
                 node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()));
             }
-            _ if has_list => plan.changed(format!("{name} is a node of the CIB alone, and is left out")),
+            _ if has_list => plan.changed(format!("node {name} is omitted because only the CIB lists it")),
             _ => {
                 members.nodes.push(Member {
                     name: name.into(),
@@ -135,9 +135,9 @@ pub fn complete(document: &Document<'_>, members: &mut ClusterBasics, plan: &mut
     if ignores_quorum && members.nodes.len() == 2 && !members.has("two_node") && !members.has("witness") {
         members.set_two_node();
         members.set("cman", "wait_for_all", "1");
-        plan.changed("no-quorum-policy=ignore of two nodes is two_node: one goes on alone once it has fenced the other one");
+        plan.changed("no-quorum-policy=ignore with two nodes becomes two_node: a node continues alone after it has fenced its peer");
     } else if ignores_quorum && !members.has("two_node") {
-        plan.changed("no-quorum-policy=ignore acts as freeze: without quorum, services go on and nothing is taken over");
+        plan.changed("no-quorum-policy=ignore behaves like freeze: without quorum, running services continue but none fail over");
     }
 }
 
@@ -155,10 +155,10 @@ struct CibReader<'a, 'b> {
 }
 
 pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) -> Result<()> {
-    let is_piece = |node: &Xml| {
+    let is_item = |node: &Xml| {
         matches!(tag(*node), "primitive" | "resource_ref" | "fencing-level") || tag(*node).starts_with("rsc_")
     };
-    if configuration(document).iter().flat_map(Xml::descendants).filter(is_piece).count() > ITEMS_MAX {
+    if configuration(document).iter().flat_map(Xml::descendants).filter(is_item).count() > ITEMS_MAX {
         bail!("the CIB has more than {ITEMS_MAX} resources and constraints");
     }
     let mut reader = CibReader {
@@ -171,9 +171,9 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
     };
     reader.settings();
     for node in section(document, "resources").filter(|node| tag(*node) != "template") {
-        let Some(resource) = reader.resource(node, &|own| own) else { continue };
-        if let Err(why) = reader.builder.change(|draft| draft.add(resource)) {
-            reader.builder.plan.lost(format!("{}: {why:#}", id(node)));
+        let Some(resource) = reader.resource(node, &|element| element) else { continue };
+        if let Err(error) = reader.builder.change(|draft| draft.add(resource)) {
+            reader.builder.plan.lost(format!("{}: {error:#}", id(node)));
         }
     }
     let CibReader { held, omitted_resources, .. } = reader;
@@ -185,73 +185,73 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
             level.attribute("target-pattern").and_then(|pattern| regex_lite::Regex::new(pattern).ok());
         let attribute = level.attribute("target-attribute").zip(level.attribute("target-value"));
         for node in builder.nodes() {
-            let is_meant =
+            let is_target =
                 level.attribute("target").is_some_and(|target| base::text::same_name(target, &node))
                     || pattern.as_ref().is_some_and(|pattern| pattern.is_match(&node))
                     || attribute.is_some_and(|(name, wanted)| {
                         value(&node_attributes(document, &node), name) == Some(wanted)
                     });
-            if is_meant {
+            if is_target {
                 stonith::add_level(builder, &node, index, devices);
             }
         }
     }
-    for (name, why) in [
-        ("alerts", "programs in /etc/plinth/alerts.d get the same variables"),
-        ("acls", "only root changes the cluster"),
+    for (name, reason) in [
+        ("alerts", "not supported; programs in /etc/plinth/alerts.d receive the same variables"),
+        ("acls", "not supported; only root can change the cluster"),
     ] {
         section(document, name)
-            .for_each(|node| builder.plan.lost(format!("{} {}: {why}", tag(node), id(node))));
+            .for_each(|node| builder.plan.lost(format!("{} {}: {reason}", tag(node), id(node))));
     }
     Ok(())
 }
 
 /// A node's permanent attributes.
 pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
-    let own = section(document, "nodes")
-        .filter(|node| node.attribute("uname").is_some_and(|own| base::text::same_name(own, name)));
-    pairs(own.flat_map(|node| named(node, "instance_attributes"))).0
+    let nodes = section(document, "nodes")
+        .filter(|node| node.attribute("uname").is_some_and(|uname| base::text::same_name(uname, name)));
+    pairs(nodes.flat_map(|node| named(node, "instance_attributes"))).0
 }
 
 impl<'a> CibReader<'a, '_> {
     fn defaults(&mut self, name: &'static str) -> Pairs {
-        let (all, is_ruled) = pairs(section(self.document, name));
-        if is_ruled {
-            self.builder.plan.lost(format!("{name}: the sets that have a rule"));
+        let (all, has_rule) = pairs(section(self.document, name));
+        if has_rule {
+            self.builder.plan.lost(format!("{name}: sets with a rule are not supported"));
         }
         all
     }
 
     fn settings(&mut self) {
-        let (mut own, mut of_ops, mut idle) = (Pairs::new(), self.defaults("op_defaults"), Vec::new());
+        let (mut properties, mut op_defaults, mut ignored) = (Pairs::new(), self.defaults("op_defaults"), Vec::new());
         for (name, value) in self.defaults("crm_config") {
             match name.as_str() {
-                "default-resource-stickiness" => own.push(("resource-stickiness".into(), value)),
-                "default-action-timeout" => of_ops.insert(0, ("timeout".into(), value)),
+                "default-resource-stickiness" => properties.push(("resource-stickiness".into(), value)),
+                "default-action-timeout" => op_defaults.insert(0, ("timeout".into(), value)),
                 "is-managed-default" => self.inherited.push(("is-managed".into(), value)),
                 "stonith-action" => self.action = (value != "reboot").then(|| "off".into()),
                 "have-watchdog" | "stonith-watchdog-timeout" if is_on(Some(&value)) != Some(false) => {
                     self.builder.plan.lost(format!(
-                        "{name}: no node counts as fenced by its own watchdog; it needs a fence device"
+                        "{name}: watchdog self-fencing does not count as fencing; each node needs a fence device"
                     ));
                 }
                 _ if INFO_PROPERTIES.contains(&name.as_str()) => {}
-                _ if is_property(&name) => own.push((name, value)),
-                _ => idle.push(name),
+                _ if is_property(&name) => properties.push((name, value)),
+                _ => ignored.push(name),
             }
         }
-        self.builder.plan.idle("properties without effect", idle);
+        self.builder.plan.idle("ignored properties", ignored);
         for pair in self.defaults("rsc_defaults") {
-            if is_default(&pair.0) { own.push(pair) } else { self.inherited.insert(0, pair) }
+            if is_default(&pair.0) { properties.push(pair) } else { self.inherited.insert(0, pair) }
         }
-        for (name, value) in own {
-            if let Err(why) = self.builder.change(|draft| draft.rm_mut().set(&name, &value)) {
-                self.builder.plan.lost(format!("{why:#}"));
+        for (name, value) in properties {
+            if let Err(error) = self.builder.change(|draft| draft.rm_mut().set(&name, &value)) {
+                self.builder.plan.lost(format!("{error:#}"));
             }
         }
-        for (name, value) in of_ops {
-            if let Err(why) = self.builder.change(|draft| draft.set_op_default(&name, &value)) {
-                self.builder.plan.lost(format!("{why:#}"));
+        for (name, value) in op_defaults {
+            if let Err(error) = self.builder.change(|draft| draft.set_op_default(&name, &value)) {
+                self.builder.plan.lost(format!("{error:#}"));
             }
         }
         for node in self.builder.nodes() {
@@ -261,7 +261,7 @@ impl<'a> CibReader<'a, '_> {
             modes.iter().for_each(|(mode, on)| {
                 self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
-            let what = format!("{node} has no attributes; rules count them as they are now");
+            let what = format!("attributes of {node} are not imported; rules are evaluated with their current values");
             self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));
         }
         if configuration(self.document)
@@ -269,34 +269,34 @@ impl<'a> CibReader<'a, '_> {
             .flat_map(Xml::descendants)
             .any(|node| tag(node) == "utilization" && node.has_children())
         {
-            self.builder.plan.lost("utilization: resources are placed by their scores alone");
+            self.builder.plan.lost("utilization is not supported; resources are placed by score only");
         }
     }
 
-    /// Converts a resource. `around` wraps it in its future parents, which affect what settings are valid. `None` means that it
+    /// Converts a resource. `wrap` nests it in its future parents, which affect what settings are valid. `None` means that it
     /// was omitted and reported.
-    fn resource(&mut self, node: Xml<'a, 'a>, around: &dyn Fn(Element) -> Element) -> Option<Element> {
+    fn resource(&mut self, node: Xml<'a, 'a>, wrap: &dyn Fn(Element) -> Element) -> Option<Element> {
         let template = node
             .attribute("template")
-            .and_then(|name| section(self.document, "resources").find(|own| id(*own) == name));
+            .and_then(|name| section(self.document, "resources").find(|candidate| id(*candidate) == name));
         let layers = || [node].into_iter().chain(template);
-        let (mut meta, is_ruled) = pairs(layers().flat_map(|layer| named(layer, "meta_attributes")));
-        if is_ruled {
-            self.miss(node, "meta attributes that have a rule");
+        let (mut meta, has_rule) = pairs(layers().flat_map(|layer| named(layer, "meta_attributes")));
+        if has_rule {
+            self.miss(node, "meta attributes with a rule are not supported");
         }
         if node.parent_element().is_some_and(|parent| tag(parent) == "resources") {
-            let lacking: Pairs =
+            let missing: Pairs =
                 self.inherited.iter().filter(|(name, _)| value(&meta, name).is_none()).cloned().collect();
-            meta.extend(lacking);
+            meta.extend(missing);
         }
         let mut element = match tag(node) {
-            "primitive" => self.primitive(node, template, &meta, around)?,
+            "primitive" => self.primitive(node, template, &meta, wrap)?,
             "group" | "clone" | "master" => {
                 let is_promotable = tag(node) == "master" || is_on(value(&meta, "promotable")) == Some(true);
-                self.container(node, is_promotable, around)?
+                self.container(node, is_promotable, wrap)?
             }
             other => {
-                self.builder.plan.lost(format!("{}: there is no {other}", id(node)));
+                self.builder.plan.lost(format!("{}: {other} is not supported", id(node)));
                 return None;
             }
         };
@@ -305,15 +305,15 @@ impl<'a> CibReader<'a, '_> {
             meta.iter().filter(|(name, value)| !value.is_empty() && name != "id" && name != "agent")
         {
             let next = element.clone().with(name, value);
-            match self.builder.allows(around(next.clone())) {
+            match self.builder.allows(wrap(next.clone())) {
                 Ok(()) => element = next,
-                Err(why) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
-                    self.miss(node, &format!("{why:#}"));
+                Err(error) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
+                    self.miss(node, &format!("{error:#}"));
                 }
-                Err(why) => self.builder.plan.lost(format!(
+                Err(error) => self.builder.plan.lost(format!(
                     "{}: {}",
                     id(node),
-                    format!("{why:#}").split("; it has ").next().unwrap_or_default()
+                    format!("{error:#}").split("; it has ").next().unwrap_or_default()
                 )),
             }
         }
@@ -323,7 +323,7 @@ impl<'a> CibReader<'a, '_> {
     fn miss(&mut self, node: Xml<'_, '_>, what: &str) {
         self.builder.plan.lost(format!("{}: {what}", id(node)));
         self.held.extend(
-            node.ancestors().take_while(|own| tag(*own) != "resources").map(|own| id(own).to_owned()),
+            node.ancestors().take_while(|ancestor| tag(*ancestor) != "resources").map(|ancestor| id(ancestor).to_owned()),
         );
     }
 
@@ -331,7 +331,7 @@ impl<'a> CibReader<'a, '_> {
         &mut self,
         node: Xml<'a, 'a>,
         is_promotable: bool,
-        around: &dyn Fn(Element) -> Element,
+        wrap: &dyn Fn(Element) -> Element,
     ) -> Option<Element> {
         let mut empty =
             Element::new(if tag(node) == "group" { "group" } else { "clone" }).with("id", id(node));
@@ -339,9 +339,9 @@ impl<'a> CibReader<'a, '_> {
         let members = || node.children().filter(|child| matches!(tag(*child), "primitive" | "group"));
         let mut element = empty.clone();
         for member in members() {
-            self.resource(member, &|own| around(empty.clone().around(own)))
+            self.resource(member, &|converted| wrap(empty.clone().around(converted)))
                 .into_iter()
-                .for_each(|own| element.push(own));
+                .for_each(|converted| element.push(converted));
         }
         if members().all(|member| self.omitted_resources.contains(id(member))) {
             self.omitted_resources.insert(id(node).into());
@@ -354,25 +354,25 @@ impl<'a> CibReader<'a, '_> {
         node: Xml<'a, 'a>,
         template: Option<Xml<'a, 'a>>,
         meta: &Pairs,
-        around: &dyn Fn(Element) -> Element,
+        wrap: &dyn Fn(Element) -> Element,
     ) -> Option<Element> {
         let layers = || [node].into_iter().chain(template);
         let [class, provider, kind] = ["class", "provider", "type"]
             .map(|name| layers().find_map(|layer| layer.attribute(name)).unwrap_or_default());
         // A primitive also inherits the parameters of its group or clone.
-        let outer = node.ancestors().skip(1).take_while(|own| tag(*own) != "resources");
-        let (mut parameters, is_ruled) =
+        let outer = node.ancestors().skip(1).take_while(|ancestor| tag(*ancestor) != "resources");
+        let (mut parameters, has_rule) =
             pairs(layers().chain(outer).flat_map(|layer| named(layer, "instance_attributes")));
         let agent = if class == "ocf" { format!("ocf:{provider}:{kind}") } else { format!("{class}:{kind}") };
         if class == "stonith" {
             self.omitted_resources.insert(id(node).into());
-            let roles = node.ancestors().map(|own| pairs(named(own, "meta_attributes")).0);
+            let roles = node.ancestors().map(|ancestor| pairs(named(ancestor, "meta_attributes")).0);
             if roles.into_iter().any(|meta| {
                 value(&meta, "target-role").is_some_and(|role| role.eq_ignore_ascii_case("stopped"))
             }) {
-                self.builder.plan.changed(format!("fence device {} is disabled, and is left out", id(node)));
-            } else if is_ruled {
-                self.builder.plan.lost(format!("fence device {}: its parameters have a rule", id(node)));
+                self.builder.plan.changed(format!("fence device {} is omitted because it is disabled", id(node)));
+            } else if has_rule {
+                self.builder.plan.lost(format!("fence device {}: parameters with a rule are not supported", id(node)));
             } else {
                 let action = self.action.clone().filter(|_| {
                     ["action", "pcmk_reboot_action"].iter().all(|name| value(&parameters, name).is_none())
@@ -385,7 +385,7 @@ impl<'a> CibReader<'a, '_> {
                     parameters,
                     value(meta, "provides") == Some("unfencing"),
                 );
-                self.builder.plan.changed("fence devices run nowhere and are not monitored: any node may use them, whatever constraints said");
+                self.builder.plan.changed("fence devices do not run as resources and are not monitored: any node may use them, regardless of constraints");
             }
             return None;
         }
@@ -394,62 +394,62 @@ impl<'a> CibReader<'a, '_> {
         let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
         let allowed = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
-            true => Err(anyhow!("{agent} needs attributes of nodes or notifications, which there are not")),
-            false => self.builder.allows(around(element.clone())),
+            true => Err(anyhow!("{agent} requires node attributes or notifications, which are not supported")),
+            false => self.builder.allows(wrap(element.clone())),
         };
-        if let Err(why) = allowed {
-            self.miss(node, &format!("{why:#}"));
+        if let Err(error) = allowed {
+            self.miss(node, &format!("{error:#}"));
             return None;
         }
-        if is_ruled {
-            self.miss(node, "parameters that have a rule");
+        if has_rule {
+            self.miss(node, "parameters with a rule are not supported");
         }
-        let is_promoted = node.ancestors().any(|own| {
-            tag(own) == "master"
-                || is_on(value(&pairs(named(own, "meta_attributes")).0, "promotable")) == Some(true)
+        let is_promoted = node.ancestors().any(|ancestor| {
+            tag(ancestor) == "master"
+                || is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "promotable")) == Some(true)
         });
         let notifies = node
             .ancestors()
-            .any(|own| is_on(value(&pairs(named(own, "meta_attributes")).0, "notify")) == Some(true));
+            .any(|ancestor| is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "notify")) == Some(true));
         if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
-            self.miss(node, &format!("{agent} is promoted by notifications, which there are not"));
+            self.miss(node, &format!("{agent} relies on notifications for promotion, which are not supported"));
         }
         let ops = layers()
             .flat_map(|layer| named(layer, "operations"))
             .map(resolve_id_ref)
             .flat_map(|all| named(all, "op"));
-        Some(ops.take(ha_conf::rm::OPS_MAX).fold(element, |element, op| self.with_op(element, op, around)))
+        Some(ops.take(ha_conf::rm::OPS_MAX).fold(element, |element, op| self.with_op(element, op, wrap)))
     }
 
-    fn with_op(&mut self, element: Element, op: Xml<'a, 'a>, around: &dyn Fn(Element) -> Element) -> Element {
+    fn with_op(&mut self, element: Element, op: Xml<'a, 'a>, wrap: &dyn Fn(Element) -> Element) -> Element {
         let name = op.attribute("name").unwrap_or_default();
         if ["notify", "reload", "reload-agent", "migrate_to", "migrate_from", "meta-data", "validate-all"]
             .contains(&name)
         {
-            self.builder.plan.changed(format!("op {name} is left out: no agent is asked for it"));
+            self.builder.plan.changed(format!("op {name} is omitted because Plinth never calls this action"));
             return element;
         }
-        let own =
+        let attributes =
             op.attributes().map(|attribute| (attribute.name().to_owned(), attribute.value().to_owned()));
-        let mut all: Pairs = own.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
-        all.retain(|(own, _)| own != "id" && own != "name" && (own != "interval" || name == "monitor"));
+        let mut all: Pairs = attributes.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
+        all.retain(|(key, _)| key != "id" && key != "name" && (key != "interval" || name == "monitor"));
         // Apply the role first, because the valid failure actions depend on it.
         all.sort_by_key(|(name, _)| name != "role");
-        let allows = |op: &Element| self.builder.allows(around(element.clone().around(op.clone())));
+        let allows = |op: &Element| self.builder.allows(wrap(element.clone().around(op.clone())));
         let (mut new, mut refused) = (Element::new("op").with("name", name), Vec::new());
-        let mut is_kept = allows(&new).map_err(|why| refused.push(why)).is_ok();
+        let mut is_kept = allows(&new).map_err(|error| refused.push(error)).is_ok();
         for (name, value) in all.iter().filter(|_| refused.is_empty()).collect::<Vec<_>>() {
             match allows(&new.clone().with(name, value)) {
                 Ok(()) => new.set(name, value),
-                Err(why) => {
+                Err(error) => {
                     is_kept &= name != "role" && name != "enabled";
-                    refused.push(why);
+                    refused.push(error);
                 }
             }
         }
         refused
             .iter()
-            .for_each(|why| self.builder.plan.lost(format!("{}, op {name}: {why:#}", element.id())));
+            .for_each(|error| self.builder.plan.lost(format!("{}, op {name}: {error:#}", element.id())));
         if is_kept { element.around(new) } else { element }
     }
 }

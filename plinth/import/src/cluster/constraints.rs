@@ -38,7 +38,7 @@ pub fn convert(
             "rsc_order" => reader.order(node),
             other => {
                 let all = reader.resources(node);
-                reader.miss(node, &format!("there is no {other}"), &all);
+                reader.miss(node, &format!("{other} is not supported"), &all);
             }
         }
     }
@@ -52,17 +52,17 @@ impl<'a> ConstraintReader<'a, '_> {
     /// Expands a name to resource IDs. A tag or template can stand for several resources.
     fn meant(&self, name: &'a str) -> Vec<&'a str> {
         let tagged = section(self.document, "tags")
-            .filter(|own| id(*own) == name)
-            .flat_map(|own| named(own, "obj_ref"));
-        let made = section(self.document, "resources")
-            .flat_map(|own| own.descendants())
-            .filter(|own| own.attribute("template") == Some(name));
-        let all: Vec<&str> = tagged.chain(made).map(id).collect();
+            .filter(|element| id(*element) == name)
+            .flat_map(|element| named(element, "obj_ref"));
+        let instances = section(self.document, "resources")
+            .flat_map(|element| element.descendants())
+            .filter(|element| element.attribute("template") == Some(name));
+        let all: Vec<&str> = tagged.chain(instances).map(id).collect();
         if all.is_empty() { vec![name] } else { all }
     }
 
     fn members(&self, set: Xml<'a, 'a>) -> Vec<&'a str> {
-        named(set, "resource_ref").flat_map(|own| self.meant(id(own))).collect()
+        named(set, "resource_ref").flat_map(|reference| self.meant(id(reference))).collect()
     }
 
     /// The resources to which a location or ticket constraint applies.
@@ -76,8 +76,8 @@ impl<'a> ConstraintReader<'a, '_> {
             .collect()
     }
 
-    fn miss<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, why: &str, held: &[T]) {
-        self.builder.plan.lost(format!("constraint {}: {why}", id(node)));
+    fn miss<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, held: &[T]) {
+        self.builder.plan.lost(format!("constraint {}: {reason}", id(node)));
         held.iter().for_each(|id| self.builder.hold(id.as_ref()));
     }
 
@@ -90,7 +90,7 @@ impl<'a> ConstraintReader<'a, '_> {
         for name in ["rsc", "with-rsc", "first", "then"] {
             let clone = constraint
                 .get(name)
-                .and_then(|own| self.builder.draft.enclosing_clone(own))
+                .and_then(|resource| self.builder.draft.enclosing_clone(resource))
                 .map(|clone| clone.id().to_owned());
             clone.into_iter().for_each(|clone| constraint.set(name, &clone));
         }
@@ -98,10 +98,10 @@ impl<'a> ConstraintReader<'a, '_> {
         self.made += 1;
         let added = match self.made {
             0..=ITEMS_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
-            _ => Err(anyhow!("there are more than {ITEMS_MAX} constraints")),
+            _ => Err(anyhow!("the limit of {ITEMS_MAX} constraints is exceeded")),
         };
-        if let Err(why) = added {
-            self.miss(node, &format!("{why:#}"), held);
+        if let Err(error) = added {
+            self.miss(node, &format!("{error:#}"), held);
         }
     }
 
@@ -111,19 +111,19 @@ impl<'a> ConstraintReader<'a, '_> {
             let (pattern, fits) = pattern.strip_prefix('!').map_or((pattern, true), |rest| (rest, false));
             let all = within(self.builder.draft.rm())
                 .into_iter()
-                .filter(|own| self.builder.draft.parent(own.id()).is_none());
-            let all: Vec<String> = all.map(|own| own.id().into()).collect();
+                .filter(|candidate| self.builder.draft.parent(candidate.id()).is_none());
+            let all: Vec<String> = all.map(|candidate| candidate.id().into()).collect();
             let Ok(pattern) = regex_lite::Regex::new(pattern) else {
-                return self.miss(node, "its pattern is not understood", &all);
+                return self.miss(node, "cannot parse its pattern", &all);
             };
-            resources.extend(all.into_iter().filter(|own| pattern.is_match(own) == fits));
+            resources.extend(all.into_iter().filter(|candidate| pattern.is_match(candidate) == fits));
             self.builder.plan.changed(format!(
-                "constraint {}: its pattern holds for the resources that there are now",
+                "constraint {}: its pattern applies only to the resources that exist now",
                 id(node)
             ));
         }
-        resources.retain(|own| !self.omitted_resources.contains(own));
-        let of_set = named(node, "resource_set").find_map(|set| set.attribute("role"));
+        resources.retain(|candidate| !self.omitted_resources.contains(candidate));
+        let set_role = named(node, "resource_set").find_map(|set| set.attribute("role"));
         let rules: Vec<Xml> = named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
@@ -133,8 +133,8 @@ impl<'a> ConstraintReader<'a, '_> {
             let held: Vec<&str> = resources.iter().map(String::as_str).filter(|_| is_ban).collect();
             let nodes = match self.nodes(rule) {
                 Ok(nodes) => nodes,
-                Err(why) => {
-                    self.miss(node, &format!("{why:#}"), &held);
+                Err(error) => {
+                    self.miss(node, &format!("{error:#}"), &held);
                     continue;
                 }
             };
@@ -150,7 +150,7 @@ impl<'a> ConstraintReader<'a, '_> {
                     "role",
                     rule.attribute("role")
                         .or(node.attribute("role"))
-                        .or(of_set)
+                        .or(set_role)
                         .filter(|role| *role != "Started")
                         .unwrap_or_default(),
                 );
@@ -163,12 +163,12 @@ impl<'a> ConstraintReader<'a, '_> {
     /// The nodes that a location or its rule matches.
     fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>> {
         if rule.has_attribute("score-attribute") {
-            bail!("its score is an attribute of nodes, which there are not");
+            bail!("scores taken from node attributes are not supported");
         }
         if let Some(name) = rule.attribute("node") {
             let known = self.builder.draft.node(name);
             if known.is_none() {
-                self.builder.plan.changed(format!("constraint {} is left out: {name} is no node", id(rule)));
+                self.builder.plan.changed(format!("constraint {} is omitted because {name} is not a cluster node", id(rule)));
             }
             return Ok(Vec::from_iter(known));
         }
@@ -185,7 +185,7 @@ impl<'a> ConstraintReader<'a, '_> {
                 self.holds(part, node, depth + 1)
             }
             "expression" => self.is_true(part, node),
-            other => Err(anyhow!("its rule has a {other}, and only those about nodes can be decided now")),
+            other => Err(anyhow!("its rule contains a {other}, but only node expressions can be evaluated at import time")),
         };
         let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Result<_, _>>()?;
         Ok(if rule.attribute("boolean-op") == Some("or") {
@@ -199,57 +199,57 @@ impl<'a> ConstraintReader<'a, '_> {
         let [name, operation, wanted] =
             ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
         let of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
-        let own = match name {
+        let actual = match name {
             "#uname" => Some(node.to_owned()),
             "#kind" => Some("cluster".into()),
             _ if self.builder.nodes().iter().any(|node| of(node).is_some()) => of(node),
-            _ => bail!("its rule asks for {name}, which agents set while they run"),
+            _ => bail!("its rule depends on {name}, which agents set at run time"),
         };
         if expression.attribute("value-source").is_some_and(|source| source != "literal")
             || expression.attribute("type") == Some("version")
         {
-            bail!("its rule compares versions, or with a parameter");
+            bail!("its rule compares versions or refers to a parameter, which is not supported");
         }
         let is_number =
             expression.attribute("type").map_or(!matches!(operation, "eq" | "ne"), |kind| kind != "string");
-        let order = own.as_ref().and_then(|own| {
-            match own.parse::<f64>().ok().zip(wanted.parse::<f64>().ok()).filter(|_| is_number) {
-                Some((own, wanted)) => own.partial_cmp(&wanted),
-                None => Some(own.to_lowercase().cmp(&wanted.to_lowercase())),
+        let order = actual.as_ref().and_then(|actual| {
+            match actual.parse::<f64>().ok().zip(wanted.parse::<f64>().ok()).filter(|_| is_number) {
+                Some((actual, wanted)) => actual.partial_cmp(&wanted),
+                None => Some(actual.to_lowercase().cmp(&wanted.to_lowercase())),
             }
         });
         Ok(match operation {
-            "defined" => own.is_some(),
-            "not_defined" => own.is_none(),
+            "defined" => actual.is_some(),
+            "not_defined" => actual.is_none(),
             "eq" => order.is_some_and(Ordering::is_eq),
             "ne" => !order.is_some_and(Ordering::is_eq),
             "lt" => order.is_some_and(Ordering::is_lt),
             "lte" => order.is_some_and(Ordering::is_le),
             "gt" => order.is_some_and(Ordering::is_gt),
             "gte" => order.is_some_and(Ordering::is_ge),
-            other => bail!("its rule has the operation '{other}'"),
+            other => bail!("its rule uses the unsupported operation '{other}'"),
         })
     }
 
     /// The resource pairs of a constraint that has no sets.
     fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[ConstraintOperand<'a>; 2]> {
-        let side = |(name, how): (&str, &str)| -> Vec<ConstraintOperand<'a>> {
+        let side = |(name, qualifier): (&str, &str)| -> Vec<ConstraintOperand<'a>> {
             node.attribute(name)
                 .into_iter()
                 .flat_map(|name| self.meant(name))
-                .map(|name| (name, node.attribute(how)))
+                .map(|name| (name, node.attribute(qualifier)))
                 .collect()
         };
         product(&side(one), &side(other))
     }
 
     /// Each set's members with their role or action, and whether the set is sequential.
-    fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
+    fn sets(&self, node: Xml<'a, 'a>, qualifier: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
         let set = |set: Xml<'a, 'a>| {
             let members =
                 self.members(set).into_iter().filter(|name| !self.omitted_resources.contains(*name));
             (
-                members.map(|name| (name, set.attribute(how))).collect::<Vec<_>>(),
+                members.map(|name| (name, set.attribute(qualifier))).collect::<Vec<_>>(),
                 is_on(set.attribute("sequential")) != Some(false),
             )
         };
@@ -280,10 +280,10 @@ impl<'a> ConstraintReader<'a, '_> {
             let top =
                 |name: &str| self.builder.draft.path_to_resource(name).first().map(|top| top.id().to_owned());
             if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
-                self.miss(node, "it goes by an attribute of nodes", held);
+                self.miss(node, "colocation by node attribute is not supported", held);
             } else if top(resource).is_some() && top(resource) == top(with) && !score.starts_with('-') {
                 self.builder.plan.changed(format!(
-                    "constraint {}: {resource} and {with} are in one group, and so on one node",
+                    "constraint {}: {resource} and {with} are in the same group, so they already run on the same node",
                     id(node)
                 ));
             } else {
@@ -315,9 +315,9 @@ impl<'a> ConstraintReader<'a, '_> {
         for both in sets.windows(2) {
             pairs.extend(product(end(&both[0], true), end(&both[1], false)));
         }
-        if node.descendants().any(|own| is_on(own.attribute("require-all")) == Some(false)) {
+        if node.descendants().any(|item| is_on(item.attribute("require-all")) == Some(false)) {
             self.builder.plan.changed(format!(
-                "constraint {}: all that comes first is waited for, whatever require-all says",
+                "constraint {}: require-all is ignored; a resource waits for all resources ordered before it",
                 id(node)
             ));
         }
@@ -326,8 +326,8 @@ impl<'a> ConstraintReader<'a, '_> {
             let opposite = |action| {
                 [("stop", "start"), ("demote", "promote")]
                     .iter()
-                    .find(|own| Some(own.0) == action)
-                    .map(|own| own.1)
+                    .find(|item| Some(item.0) == action)
+                    .map(|item| item.1)
             };
             // A symmetrical stop order is equivalent to the reverse start order.
             if let Some((one, other)) = opposite(first.1).zip(opposite(then.1)).filter(|_| is_symmetrical) {

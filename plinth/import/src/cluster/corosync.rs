@@ -34,13 +34,13 @@ fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
     let lines = input.lines();
     for (number, line) in &lines {
         for part in line.split_inclusive(['{', '}']).map(str::trim).filter(|part| !part.is_empty()) {
-            let wrong = |why: &str| anyhow!("{}:{number}: {why}", input.name);
+            let syntax_error = |reason: &str| anyhow!("{}:{number}: {reason}", input.name);
             if let Some(section) = part.strip_suffix('{') {
                 open.push(section.trim());
                 nodes.extend((open == ["nodelist", "node"]).then(Values::new));
                 if open.len() > DEPTH_MAX || nodes.len() > base::NODES_MAX {
-                    return Err(wrong(&format!(
-                        "more than {DEPTH_MAX} sections in each other, or {} nodes",
+                    return Err(syntax_error(&format!(
+                        "sections are nested more than {DEPTH_MAX} levels deep, or there are more than {} nodes",
                         base::NODES_MAX
                     )));
                 }
@@ -50,7 +50,7 @@ fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
             if !setting.is_empty() {
                 let (name, value) = setting
                     .split_once(':')
-                    .ok_or_else(|| wrong("`name: value`, `section {` or `}` is right"))?;
+                    .ok_or_else(|| syntax_error("expected `name: value`, `section {` or `}`"))?;
                 match nodes.last_mut().filter(|_| open == ["nodelist", "node"]) {
                     Some(node) => node.entry(name.trim().into()),
                     None => values.entry([&open[..], &[name.trim()]].concat().join(".")),
@@ -58,12 +58,12 @@ fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
                 .or_insert_with(|| value.trim().into());
             }
             if part.ends_with('}') {
-                open.pop().ok_or_else(|| wrong("} ends a section, and none is open"))?;
+                open.pop().ok_or_else(|| syntax_error("unexpected }: no section is open"))?;
             }
         }
     }
     open.last().map_or(Ok((values, nodes)), |section| {
-        Err(anyhow!("{}: the section {section} has no }}", input.name))
+        Err(anyhow!("{}: section {section} has no closing }}", input.name))
     })
 }
 
@@ -76,7 +76,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
         let name = node.remove("name").or(rings.first().cloned());
         let name = name.with_context(|| format!("{}: a node has neither name nor ring0_addr", input.name))?;
         if !rings.contains(&name) {
-            plan.changed("nodes talk at the addresses of their names as well as at those of the rings");
+            plan.changed("nodes communicate over the addresses that their names resolve to, in addition to the ring addresses");
         }
         rings.retain(|ring| *ring != name);
         members.nodes.push(Member {
@@ -87,12 +87,12 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
         });
         values.extend(node.into_iter().map(|(name, value)| (format!("nodelist.node.{name}"), value)));
     }
-    let mut number = |name: &str, usual: u64| match values.remove(name) {
+    let mut number = |name: &str, default: u64| match values.remove(name) {
         Some(text) => text
             .parse::<u32>()
             .map(u64::from)
-            .map_err(|_| anyhow!("{}: {name} is '{text}'; a number is right", input.name)),
-        None => Ok(usual),
+            .map_err(|_| anyhow!("{}: invalid value '{text}' for {name}: expected a number", input.name)),
+        None => Ok(default),
     };
     let beyond_two = members.nodes.len().saturating_sub(2) as u64;
     let token = number("totem.token", DEFAULT_TOKEN_MS)?
@@ -101,15 +101,16 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
     let has_two = number("quorum.two_node", 0)? == 1;
     // Corosync keeps counting a fenced node in the expected votes.
     members.set("cman", "lower_after_fence", "0");
-    for (own, section, name) in DIRECT_MAPPINGS {
-        values.remove(own).into_iter().for_each(|value| members.set(section, name, value));
+    for (key, section, name) in DIRECT_MAPPINGS {
+        values.remove(key).into_iter().for_each(|value| members.set(section, name, value));
     }
     if members.has("witness") {
         let is_last_man =
             values.remove("quorum.device.net.algorithm").is_some_and(|algorithm| algorithm == "lms");
         let votes = values.remove("quorum.device.votes").or((!is_last_man).then(|| "1".into()));
         votes.into_iter().for_each(|votes| members.set("quorumd", "votes", votes));
-        plan.add_todo("the quorum device is a witness: run plinthd there in the place of corosync-qnetd, with the cluster's key in /etc/cluster/keys");
+        plan.add_todo("the quorum device becomes a witness: run plinthd instead of corosync-qnetd on that host, with the cluster key in \
+                 /etc/cluster/keys");
     } else if has_two && members.nodes.len() <= 2 {
         members.set_two_node();
         if !members.has("wait_for_all") {
@@ -119,10 +120,10 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
         values.insert("quorum.two_node".into(), String::new());
     }
     if values.keys().any(|name| name.starts_with("quorum.device.heuristics.exec_")) {
-        plan.lost("the heuristics of the quorum device: a witness has none");
+        plan.lost("quorum device heuristics: a witness does not support them");
     }
     plan.idle(
-        "corosync's settings without effect (messages go to each node, and are always encrypted)",
+        "ignored Corosync settings (messages are always unicast and encrypted)",
         values.keys(),
     );
     Ok(members)

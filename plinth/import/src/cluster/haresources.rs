@@ -56,14 +56,14 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
     }
     let arguments: Vec<&str> = rest.split("::").filter(|_| !rest.is_empty()).collect();
     if let Some((_, agent, names)) =
-        AGENTS.iter().find(|(own, _, names)| *own == name && (1..=names.len()).contains(&arguments.len()))
+        AGENTS.iter().find(|(script, _, names)| *script == name && (1..=names.len()).contains(&arguments.len()))
     {
         let mut parameters: Parameters =
             names.iter().copied().zip(arguments.iter().map(|&value| value.into())).collect();
         if name == "LVM" {
             parameters.extend([("vg_access_mode", "tagging".into()), ("tag", "plinth".into())]);
             builder.plan.changed(format!(
-                "the volume group {rest} gets the tag plinth in the place of its own when it is started"
+                "when volume group {rest} is started, the tag plinth replaces its current tag"
             ));
         }
         if name == "ldirectord" && !rest.starts_with('/') {
@@ -71,17 +71,17 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
         }
         return Ok(((*agent).into(), parameters));
     }
-    let has = |folder: &str| builder.machine.root.join(folder).join(name).exists();
+    let has = |directory: &str| builder.machine.root.join(directory).join(name).exists();
     match arguments[..] {
         [] if name.contains('/')
             || name == "drbddisk"
             || has("/etc/ha.d/resource.d") && !has("/etc/init.d") =>
         {
-            Err(anyhow!("a script has to be in /etc/init.d, and drbddisk needs the name of its resource"))
+            Err(anyhow!("scripts must be in /etc/init.d, and drbddisk requires a resource name"))
         }
         [] => Ok((format!("service:{name}"), Vec::new())),
-        _ if is_address => Err(anyhow!("its argument is no address")),
-        _ => Err(anyhow!("scripts get no arguments; an OCF agent takes them as parameters")),
+        _ if is_address => Err(anyhow!("its argument is not an IP address")),
+        _ => Err(anyhow!("scripts cannot take arguments; use an OCF agent, and pass them as parameters")),
     }
 }
 
@@ -110,18 +110,19 @@ pub fn convert(input: &InputFile, fails_back: bool, builder: &mut ClusterConfBui
         let node = builder
             .draft
             .node(words[0])
-            .with_context(|| format!("{at}: {} is no node of ha.cf", words[0]))?;
+            .with_context(|| format!("{at}: {} is not a node in ha.cf", words[0]))?;
         group(builder, &format!("group{index}"), &node, &words[1..], &at).context(at)?;
     }
-    builder.plan.changed("as with heartbeat, no resource but a replica is monitored; `pcs resource op add ID monitor interval=10s` has one watched");
+    builder.plan.changed("as with Heartbeat, resources are not monitored, except for replicas; to monitor one, run `pcs resource op add ID monitor \
+             interval=10s`");
     builder.plan.changed(
-        "a lost node's groups start elsewhere only once it is fenced, and a node whose stop fails is fenced",
+        "a failed node's groups start elsewhere only after it is fenced, and a node is fenced if a stop fails on it",
     );
     Ok(())
 }
 
 fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<()> {
-    let (mut is_whole, mut replicas) = (true, Vec::new());
+    let (mut is_complete, mut replicas) = (true, Vec::new());
     for word in words {
         if let Some(resource) = word.strip_prefix("drbddisk::").or(word.strip_prefix("datadisk::")) {
             replicas.push(replica(builder, resource)?);
@@ -130,17 +131,17 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
         let added = agent(word, builder).and_then(|(agent, parameters)| {
             let kind = agent.rsplit(':').next().unwrap_or_default();
             let about = parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
-            let own = format!("{id}-{}", plain(about.map_or(kind, |(_, value)| value)));
-            let member = primitive(&builder.draft.unused_id(&own), &agent, &parameters);
+            let member_id = format!("{id}-{}", plain(about.map_or(kind, |(_, value)| value)));
+            let member = primitive(&builder.draft.unused_id(&member_id), &agent, &parameters);
             builder.change(|draft| match draft.resource_mut(id) {
                 Ok(group) => group.push(member),
                 Err(_) => draft.add(Element::new("group").with("id", id).around(member)),
             })
         });
-        if let Err(why) = added {
+        if let Err(error) = added {
             // Omit the arguments, because they may contain passwords.
-            builder.plan.lost(format!("{at}: {}: {why:#}", word.split("::").next().unwrap_or_default()));
-            is_whole = false;
+            builder.plan.lost(format!("{at}: {}: {error:#}", word.split("::").next().unwrap_or_default()));
+            is_complete = false;
         }
     }
     let has_members = builder.draft.resource(id).is_some();
@@ -153,8 +154,8 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
                 rm.push(location(replica).with("role", "Promoted"));
                 continue;
             }
-            let together = Element::new("colocation").with("rsc", id).with("with-rsc", replica);
-            rm.push(together.with("with-rsc-role", "Promoted").with("score", "INFINITY"));
+            let colocation = Element::new("colocation").with("rsc", id).with("with-rsc", replica);
+            rm.push(colocation.with("with-rsc-role", "Promoted").with("score", "INFINITY"));
             rm.push(
                 Element::new("order").with("first", replica).with("first-action", "promote").with("then", id),
             );
@@ -163,7 +164,7 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
             rm.push(location(id));
         }
     })?;
-    if !is_whole {
+    if !is_complete {
         builder.hold(id);
     }
     Ok(())

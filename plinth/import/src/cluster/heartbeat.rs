@@ -33,7 +33,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
     // Heartbeat's defaults.
     read.members.set("cman", "port", "694");
     read.members.set("heartbeat", "deadtime", "30");
-    let mut idle = Vec::new();
+    let mut ignored = Vec::new();
     for (number, line) in input.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (directive, at) = (words[0].to_lowercase(), format!("{}:{number}", input.name));
@@ -52,24 +52,26 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
             ("nice_failback", [word]) => read.fails_back = !is_on(word),
             ("crm" | "pacemaker", [word]) => read.has_crm = is_on(word),
             ("keepalive" | "warntime" | "deadtime" | "initdead" | "udpport" | "auto_failback" | "nice_failback" | "crm" | "pacemaker", _) => {
-                bail!("{at}: {directive} takes one value");
+                bail!("{at}: {directive} takes exactly one value");
             }
             ("stonith_host", [_, device @ ..]) => read.devices.push(device.iter().map(|word| (*word).into()).collect()),
-            ("stonith", [kind, ..]) => plan.lost(format!("{at}: stonith {kind}: make a fence device of it with `pcs stonith create`")),
+            ("stonith", [kind, ..]) => plan.lost(format!("{at}: stonith {kind}: create a fence device for it with `pcs stonith create`")),
             ("bcast" | "mcast" | "ucast" | "udp" | "mcast6" | "ucast6", _) => plan.changed(
-                "nodes talk at the addresses of their names, whatever bcast, mcast and ucast say; an `altname` of each node is a second way",
+                "bcast, mcast and ucast are ignored: nodes communicate over the addresses that their names resolve to; for a second \
+                 path, give each node an `altname`",
             ),
-            ("serial", _) => plan.lost(format!("{at}: there are no serial links")),
+            ("serial", _) => plan.lost(format!("{at}: serial links are not supported")),
             ("ping" | "ping_group" | "hbaping", _) => {
-                plan.lost(format!("{at}: {directive}: services do not move for a lost ping; monitor_link=1 of an address watches its cable"));
+                plan.lost(format!("{at}: {directive}: a failed ping does not move services; set monitor_link=1 on an address resource to monitor \
+                         its link"));
             }
-            ("respawn" | "failfast", [_, program, ..]) => plan.lost(format!("{at}: {program} is not started")),
-            ("watchdog", _) => plan.lost(format!("{at}: watchdog: a node that hangs is fenced by the others")),
-            ("include", _) => bail!("{at}: include is not followed: put the lines of that file in its place"),
-            _ => idle.push(directive),
+            ("respawn" | "failfast", [_, program, ..]) => plan.lost(format!("{at}: {program} will not be started")),
+            ("watchdog", _) => plan.lost(format!("{at}: watchdog: a hung node is fenced by the other nodes instead")),
+            ("include", _) => bail!("{at}: include is not supported; replace it with the contents of that file"),
+            _ => ignored.push(directive),
         }
     }
-    plan.idle("heartbeat's settings without effect", idle);
+    plan.idle("ignored Heartbeat settings", ignored);
     if read.members.nodes.len() == 2 {
         read.members.set_two_node();
     }

@@ -24,8 +24,8 @@ use crate::plan::ImportPlan;
 const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
 
 pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
-    if let Err(why) = make(inputs, machine, plan) {
-        plan.error(format!("{why:#}"));
+    if let Err(error) = make(inputs, machine, plan) {
+        plan.error(format!("{error:#}"));
     }
 }
 
@@ -43,7 +43,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         kinds.map(|kind| one(inputs, kind, plan));
     if let Some(keys) = authkeys {
         plan.changed(format!(
-            "{} is not used: all messages are encrypted, by a key of the cluster's own",
+            "{} is not used: all messages are encrypted with the cluster key",
             keys.name
         ));
     }
@@ -52,35 +52,35 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         haresources.take_if(|_| heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.has_crm))
     {
         plan.changed(format!(
-            "{} is not used, as with heartbeat: ha.cf says that pacemaker has the resources",
+            "{} is ignored, as it is by Heartbeat: ha.cf says that Pacemaker manages the resources",
             input.name
         ));
     }
-    for rivals in [
+    for exclusive in [
         [rhcs, corosync, ha_cf],
         [rhcs, cib, commands],
         [rhcs, cib, haresources],
         [None, commands, haresources],
     ] {
-        if let [first, second, ..] = rivals.into_iter().flatten().collect::<Vec<_>>()[..] {
-            bail!("{} and {} are not of one cluster: name the files of one", first.name, second.name);
+        if let [first, second, ..] = exclusive.into_iter().flatten().collect::<Vec<_>>()[..] {
+            bail!("{} and {} belong to different clusters; specify the files of only one", first.name, second.name);
         }
     }
     if let Some(input) = rhcs {
         return import_rhcs_config(input, machine, plan);
     }
     let document = cib.map(cib::open).transpose()?;
-    let (mut members, old) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
+    let (mut members, old_services) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
         (Some(input), ..) => (corosync::read(input, plan)?, "pacemaker corosync pcsd"),
         (_, Some(heartbeat), ..) => (heartbeat.members.clone(), "heartbeat"),
         (_, _, Some(_), _) => {
             plan.changed(
-                "without corosync.conf the nodes are those of the CIB, and times and quorum are the defaults",
+                "without corosync.conf, the nodes are taken from the CIB, and timeouts and quorum settings use their defaults",
             );
             (ClusterBasics::default(), "pacemaker corosync pcsd")
         }
         (.., Some(input)) => {
-            bail!("{} does not name the nodes: give corosync.conf or ha.cf as well", input.name);
+            bail!("{} does not list the nodes; specify corosync.conf or ha.cf as well", input.name);
         }
         _ => return Ok(()),
     };
@@ -103,7 +103,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let names = draft.rm().children().filter(|child| ha_conf::draft::is_resource(child));
     names.for_each(|resource| plan.carried(format!("{} {}", resource.tag(), resource.id())));
     draft.set_version(1);
-    conclude(draft, "the new cluster.conf", old, machine, plan)
+    conclude(draft, "the new cluster.conf", old_services, machine, plan)
 }
 
 fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
@@ -112,24 +112,24 @@ fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPl
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
         let (text, given) =
             ha_conf::add_node_ids(&input.text, 1).map_err(|e| anyhow!("{}: {e}", input.name))?;
-        plan.idle("nodes get ids", given.iter().map(|(name, id)| format!("{name} {id}")));
+        plan.idle("assigned node IDs", given.iter().map(|(name, id)| format!("{name} {id}")));
         draft = open(&text)?;
     }
     if draft.devices().any(|device| device.text("agent") == "fence_pcmk") {
         bail!(
-            "{} leaves fencing and resources to pacemaker (fence_pcmk): name the CIB in its place",
+            "{} delegates fencing and resources to Pacemaker (fence_pcmk); specify the CIB instead",
             input.name
         );
     }
     conclude(draft, &input.name, "rgmanager gfs2 clvmd cman", machine, plan)
 }
 
-/// Validates `draft` with the daemon's parsers, and plans to replace the node's cluster.conf with it. `old` lists the old
-/// cluster's system services.
+/// Validates `draft` with the daemon's parsers, and plans to replace the node's cluster.conf with it. `old_services` lists
+/// the old cluster's system services.
 fn conclude(
     mut draft: Draft,
     name: &str,
-    old: &str,
+    old_services: &str,
     machine: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<()> {
@@ -138,26 +138,26 @@ fn conclude(
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
     {
         // Nodes use the file with the highest version, so a changed file needs a higher one.
-        let own = draft.version();
+        let imported_version = draft.version();
         draft.set_version(present.version());
         draft = if draft.cluster() == present.cluster() {
             present
         } else {
-            draft.set_version(own.max(present.version().saturating_add(1)));
+            draft.set_version(imported_version.max(present.version().saturating_add(1)));
             draft
         };
     }
     let text = draft.text().map_err(Error::msg)?;
-    let placed = |problem: &Diagnostic| format!("{name}: {problem}");
+    let with_file_name = |problem: &Diagnostic| format!("{name}: {problem}");
     let (file, services) = match ha_conf::read(&text).and_then(|file| Ok((file, ha_conf::rm::read(&text)?))) {
         Ok(both) => both,
         Err(problems) => {
-            problems.iter().for_each(|problem| plan.error(placed(problem)));
+            problems.iter().for_each(|problem| plan.error(with_file_name(problem)));
             return Ok(());
         }
     };
     let nodes: Vec<&str> = file.conf.nodes.iter().map(|node| node.name.as_str()).collect();
-    plan.carried(format!("cluster {} of {}", file.conf.name, nodes.join(", ")));
+    plan.carried(format!("cluster {} with nodes {}", file.conf.name, nodes.join(", ")));
     draft.devices().for_each(|device| {
         plan.carried(format!("fence device {} ({})", device.text("name"), device.text("agent")));
     });
@@ -166,8 +166,8 @@ fn conclude(
     [file.notes, services.notes, services.warnings]
         .iter()
         .flatten()
-        .for_each(|problem| plan.changed(placed(problem)));
-    plan.add_todo(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
+        .for_each(|problem| plan.changed(with_file_name(problem)));
+    plan.add_todo(format!("stop and disable the old cluster on ALL nodes ({old_services}): two cluster managers would start each service twice"));
     let agents = ha_conf::check_agents(&text, |parameters| {
         machine.fence_agent(parameters.get("agent").map_or("", String::as_str))
     });
@@ -177,9 +177,9 @@ fn conclude(
         .for_each(|problem| plan.add_todo(format!("fencing: {}", problem.message)));
     resource_agents(&draft, &services.rm, machine, plan);
     let key =
-        if machine.root.join("/etc/cluster/key").exists() { "" } else { "`plinth keygen` on one node; " };
+        if machine.root.join("/etc/cluster/key").exists() { "" } else { "run `plinth keygen` on one node, then " };
     plan.add_todo(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
-    plan.add_final_todo("start plinthd on all nodes, and try `plinth fence --drill`");
+    plan.add_final_todo("start plinthd on all nodes, and test fencing with `plinth fence --drill`");
     plan.write(path, text);
     Ok(())
 }
@@ -193,7 +193,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
         .filter(|element| !BUILT_IN.contains(&element.as_str()))
     {
         plan.add_todo(format!(
-            "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not bring it"
+            "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not include it"
         ));
     }
     for resource in within(draft.rm()) {
@@ -203,16 +203,16 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
     for agent in
         within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| machine.is_real)
     {
-        let is_there = match agent.split(':').collect::<Vec<_>>()[..] {
+        let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
             ["ocf", provider, name] => {
-                ha_agents::list(&machine.root, "ocf", Some(provider)).iter().any(|own| own == name)
+                ha_agents::list(&machine.root, "ocf", Some(provider)).iter().any(|installed| installed == name)
             }
-            [standard, name] => ha_agents::list(&machine.root, standard, None).iter().any(|own| own == name),
+            [standard, name] => ha_agents::list(&machine.root, standard, None).iter().any(|installed| installed == name),
             _ => false,
         };
-        if !is_there {
-            plan.add_todo(format!("install the agent {agent} on all nodes: this one does not have it"));
+        if !is_installed {
+            plan.add_todo(format!("install the agent {agent} on all nodes: it is missing on this node"));
         }
     }
 }

@@ -17,11 +17,11 @@ fn plain(mut words: Vec<String>) -> Vec<String> {
         words.drain(at..words.len().min(at + 2));
     }
     let has_ops = words.iter().any(|word| word == "op");
-    let is_idle = |word: &str| {
+    let is_ignored = |word: &str| {
         ["", "--", "--no-default-ops", "--force"].contains(&word) || has_ops && word.starts_with("id=")
     };
     let keeps_ops = words.iter().any(|word| word == "--no-default-ops");
-    words.retain(|word| !is_idle(word));
+    words.retain(|word| !is_ignored(word));
     words.extend(keeps_ops.then(|| "--no-default-ops".into()));
     words
 }
@@ -41,24 +41,24 @@ fn substitute_builtin_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Ve
 }
 
 pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Result<()> {
-    let commands = ha_pcs::commands(&input.text).map_err(|why| anyhow!("{}: {why:#}", input.name))?;
+    let commands = ha_pcs::commands(&input.text).map_err(|error| anyhow!("{}: {error:#}", input.name))?;
     if commands.len() > ITEMS_MAX {
         bail!("{} has more than {ITEMS_MAX} commands", input.name);
     }
-    let mut is_whole = true;
+    let mut is_complete = true;
     for (line, words) in commands {
         let (at, words) =
             (format!("{}:{line}", input.name), substitute_builtin_agent(plain(words), builder.plan));
         match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["pcs", "cluster", "cib" | "cib-push", ..] | ["cp", ..] => {}
             ["pcs", "stonith", "create", id, agent, ref rest @ ..] => {
-                let own = rest
+                let pairs = rest
                     .iter()
                     .take_while(|word| !["op", "meta"].contains(word))
                     .filter_map(|word| word.split_once('='));
-                let parameters = own.map(|(name, value)| (name.into(), value.into())).collect();
+                let parameters = pairs.map(|(name, value)| (name.into(), value.into())).collect();
                 match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
-                    true => builder.plan.changed(format!("fence device {id} is disabled, and is left out")),
+                    true => builder.plan.changed(format!("fence device {id} is omitted because it is disabled")),
                     false => {
                         stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));
                     }
@@ -73,21 +73,22 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                 Ok(warnings) => {
                     warnings.iter().for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
                 }
-                Err(why) => {
-                    builder.plan.lost(format!("{at}: {why:#}"));
-                    is_whole = false;
+                Err(error) => {
+                    builder.plan.lost(format!("{at}: {error:#}"));
+                    is_complete = false;
                 }
             },
             _ => {
                 bail!(
-                    "{at}: this is no command of pcs; import the CIB (`pcs cluster cib`) in the place of a script"
+                    "{at}: not a pcs command; import the CIB (`pcs cluster cib`) instead of a script"
                 );
             }
         }
     }
-    if !is_whole {
+    if !is_complete {
         builder.change(|draft| draft.rm_mut().set("stop-all-resources", "true"))?;
-        builder.plan.lost("ALL resources are STOPPED for that, until `pcs property set stop-all-resources=false`. The CIB (`pcs cluster cib`) can be imported more exactly");
+        builder.plan.lost("ALL resources are STOPPED as a result, until you run `pcs property set stop-all-resources=false`. Importing the CIB \
+                 (`pcs cluster cib`) is more accurate");
     }
     Ok(())
 }

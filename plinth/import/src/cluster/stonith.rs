@@ -28,9 +28,9 @@ fn translate_ipmi_params(parameters: Pairs) -> Pairs {
 
 pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
     let before = builder.draft.clone();
-    if let Err(why) = try_add_fence_device(builder, id, agent, parameters, unfences) {
+    if let Err(error) = try_add_fence_device(builder, id, agent, parameters, unfences) {
         builder.draft = before;
-        builder.plan.lost(format!("fence device {id}: {why:#}"));
+        builder.plan.lost(format!("fence device {id}: {error:#}"));
     }
 }
 
@@ -46,7 +46,7 @@ fn try_add_fence_device(
         _ if agent.starts_with("fence_") => (agent, parameters),
         _ => {
             bail!(
-                "{agent} is a plugin of cluster-glue; `pcs stonith create` takes an agent of fence-agents for it"
+                "{agent} is a cluster-glue plugin; replace it with an agent from fence-agents, using `pcs stonith create`"
             );
         }
     };
@@ -61,7 +61,7 @@ fn try_add_fence_device(
     let warnings = builder.pcs(&words)?;
     if !has_hosts && !can_identify_nodes(builder, id) {
         bail!(
-            "pacemaker asked {agent} whom it can fence, and here that has to be said: give it pcmk_host_list or pcmk_host_map"
+            "Pacemaker queried {agent} for the nodes that it can fence, but Plinth needs them listed: set pcmk_host_list or pcmk_host_map"
         );
     }
     // Problems with the agent itself are reported later, for the whole file.
@@ -91,19 +91,19 @@ fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
 pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, devices: &str) {
     let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
     let fences =
-        |name: &&str| builder.draft.fenced_by(name).iter().any(|(own, _)| base::text::same_name(own, node));
+        |name: &&str| builder.draft.fenced_by(name).iter().any(|(owner, _)| base::text::same_name(owner, node));
     let added = match names.iter().find(|name| !fences(name)) {
-        Some(name) => Err(anyhow!("{name} does not fence it")),
+        Some(name) => Err(anyhow!("{name} does not fence this node")),
         None => {
             builder.pcs(&["pcs", "stonith", "level", "add", index, node, &names.join(",")].map(String::from))
         }
     };
-    if let Err(why) = added {
-        builder.plan.lost(format!("fencing level {index} of {node}, with all of its devices: {why:#}"));
+    if let Err(error) = added {
+        builder.plan.lost(format!("fencing level {index} of {node}, including all of its devices: {error:#}"));
         if let Some(node) = builder.draft.node(node) {
             let levels = builder.draft.levels();
             let is_alone =
-                |name: &&str| !levels.iter().any(|(own, _, devices)| *own == node && devices.contains(name));
+                |name: &&str| !levels.iter().any(|(owner, _, devices)| *owner == node && devices.contains(name));
             let alone: Vec<&str> = names.into_iter().filter(is_alone).collect();
             alone.iter().for_each(|name| builder.draft.spare(&node, name));
         }

@@ -22,17 +22,17 @@ pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) 
     let image = words.next().unwrap_or_default();
     let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
     if !is_image || config.contains([':', ',']) {
-        bail!("its config has to be rbd/POOL/IMAGE, without a colon, a comma or an @");
+        bail!("its config must be rbd/POOL/IMAGE, without a colon, a comma or an @");
     }
-    let (own, idle): (Vec<&str>, Vec<&str>) =
+    let (supported, ignored): (Vec<&str>, Vec<&str>) =
         words.filter(|word| !word.is_empty()).partition(|word| ["conf", "id"].contains(&key(word)));
-    plan.idle("options of tcmu-runner have no effect", idle.into_iter().map(key));
+    plan.idle("ignored tcmu-runner options", ignored.into_iter().map(key));
     let mut unit = LunSection { path: image.into(), ..LunSection::default() };
     set(&mut unit.options, "bs-type", "rbd");
     set(&mut unit.options, "thin_provisioning", "1");
-    unit.options.extend((!own.is_empty()).then(|| ("bsopts".into(), own.join(";"))));
+    unit.options.extend((!supported.is_empty()).then(|| ("bsopts".into(), supported.join(";"))));
     plan.add_todo(
-        "stop LIO and then tcmu-runner on ALL gateways of these images: they take the lock by blocklisting who has it",
+        "stop LIO and then tcmu-runner on ALL gateways of these images: they acquire an image's lock by blocklisting its holder",
     );
     check(what, &mut unit, plan);
     Ok(unit)
@@ -40,16 +40,16 @@ pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) 
 
 /// Identifies Ceph images in a dump, which has no `bs-type`. tgtd's files have absolute paths, whereas its images do not.
 pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSection, plan: &mut ImportPlan) {
-    let folder = dump.path.parent().unwrap_or(Path::new(""));
+    let directory = dump.path.parent().unwrap_or(Path::new(""));
     let stores =
         dump.text.lines().filter_map(|line| line.trim().strip_prefix("backing-store")).map(str::trim);
     let images: Vec<&str> = stores.filter(|path| !path.starts_with(['/', '.'])).collect();
     for unit in target.units.values_mut() {
-        if let Some(image) = images.iter().find(|image| folder.join(image) == Path::new(&unit.path)) {
+        if let Some(image) = images.iter().find(|image| directory.join(image) == Path::new(&unit.path)) {
             unit.path = (*image).into();
             set(&mut unit.options, "bs-type", "rbd");
             plan.changed(format!(
-                "{name}: {image} is no whole path, so in a dump it counts as an image of Ceph"
+                "{name}: {image} is not an absolute path, so in a dump it is treated as a Ceph image"
             ));
         }
     }
@@ -57,24 +57,25 @@ pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSect
 
 /// Removes options that would make the daemon reject the LUN, and reports what the image requires.
 pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
-    plan.add_todo("install librbd1, and keep Ceph's configuration and keyring where they are");
+    plan.add_todo("install librbd1, and leave Ceph's configuration and keyring in place");
     let Some(options) = unit.options.remove("bsopts") else {
         return plan.add_todo(format!(
-            "{what} opens {} as client.admin of /etc/ceph/ceph.conf. If it had another client or cluster, by tgtadm's --bsopts (which tgtd does not show) or by CEPH_ARGS, give it `bsopts \"conf=PATH;id=ID\"`",
+            "{what} opens {} as client.admin with /etc/ceph/ceph.conf. If it used another client or cluster, through tgtadm's --bsopts \
+             (which tgtd does not show) or CEPH_ARGS, add `bsopts \"conf=PATH;id=ID\"`",
             unit.path
         ));
     };
-    let (of_ceph, own) = options.split_at(options.find(':').unwrap_or(options.len()));
-    let (known, strange): (Vec<&str>, Vec<&str>) =
-        of_ceph.split(';').partition(|word| key(word).is_empty() || OPTIONS.contains(&key(word)));
-    for name in strange.into_iter().map(key) {
+    let (ceph_options, plinth_options) = options.split_at(options.find(':').unwrap_or(options.len()));
+    let (known, unknown): (Vec<&str>, Vec<&str>) =
+        ceph_options.split(';').partition(|word| key(word).is_empty() || OPTIONS.contains(&key(word)));
+    for name in unknown.into_iter().map(key) {
         plan.lost(format!(
-            "{what}: {name} of bsopts is left out; keys belong into a keyring, and all else into ceph.conf"
+            "{what}: {name} is omitted from bsopts; put keys in a keyring, and other settings in ceph.conf"
         ));
     }
     if known.iter().filter_map(|word| word.trim().strip_prefix("conf=")).any(|path| !path.starts_with('/')) {
-        plan.lost(format!("{what} cannot be opened until conf= of its bsopts is a whole path"));
+        plan.lost(format!("{what} cannot be opened until conf= in its bsopts is an absolute path"));
     }
-    let options = known.join(";") + own;
+    let options = known.join(";") + plinth_options;
     unit.options.extend((!options.is_empty()).then(|| ("bsopts".into(), options)));
 }

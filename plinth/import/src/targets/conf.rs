@@ -54,8 +54,8 @@ fn texts(values: &[LocatedValue]) -> Vec<String> {
 
 /// All users with a password, in the order in which tgt creates their accounts.
 pub fn logins(conf: &TargetsConf) -> impl Iterator<Item = &AccountConf> {
-    let of_targets = conf.targets.values().flat_map(|target| target.incoming.iter().chain(&target.outgoing));
-    conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(of_targets)
+    let target_accounts = conf.targets.values().flat_map(|target| target.incoming.iter().chain(&target.outgoing));
+    conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(target_accounts)
 }
 
 impl TargetsConfModel {
@@ -85,7 +85,7 @@ impl TargetsConfModel {
                 .flat_map(ChapUsers::all)
         };
         for (user, password) in &self.accounts {
-            if password.contains(char::is_whitespace) || bound().all(|own| own != user) {
+            if password.contains(char::is_whitespace) || bound().all(|bound_user| bound_user != user) {
                 line(&mut out, 0, "account", &format!("{user} {password}"));
             }
         }
@@ -108,15 +108,15 @@ impl TargetsConfModel {
     /// Writes each password next to its user if possible. A stock tgt-admin does not know `account`, and would otherwise require
     /// no password.
     fn users(&self, out: &mut String, depth: usize, users: &ChapUsers, [incoming, outgoing]: [&str; 2]) {
-        let ways = users
+        let directives = users
             .incoming
             .iter()
             .map(|user| (incoming, user))
             .chain(users.outgoing.iter().map(|user| (outgoing, user)));
-        for (way, user) in ways {
+        for (directive, user) in directives {
             match self.accounts.get(user).filter(|password| !password.contains(char::is_whitespace)) {
-                Some(password) => line(out, depth, way, &format!("{user} {password}")),
-                None => line(out, depth, way, user),
+                Some(password) => line(out, depth, directive, &format!("{user} {password}")),
+                None => line(out, depth, directive, user),
             }
         }
     }
@@ -155,28 +155,28 @@ impl TargetSection {
         let rules = [self.addresses.join(", "), self.names.join(", ")];
         let rules: Vec<&str> = rules.iter().map(String::as_str).filter(|rules| !rules.is_empty()).collect();
         let who = match rules[..] {
-            [] => "nobody".into(),
-            ["ALL"] => "everybody".into(),
+            [] => "no initiators".into(),
+            ["ALL"] => "all initiators".into(),
             _ => rules.join(" as "),
         };
         let has_chap = !self.users.incoming.is_empty()
             || self.options.contains_key(target_control::initiator_access::ACCOUNTS_PARAMETER);
-        let units = if self.units.len() == 1 { "unit" } else { "units" };
+        let units = if self.units.len() == 1 { "LUN" } else { "LUNs" };
         format!("{} {units}, for {who}{}", self.units.len(), if has_chap { ", with CHAP" } else { "" })
     }
 }
 
 impl LunSection {
     fn of(store: &StoreConf) -> LunSection {
-        let own = [
+        let directives = [
             ("bs-type", &store.bs_type),
             ("bsopts", &store.bsopts),
             ("bsoflags", &store.bsoflags),
             ("block-size", &store.block_size),
             ("write-cache", &store.write_cache),
         ];
-        let own = own.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
-        let all = own.chain(store.parameters.iter().map(|(name, value)| (*name, value)));
+        let directives = directives.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
+        let all = directives.chain(store.parameters.iter().map(|(name, value)| (*name, value)));
         let mut options: SingleOptions = all.map(|(name, value)| (name.into(), value.text.clone())).collect();
         options.extend(store.allow_in_use.then(|| (ALLOW_IN_USE.into(), "yes".into())));
         options.extend(store.create.map(|bytes| ("create".into(), bytes.to_string())));

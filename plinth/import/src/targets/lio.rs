@@ -154,7 +154,7 @@ pub(super) fn convert(
 ) -> Result<TargetsConfModel> {
     // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
     let saved: SaveConfig = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
-        true => anyhow!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
+        true => anyhow!("{}: line {}: the data does not match rtslib's format", input.name, e.line()),
         false => anyhow!("{}: {e}", input.name),
     })?;
     let mut conf = TargetsConfModel::default();
@@ -163,11 +163,11 @@ pub(super) fn convert(
         let name = &fabric.wwn;
         match check_target_name(name) {
             _ if fabric.fabric != "iscsi" => {
-                plan.lost(format!("target {name}: there is iSCSI, and no {}", fabric.fabric));
+                plan.lost(format!("target {name}: the {} fabric is not supported, only iSCSI", fabric.fabric));
             }
             Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {
-                bail!("{}: {name} is there twice", input.name);
+                bail!("{}: {name} is defined twice", input.name);
             }
             Ok(()) => {
                 let target = target(fabric, &saved, &mut conf, machine, plan);
@@ -186,10 +186,11 @@ pub(super) fn convert(
         .collect();
     let unused =
         saved.storage_objects.iter().map(StorageObject::path).filter(|path| !used.contains(path.as_str()));
-    plan.idle("storage objects that no target has are left out", unused);
-    plan.idle("LIO's tuning has no effect", idle(&saved));
+    plan.idle("omitted storage objects that no target uses", unused);
+    plan.idle("ignored LIO tuning settings", idle(&saved));
     if !conf.targets.is_empty() {
-        plan.add_todo("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
+        plan.add_todo("stop LIO and keep it from restarting: run `targetctl clear`, and `systemctl disable` its unit (target, \
+                 rtslib-fb-targetctl). Do not let a stock tgt read the new file");
     }
     Ok(conf)
 }
@@ -231,11 +232,11 @@ fn target(
 ) -> TargetSection {
     let (name, mut target) = (&fabric.wwn, TargetSection::default());
     let Some(group) = lio_access::portals(name, &fabric.tpgs, &mut target, conf, plan) else { return target };
-    for (key, usual) in KEYS {
-        let Some(value) = text(&group.parameters, key).filter(|value| value != usual) else { continue };
+    for (key, default) in KEYS {
+        let Some(value) = text(&group.parameters, key).filter(|value| value != default) else { continue };
         if value == "CRC32C" {
             plan.changed(format!(
-                "{name}: {key} is offered, and an initiator that wants none is not refused"
+                "{name}: {key} is offered but not enforced: an initiator that declines it can still log in"
             ));
         }
         match check_target_parameter(key, &value) {
@@ -248,7 +249,7 @@ fn target(
     for lun in &group.luns {
         let what = format!("{name} LUN {}", lun.index);
         let object = saved.storage_objects.iter().find(|object| object.path() == lun.storage_object);
-        let unit = object.with_context(|| format!("there is no {}", lun.storage_object)).and_then(|object| {
+        let unit = object.with_context(|| format!("storage object {} does not exist", lun.storage_object)).and_then(|object| {
             let unit = object.unit(lun, &what, plan)?;
             look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
             Ok(unit)
@@ -259,17 +260,17 @@ fn target(
         };
         let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
         match unit {
-            Ok(_) if target.units.contains_key(&number) => plan.lost(format!("{what} is there twice")),
+            Ok(_) if target.units.contains_key(&number) => plan.lost(format!("{what} is defined twice")),
             Ok(unit) => {
                 if number != lun.index {
                     plan.changed(format!(
-                        "{what} is unit {number} to tgtadm, and LUN 0 to initiators as before"
+                        "{what} appears as LUN {number} in tgtadm; initiators still see LUN 0"
                     ));
                 }
                 numbers.insert(lun.index, number);
                 target.units.insert(number, unit);
             }
-            Err(why) => plan.lost(format!("{what}: {why:#}")),
+            Err(error) => plan.lost(format!("{what}: {error:#}")),
         }
     }
     lio_access::initiators(name, group, &numbers, &mut target, conf, plan);
@@ -305,11 +306,11 @@ impl StorageObject {
                 "IBLOCK"
             }
             other => {
-                bail!("{} is {other}; files, block devices and images of Ceph can be units", self.path());
+                bail!("{} has the unsupported type {other}; a LUN must be a file, a block device or a Ceph image", self.path());
             }
         };
         if !self.dev.starts_with('/') || self.dev.contains(',') {
-            bail!("{} needs a whole path without a comma", self.path());
+            bail!("{} requires an absolute path without a comma", self.path());
         }
         Ok((unit, model))
     }
@@ -318,7 +319,7 @@ impl StorageObject {
         let (mut unit, model) = self.store(what, plan)?;
         // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {
-            bail!("{} needs a wwn and a product name without a comma", self.path());
+            bail!("the wwn and product name of {} must not contain a comma", self.path());
         }
         let options = &mut unit.options;
         // For these LUNs, tcmu-runner answers INQUIRY instead of the kernel.
@@ -335,7 +336,7 @@ impl StorageObject {
         .for_each(|(name, value)| set(options, name, *value));
         if self.wwn.is_empty() {
             plan.changed(format!(
-                "{what} has no wwn, so LIO gave it another one at each start: it gets one that stays"
+                "{what} has no wwn, so LIO generated a new one at each start; it now gets a stable one"
             ));
         } else {
             // The NAA ID consists of the company ID and as many of the serial number's hex digits as fit.
@@ -352,10 +353,10 @@ impl StorageObject {
             .is_some_and(|state| state != "0" && state != "1");
         if is_passive {
             set(options, "online", "0");
-            plan.lost(format!("{what} is OFFLINE: its ALUA group is not active, and the states of ports are not carried over"));
+            plan.lost(format!("{what} is OFFLINE: its ALUA group is not active, and port states are not imported"));
         } else if self.alua_tpgs.len() > 1 {
             plan.changed(format!(
-                "{what}: each portal group is an ALUA group, and all are active and optimized"
+                "{what}: each portal group becomes an ALUA group, and all are active/optimized"
             ));
         }
         let flags = [
@@ -366,7 +367,7 @@ impl StorageObject {
         flags.iter().filter(|(_, on)| *on).for_each(|(name, _)| set(options, name, "1"));
         if self.is("pi_prot_type") {
             plan.lost(format!(
-                "{what}: there is no protection information (pi_prot_type); its data are served without"
+                "{what}: protection information (pi_prot_type) is not supported; the data is served without it"
             ));
         }
         Ok(unit)

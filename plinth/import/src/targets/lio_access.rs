@@ -30,8 +30,8 @@ struct Chap {
 
 impl Chap {
     fn of(map: &Map, prefix: &str) -> Chap {
-        let account = |way: &str| {
-            text(map, &format!("{prefix}{way}userid")).zip(text(map, &format!("{prefix}{way}password")))
+        let account = |direction: &str| {
+            text(map, &format!("{prefix}{direction}userid")).zip(text(map, &format!("{prefix}{direction}password")))
         };
         Chap { incoming: account(""), outgoing: account("mutual_") }
     }
@@ -41,10 +41,10 @@ impl Chap {
         let Some(incoming) = &self.incoming else { return Ok(ChapUsers::default()) };
         for (user, password) in [incoming].into_iter().chain(&self.outgoing) {
             if user == NO_USER || user.contains(|c: char| c.is_whitespace() || ",/'\"".contains(c)) {
-                bail!("the user '{user}' has a blank, a comma, a slash or a quote in it");
+                bail!("user name '{user}' contains a space, a comma, a slash or a quote");
             }
             if conf.accounts.entry(user.clone()).or_insert_with(|| password.clone()) != password {
-                bail!("the user {user} has another password elsewhere, and a user has one here");
+                bail!("user {user} has a different password elsewhere, but Plinth allows only one password per user");
             }
         }
         Ok(ChapUsers {
@@ -59,7 +59,7 @@ pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()>
         conf.discovery = Chap::of(module, "discovery_").users(conf).context("discovery")?;
         if conf.discovery.incoming.is_empty() {
             bail!(
-                "discovery asks for CHAP and has no account: give it discovery_userid and discovery_password"
+                "discovery requires CHAP but has no account; set discovery_userid and discovery_password"
             );
         }
     }
@@ -71,8 +71,8 @@ pub(super) fn listen(conf: &mut TargetsConfModel, portals: &[String]) {
     let addresses = portals.iter().filter_map(|portal| portal.split('/').next()?.parse::<SocketAddr>().ok());
     for new in addresses.filter(|address| address.port() != PORT) {
         let is = |portal: &String, test: &dyn Fn(SocketAddr) -> bool| portal.parse().is_ok_and(test);
-        if !conf.portals.iter().any(|portal| is(portal, &|own| covers(own, new))) {
-            conf.portals.retain(|portal| !is(portal, &|own| covers(new, own)));
+        if !conf.portals.iter().any(|portal| is(portal, &|existing| covers(existing, new))) {
+            conf.portals.retain(|portal| !is(portal, &|existing| covers(new, existing)));
             conf.portals.push(new.to_string());
         }
     }
@@ -83,8 +83,8 @@ impl PortalGroup {
         flag(Some(&self.enable)) != Some(false)
     }
 
-    fn is(&self, attribute: &str, usually: bool) -> bool {
-        flag(self.attributes.get(attribute)).unwrap_or(usually)
+    fn is(&self, attribute: &str, default: bool) -> bool {
+        flag(self.attributes.get(attribute)).unwrap_or(default)
     }
 
     /// All settings that decide which initiator sees which LUN, for comparing portal groups.
@@ -114,11 +114,11 @@ impl PortalGroup {
             let Some((ip, port)) =
                 host.trim_matches(['[', ']']).parse::<IpAddr>().ok().zip(port.parse().ok())
             else {
-                plan.lost(format!("{name}: the portal {host} port {port} is no address and port"));
+                plan.lost(format!("{name}: portal {host} port {port} is not a valid address and port"));
                 continue;
             };
-            if ["iser", "offload"].iter().any(|way| flag(portal.get(*way)) == Some(true)) {
-                plan.lost(format!("{name}: iSER and offload at {host}; the portal is there for TCP"));
+            if ["iser", "offload"].iter().any(|transport| flag(portal.get(*transport)) == Some(true)) {
+                plan.lost(format!("{name}: iSER and offload at {host} are not supported; the portal is imported for TCP"));
             }
             // In the kernel, a socket on the IPv6 wildcard address also accepts IPv4.
             let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
@@ -126,7 +126,7 @@ impl PortalGroup {
             for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
                 match check_target_parameter(initiator_access::PORTALS_PARAMETER, &word) {
                     Ok(()) => all.push(word),
-                    Err(_) => plan.lost(format!("{name}: the portal {word}: groups are from 1 to 4095")),
+                    Err(_) => plan.lost(format!("{name}: portal {word}: the portal group tag must be between 1 and 4095")),
                 }
             }
         }
@@ -151,15 +151,16 @@ pub(super) fn portals<'a>(
         match (group.is_enabled(), group.offer() == first.offer()) {
             (true, true) => portals.extend(group.addresses(name, plan)),
             (true, false) => plan.lost(format!(
-                "{name} tpg{tag} and its portals: it has other units, initiators or passwords than tpg{}, and a target has the same at all of its portals",
+                "{name} tpg{tag} and its portals: its LUNs, initiators or passwords differ from those of tpg{}, but they must be the \
+                 same on all portals of a target",
                 first.tag.unwrap_or(1)
             )),
-            (false, _) => plan.changed(format!("{name} tpg{tag} is disabled: nobody logs in at its portals")),
+            (false, _) => plan.changed(format!("{name} tpg{tag} is disabled: its portals accept no logins")),
         }
     }
     if portals.is_empty() {
         set(&mut target.options, "state", "offline");
-        plan.changed(format!("{name} is offline, since LIO serves it at no portal"));
+        plan.changed(format!("{name} is offline because LIO does not serve it on any portal"));
         portals = first.addresses(name, plan);
     } else {
         listen(conf, &portals);
@@ -183,10 +184,10 @@ pub(super) fn initiators(
     let is_name = |acl: &&Acl| {
         acl.node_wwn.contains('.') && !acl.node_wwn.contains(|c: char| c.is_whitespace() || ",/*".contains(c))
     };
-    let (acls, strange): (Vec<&Acl>, Vec<&Acl>) = group.node_acls.iter().partition(is_name);
-    strange
+    let (acls, invalid): (Vec<&Acl>, Vec<&Acl>) = group.node_acls.iter().partition(is_name);
+    invalid
         .iter()
-        .for_each(|acl| plan.lost(format!("{name}: '{}' is no name of an initiator", acl.node_wwn)));
+        .for_each(|acl| plan.lost(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn)));
     let is_open = group.is("generate_node_acls", false);
     match is_open {
         true => target.addresses.push("ALL".into()),
@@ -194,7 +195,7 @@ pub(super) fn initiators(
     }
     accounts(name, group, &acls, target, conf, plan);
     for (index, number) in numbers {
-        let how = |lun: u64, read_only: bool| {
+        let mapping = |lun: u64, read_only: bool| {
             format!(
                 "{}{}",
                 if lun == *number { String::new() } else { format!("/{lun}") },
@@ -209,20 +210,20 @@ pub(super) fn initiators(
                 &acl.node_wwn,
                 mapped
                     .next()
-                    .map_or(hidden.clone(), |m| how(m.index, flag(Some(&m.write_protect)) == Some(true))),
+                    .map_or(hidden.clone(), |m| mapping(m.index, flag(Some(&m.write_protect)) == Some(true))),
             ));
             if let Some(second) = mapped.next() {
                 plan.lost(format!(
-                    "{name}: {} sees LUN {index} once, and not as LUN {} too",
+                    "{name}: {} sees LUN {index} only once, and not as LUN {} too",
                     acl.node_wwn, second.index
                 ));
             }
         }
         // An initiator that is admitted later must not see LUNs that LIO would hide from it.
-        let others = is_open.then(|| how(*index, group.is("demo_mode_write_protect", true)));
-        all.retain(|(_, own)| own != others.as_ref().unwrap_or(&hidden));
-        all.extend(others.map(|how| (OTHER_INITIATORS, how)));
-        let words = all.iter().map(|(who, how)| format!("{who}{how}")).collect::<Vec<_>>().join(" ");
+        let others = is_open.then(|| mapping(*index, group.is("demo_mode_write_protect", true)));
+        all.retain(|(_, acl_mapping)| acl_mapping != others.as_ref().unwrap_or(&hidden));
+        all.extend(others.map(|mapping| (OTHER_INITIATORS, mapping)));
+        let words = all.iter().map(|(initiator, mapping)| format!("{initiator}{mapping}")).collect::<Vec<_>>().join(" ");
         if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
             set(&mut unit.options, "initiators", if words.is_empty() { NO_INITIATORS } else { &words });
         }
@@ -240,44 +241,44 @@ fn accounts(
     let methods = text(&group.parameters, "AuthMethod").unwrap_or("CHAP,None".into());
     let is_required = group.is("authentication", true) || !methods.contains("None");
     // Returns `None` if the initiator cannot log in.
-    let mut users = |who: &str, map: &Map, is_required: bool| {
+    let mut users = |initiator: &str, map: &Map, is_required: bool| {
         let chap = Chap::of(map, "chap_");
         match chap.users(conf) {
             Ok(users) if users.incoming.is_empty() && is_required => {
                 plan.changed(format!(
-                    "{name} asks for CHAP and has no account for {who}, who cannot log in, as with LIO"
+                    "{name} requires CHAP but has no account for {initiator}, which therefore cannot log in, as with LIO"
                 ));
                 None
             }
             Ok(users) => {
                 if !is_required && !users.incoming.is_empty() {
-                    plan.changed(format!("{name} asks {who} for the password; LIO had one, and took logins without CHAP as well"));
+                    plan.changed(format!("{name} now requires a password from {initiator}; LIO had one configured, but also accepted logins without CHAP"));
                 }
                 Some(users)
             }
-            Err(why) => {
-                plan.lost(format!("{name}: {who} cannot log in: {why:#}"));
+            Err(error) => {
+                plan.lost(format!("{name}: {initiator} cannot log in: {error:#}"));
                 None
             }
         }
     };
-    let of_others =
-        group.is("generate_node_acls", false).then(|| users("whoever has no ACL", &group.rest, is_required));
-    let of_acl = |acl: &&Acl| {
+    let default_users =
+        group.is("generate_node_acls", false).then(|| users("an initiator without an ACL", &group.rest, is_required));
+    let acl_users = |acl: &&Acl| {
         users(&acl.node_wwn, &acl.rest, flag(acl.attributes.get("authentication")).unwrap_or(is_required))
     };
-    let own: Vec<Option<ChapUsers>> = acls.iter().map(of_acl).collect();
-    let common = of_others.unwrap_or_else(|| match own.first() {
-        Some(first) if own.iter().all(|other| other == first) => first.clone(),
+    let per_acl: Vec<Option<ChapUsers>> = acls.iter().map(acl_users).collect();
+    let common = default_users.unwrap_or_else(|| match per_acl.first() {
+        Some(first) if per_acl.iter().all(|other| other == first) => first.clone(),
         _ => Some(ChapUsers::default()),
     });
     let mut words = Vec::new();
-    for (acl, own) in acls.iter().zip(own).filter(|(_, own)| *own != common) {
-        let own = own.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
-        match own.is_empty() {
+    for (acl, own_users) in acls.iter().zip(per_acl).filter(|(_, own_users)| *own_users != common) {
+        let names = own_users.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
+        match names.is_empty() {
             true => plan
-                .lost(format!("{name}: {} needed no password, and needs that of all others", acl.node_wwn)),
-            false => words.push(format!("{}/{}", acl.node_wwn, own.join("/"))),
+                .lost(format!("{name}: {} needed no password, but now needs the one that all other initiators use", acl.node_wwn)),
+            false => words.push(format!("{}/{}", acl.node_wwn, names.join("/"))),
         }
     }
     target

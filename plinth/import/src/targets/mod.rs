@@ -57,23 +57,23 @@ impl ConfigFileSource for Overlay {
 }
 
 pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
-    let is_ours = |input: &InputFile| {
+    let is_target_input = |input: &InputFile| {
         matches!(
             input.kind,
             InputKind::Lio | InputKind::TargetsConf | InputKind::TgtDump | InputKind::TgtShow
         )
     };
-    if inputs.iter().any(is_ours)
-        && let Err(why) = make(inputs, machine, plan)
+    if inputs.iter().any(is_target_input)
+        && let Err(error) = make(inputs, machine, plan)
     {
-        plan.error(format!("{why:#}"));
+        plan.error(format!("{error:#}"));
     }
 }
 
 fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
     let main = machine.root.join(TARGETS_CONF);
     let main = std::path::absolute(&main).unwrap_or(main);
-    let own = main.with_file_name(LIO_FILE);
+    let lio_path = main.with_file_name(LIO_FILE);
     let mut files = Overlay { system: SystemFiles(machine.root.clone()), files: BTreeMap::new() };
     let present = match input::bytes(&main) {
         Ok(bytes) => input::decoded(&bytes),
@@ -83,40 +83,40 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let include = format!("include {LIO_FILE}");
     let includes = |text: &str| text.lines().any(|line| line.trim() == include);
 
-    files.files.insert(own.clone(), String::new());
-    let of_tgt = tgt::convert(inputs, &main, &mut files, machine, plan)?;
-    files.files.remove(&own);
-    let of_lio = input::one(inputs, InputKind::Lio, plan)
+    files.files.insert(lio_path.clone(), String::new());
+    let tgt_conf = tgt::convert(inputs, &main, &mut files, machine, plan)?;
+    files.files.remove(&lio_path);
+    let lio_conf = input::one(inputs, InputKind::Lio, plan)
         .map(|input| lio::convert(input, machine, plan))
         .transpose()?;
-    let of_lio = of_lio.filter(|conf| !conf.targets.is_empty());
-    if of_tgt.is_none() && of_lio.is_none() {
+    let lio_conf = lio_conf.filter(|conf| !conf.targets.is_empty());
+    if tgt_conf.is_none() && lio_conf.is_none() {
         return Ok(());
     }
 
     let head = "# Written by plinth import. Initiators know each disk by its scsi_sn, scsi_id and naa.\n";
-    let mut text = of_tgt.as_ref().map_or_else(|| present.clone(), |conf| format!("{head}{}", conf.text()));
-    if (of_lio.is_some() || includes(&present)) && !includes(&text) {
+    let mut text = tgt_conf.as_ref().map_or_else(|| present.clone(), |conf| format!("{head}{}", conf.text()));
+    if (lio_conf.is_some() || includes(&present)) && !includes(&text) {
         text += &format!("{}{include}\n", if text.is_empty() { "" } else { "\n" });
     }
     files.files.insert(main.clone(), text.clone());
-    let own_text = of_lio.as_ref().map(|conf| format!("{head}{}", conf.text()));
-    files.files.extend(own_text.clone().map(|text| (own.clone(), text)));
-    check(&files.load(&main)?, of_tgt.iter().chain(&of_lio))?;
-    own_text.into_iter().for_each(|text| plan.write(own.clone(), text));
+    let lio_text = lio_conf.as_ref().map(|conf| format!("{head}{}", conf.text()));
+    files.files.extend(lio_text.clone().map(|text| (lio_path.clone(), text)));
+    check(&files.load(&main)?, tgt_conf.iter().chain(&lio_conf))?;
+    lio_text.into_iter().for_each(|text| plan.write(lio_path.clone(), text));
     plan.write(main, text);
-    plan.changed("persistent reservations are not carried over: initiators have to register again");
-    plan.add_final_todo("start plinthd; initiators that wait for the target go on, and others log in again");
+    plan.changed("persistent reservations are not imported: initiators must register again");
+    plan.add_final_todo("start plinthd; initiators that are waiting for the target resume, and others log in again");
     Ok(())
 }
 
 /// Verifies that the daemon parses the new files as intended.
-fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfModel>) -> Result<()> {
+fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConfModel>) -> Result<()> {
     let found = TargetsConfModel::of(&read.conf);
-    for conf in meant {
+    for conf in expected {
         for (name, target) in &conf.targets {
             if let Some(e) = read.conf.refused.get(name) {
-                bail!("{name} would be refused: {}; is it in targets.conf already?", e.message);
+                bail!("{name} would be rejected: {}; is it already in targets.conf?", e.message);
             }
             let plain = |t: &conf::TargetSection| {
                 let paths: Vec<_> = t
@@ -127,13 +127,13 @@ fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfMod
                 (paths, t.users.clone(), t.names.clone(), t.addresses.len())
             };
             if found.targets.get(name).map(plain) != Some(plain(target)) {
-                bail!("{name} is in targets.conf already, or has a name or a path that cannot stand there");
+                bail!("{name} is already in targets.conf, or has a name or path that targets.conf cannot represent");
             }
         }
         if let Some(login) = conf::logins(&read.conf)
-            .find(|l| conf.accounts.get(&l.user).is_some_and(|own| *own != l.password))
+            .find(|l| conf.accounts.get(&l.user).is_some_and(|password| *password != l.password))
         {
-            bail!("{} has another password in targets.conf, or one that cannot stand there", login.user);
+            bail!("user {} has a different password in targets.conf, or a password that targets.conf cannot represent", login.user);
         }
     }
     Ok(())
@@ -145,14 +145,14 @@ fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &HostInfo, plan:
         return;
     }
     match (std::fs::metadata(path), bytes) {
-        (Err(e), _) => plan.add_todo(format!("{what} needs {path}, which cannot be used: {e}")),
+        (Err(e), _) => plan.add_todo(format!("{what} requires {path}, which is not accessible: {e}")),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.add_todo(format!(
-            "{what} had {bytes} bytes, and would have the {} of its file: `truncate -s {bytes} {}`",
+            "{what} had {bytes} bytes, but would shrink to the {} bytes of its file: run `truncate -s {bytes} {}`",
             file.len(),
             tool::output::escape_for_shell(path)
         )),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() > bytes => {
-            plan.changed(format!("{what} had {bytes} bytes, and has all {} of its file", file.len()));
+            plan.changed(format!("{what} had {bytes} bytes, and grows to the {} bytes of its file", file.len()));
         }
         _ => {}
     }

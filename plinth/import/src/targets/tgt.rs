@@ -55,7 +55,7 @@ pub(super) fn convert(
             if !is_dump || !conf.targets.contains_key(&name) {
                 conf.targets.insert(name.clone(), target);
             } else if let Some((_, known)) =
-                numbered(&present, false).into_iter().find(|(own, _)| *own == name && !imported.contains(own))
+                numbered(&present, false).into_iter().find(|(present_name, _)| *present_name == name && !imported.contains(present_name))
             {
                 conf.targets.insert(name.clone(), known);
             }
@@ -66,7 +66,8 @@ pub(super) fn convert(
     if let Some(input) = shown {
         imported.extend(from_daemon(input, &mut conf, plan)?);
     } else if !imported.is_empty() {
-        plan.changed("target ids and LUNs, of which tgt makes serial numbers, are counted as at its start; portals of its command line are not known. Import while tgtd runs to have them as they are");
+        plan.changed("target IDs and LUNs, from which tgt derives serial numbers, are assumed to be as after a fresh start; portals on \
+                 tgtd's command line are unknown. Import while tgtd is running to get the actual values");
     }
     conf.accounts.retain(|_, password| password != NO_PASSWORD);
     let first_user = conf.discovery.incoming.first().cloned();
@@ -84,7 +85,7 @@ pub(super) fn convert(
     }
     if conf.options.get("iSNS").is_some_and(|on| on == "On") {
         conf.options.remove("iSNS");
-        plan.lost("iSNS: there is none; initiators find targets by SendTargets");
+        plan.lost("iSNS is not supported; initiators discover targets with SendTargets");
     }
     if imported.is_empty() || conf == before {
         return Ok(None);
@@ -92,10 +93,10 @@ pub(super) fn convert(
     refused(&present, plan);
     if main.exists() {
         plan.changed(
-            "the new targets.conf is one file: it has what the old one includes, and none of its comments",
+            "the new targets.conf is a single file: includes are inlined, and comments are dropped",
         );
     }
-    plan.add_todo("stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`");
+    plan.add_todo("stop tgt, which does not understand all directives in the new file: `systemctl disable --now tgt`");
     Ok(Some(conf))
 }
 
@@ -107,7 +108,7 @@ fn unknown_discovery_password(user: &str) -> Error {
 }
 
 fn refused(read: &TargetsConf, plan: &mut ImportPlan) {
-    read.refused.iter().for_each(|(name, why)| plan.lost(format!("target {name}: {why}")));
+    read.refused.iter().for_each(|(name, reason)| plan.lost(format!("target {name}: {reason}")));
 }
 
 /// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
@@ -115,13 +116,13 @@ fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
     let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
     let (mut all, mut tid) = (Vec::new(), 0_i32);
     for name in names {
-        let own = read.targets.get(name);
-        tid = own.and_then(|target| target.tid).unwrap_or(tid.saturating_add(1));
-        let Some(own) = own else { continue };
-        let mut target = TargetSection::of(own);
+        let parsed = read.targets.get(name);
+        tid = parsed.and_then(|target| target.tid).unwrap_or(tid.saturating_add(1));
+        let Some(parsed) = parsed else { continue };
+        let mut target = TargetSection::of(parsed);
         set(&mut target.options, TID, tid.to_string());
         if is_dump {
-            let mut stores: Vec<_> = own.stores.iter().collect();
+            let mut stores: Vec<_> = parsed.stores.iter().collect();
             stores.sort_by_key(|store| store.at.line);
             target.units =
                 (1..).zip(stores.iter().filter_map(|store| target.units.remove(&store.lun))).collect();
@@ -135,7 +136,8 @@ fn from_dump(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &
     if !machine.trusts_dump {
         set(&mut target.options, "state", "offline");
         plan.lost(format!(
-            "{name} is OFFLINE: a dump does not tell which units are read-only, nor whether a target without rules is open or closed. Give the output of `tgtadm --mode target --op show` as well, or --trust-dump"
+            "{name} is OFFLINE: a dump does not show which LUNs are read-only, or whether a target without rules is open or closed. \
+             Specify the output of `tgtadm --mode target --op show` as well, or use --trust-dump"
         ));
     }
 }
@@ -149,10 +151,10 @@ fn globals(
 ) -> Result<()> {
     let new = TargetsConfModel::of(read);
     // A user has one password for all targets.
-    let kept = conf.targets.iter().filter(|(name, _)| !imported.contains(name));
+    let other_targets = conf.targets.iter().filter(|(name, _)| !imported.contains(name));
     let discovery = ("discovery", &conf.discovery);
     let discovery = new.discovery.incoming.is_empty().then_some(discovery);
-    for (name, users) in kept.map(|(name, target)| (name.as_str(), &target.users)).chain(discovery) {
+    for (name, users) in other_targets.map(|(name, target)| (name.as_str(), &target.users)).chain(discovery) {
         let changes = |user: &&String| {
             let passwords = conf.accounts.get(*user).zip(new.accounts.get(*user));
             passwords.is_some_and(|(old, new)| old != new && new != NO_PASSWORD)
@@ -165,7 +167,7 @@ fn globals(
     }
     for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
         plan.changed(format!(
-            "{}: {} has the password of an earlier line, as with tgt",
+            "{}: user {} keeps the password from an earlier line, as with tgt",
             login.at, login.user
         ));
     }
@@ -193,7 +195,7 @@ fn drop_passwordless_users(
     let had_some = !users.incoming.is_empty();
     for user in users.all().filter(|user| !accounts.contains_key(*user)) {
         plan.lost(format!(
-            "{what}: tgt does not tell the password of {user}, who cannot log in until targets.conf has it"
+            "{what}: tgt does not reveal the password of {user}, who cannot log in until you add it to targets.conf"
         ));
     }
     users.incoming.retain(|user| accounts.contains_key(user));
@@ -217,25 +219,26 @@ fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut Import
     for user in
         users.lines().map_while(|line| line.strip_prefix("    ")).filter(|user| !user.ends_with("(outgoing)"))
     {
-        if !conf.discovery.incoming.iter().any(|own| own == user.trim()) {
+        if !conf.discovery.incoming.iter().any(|known| known == user.trim()) {
             return Err(unknown_discovery_password(user.trim()));
         }
     }
     let mut names = Vec::new();
-    for (shown, strange) in parse_target_show(&input.text) {
+    for (shown, unsupported) in parse_target_show(&input.text) {
         if shown.luns.is_empty() {
             bail!(
-                "{}: {} has no LUN 0; the text is not whole, or has lost its indentation",
+                "{}: {} has no LUN 0; the text is incomplete or has lost its indentation",
                 input.name,
                 shown.name
             );
         }
-        for (lun, kind) in strange {
-            plan.lost(format!("{} LUN {lun}: there is no {kind} here", shown.name));
+        for (lun, kind) in unsupported {
+            plan.lost(format!("{} LUN {lun}: {kind} is not supported", shown.name));
         }
         if !conf.targets.contains_key(&shown.name) {
             plan.changed(format!(
-                "{} is in no targets.conf: vendor, product, write cache and iSCSI keys are not shown by tgt, and are its defaults",
+                "{} is not in any targets.conf: tgt does not show its vendor, product, write cache or iSCSI keys, so tgt's defaults \
+                 are assumed",
                 shown.name
             ));
         }
@@ -274,7 +277,7 @@ fn apply_live_target_state(target: &mut TargetSection, shown: &SavedTarget, plan
     }
     for unit in known {
         plan.changed(format!(
-            "{}: {} is in targets.conf and not in tgtd, and is left out",
+            "{}: {} is omitted because it is in targets.conf but not in tgtd",
             shown.name, unit.path
         ));
     }
@@ -287,16 +290,16 @@ fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
         .filter(|f| f.0)
         .map(|f| f.1)
         .collect();
-    let own = [
+    let store_options = [
         ("bs-type", (spec.store != StoreType::Rdwr).then(|| spec.store.name().to_owned())),
         ("bsoflags", (!flags.is_empty()).then(|| flags.join(":"))),
         ("block-size", (spec.block_size != plain.block_size).then(|| spec.block_size.to_string())),
     ];
-    let told = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_reported_by_tgt());
-    let told = told.map(|parameter| {
+    let reported = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_reported_by_tgt());
+    let reported = reported.map(|parameter| {
         (parameter.name, parameter.text(spec).filter(|text| Some(text) != parameter.text(&plain).as_ref()))
     });
-    for (name, value) in own.into_iter().chain(told).chain([("naa", None)]) {
+    for (name, value) in store_options.into_iter().chain(reported).chain([("naa", None)]) {
         unit.options.remove(name);
         unit.options.extend(value.map(|value| (name.to_owned(), value)));
     }
@@ -322,8 +325,8 @@ fn conclude(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &m
     if !target.names.is_empty() {
         target.addresses.retain(|rule| rule != "ALL");
         plan.changed(match target.addresses.is_empty() {
-            true => format!("{name} admits the initiators that it names, and no others; tgt-admin opened such a target to all"),
-            false => format!("{name} admits who has one of its addresses AND one of its names; tgt took either"),
+            true => format!("{name} admits only the initiators that it names; tgt-admin opened such a target to all"),
+            false => format!("{name} admits only initiators that match one of its addresses AND one of its names; tgt accepted either"),
         });
     }
     plan.carried(format!("target {name}: {}", target.summary()));
@@ -346,7 +349,8 @@ fn identify(what: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut Im
     let vendor = format!("{:8}", unit.options.get("vendor_id").map_or("IET", String::as_str));
     let rest = id.strip_prefix(&vendor).filter(|rest| !rest.trim().is_empty());
     if rest.is_none() {
-        plan.changed(format!("{what}: its T10 id gets the vendor before it; NAA id and serial number, by which udev and multipath name it, stay"));
+        plan.changed(format!("{what}: its T10 ID is now prefixed with the vendor; the NAA ID and serial number, by which udev and multipath name \
+                 it, are unchanged"));
     }
     set(&mut unit.options, "scsi_id", rest.unwrap_or(&id));
 }

@@ -1,3 +1,3 @@
-- name: Have the daemon read its files again
+- name: Reload the daemon's configuration
   ansible.builtin.shell: kill -HUP "$(cat /run/plinth/plinthd.pid)"
   changed_when: true

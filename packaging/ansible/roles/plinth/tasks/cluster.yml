@@ -1,18 +1,18 @@
-- name: Look for the cluster's file
+- name: Check whether cluster.conf exists
   ansible.builtin.stat: {path: /etc/cluster/cluster.conf, get_checksum: false}
   register: plinth_conf_file
 
-# Sessions and replicas that are older than its cluster would not be fenced.
-- name: See that no daemon runs outside of the cluster
-  ansible.builtin.shell: "! plinth devices >/dev/null 2>&1 || { echo 'plinthd runs here, and is in no cluster: stop it first' >&2; exit 1; }"
+# Sessions and replicas that were started before the node joined its cluster would not be fenced.
+- name: Check that no daemon is running outside the cluster
+  ansible.builtin.shell: "! plinth devices >/dev/null 2>&1 || { echo 'plinthd is running on this host without a cluster; stop it first' >&2; exit 1; }"
   when: not plinth_conf_file.stat.exists
   changed_when: false
 
-# From here on the file is the cluster's: it keeps its services there, and hands it to nodes that have an older one.
-- name: Describe the cluster, once
+# Once the file exists, the cluster manages it: it stores its services there, and sends it to nodes that have an older version.
+- name: Create cluster.conf if it is missing
   ansible.builtin.template: {src: cluster.conf.j2, dest: /etc/cluster/cluster.conf, mode: "644", force: false}
 
-- name: Read what the cluster is
+- name: Read cluster.conf
   ansible.builtin.command: cat /etc/cluster/cluster.conf
   register: plinth_conf
   changed_when: false
@@ -20,21 +20,21 @@
   # Fence devices have passwords.
   no_log: true
 
-- name: See that it is the inventory's
+- name: Check that cluster.conf matches the inventory
   ansible.builtin.assert:
     quiet: true
     that:
       - plinth_conf.stdout | regex_findall('<cluster\s[^>]*\\bname="([^"]*)"') == [plinth_cluster]
       - groups.plinth_nodes is subset(plinth_conf.stdout | regex_findall('<clusternode\s[^>]*\\bname="([^"]*)"'))
-    fail_msg: /etc/cluster/cluster.conf is that of another cluster, or lacks a node, and stays as it is; `ccs_tool addnode` adds one
+    fail_msg: /etc/cluster/cluster.conf belongs to another cluster or lacks a node, and was left unchanged; add nodes with `ccs_tool addnode`
 
-- name: Name the initiator
+- name: Generate the initiator name
   ansible.builtin.shell:
     cmd: mkdir -p /etc/iscsi && name=$(plinth iscsi-iname -g) && echo "$name" > /etc/iscsi/initiatorname.iscsi
     creates: /etc/iscsi/initiatorname.iscsi
-  notify: Have the daemon read its files again
+  notify: Reload the daemon's configuration
 
-- name: Have clustered groups activated at boot
+- name: Activate clustered volume groups at boot
   ansible.builtin.shell: plinth lvmconfig global/locking_type | grep -qx locking_type=3 || { plinth lvmconf --enable-cluster && echo changed; }
   register: plinth_locking
   changed_when: "'changed' in plinth_locking.stdout_lines"

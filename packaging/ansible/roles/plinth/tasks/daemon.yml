@@ -1,4 +1,4 @@
-- name: Start it by systemd
+- name: Start the daemon with systemd
   when: ansible_facts.service_mgr == 'systemd'
   block:
     - name: Set the daemon's options
@@ -6,14 +6,14 @@
         path: /etc/default/plinth
         regexp: ^PLINTHD_OPTIONS=
         line: PLINTHD_OPTIONS="{{ plinth_options }}"
-    - name: Start the daemon's units, now and at boot
+    - name: Enable and start the daemon's units
       ansible.builtin.systemd: {name: "{{ item }}", enabled: true, state: started}
       loop: [plinthd.socket, plinthd.service]
 
-- name: Start it without systemd
+- name: Start the daemon without systemd
   when: ansible_facts.service_mgr != 'systemd'
   block:
-    - name: Make rc.local
+    - name: Create rc.local
       ansible.builtin.copy: {dest: /etc/rc.local, content: "#!/bin/sh\n", mode: "755", force: false}
     - name: Start the daemon at boot
       ansible.builtin.lineinfile:
@@ -27,13 +27,13 @@
       register: plinth_started
       changed_when: "'changed' in plinth_started.stdout_lines"
 
-- name: Tell a daemon that ran before
+- name: Reload the daemon if its configuration changed
   ansible.builtin.meta: flush_handlers
 
-- name: Give the page a user
+- name: Create a web UI user
   when: plinth_page_password != ''
   block:
-    - name: List the page's users
+    - name: List the web UI users
       ansible.builtin.command: plinth web users --json
       register: plinth_users
       changed_when: false

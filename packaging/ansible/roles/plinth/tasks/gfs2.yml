@@ -5,15 +5,15 @@
   changed_when: false
   check_mode: false
 
-- name: Make the file system
+- name: Create the file system
   when: plinth_table not in plinth_superblock.stdout.split()
   block:
-    # What was made a moment ago may have what an earlier owner left in the free extents.
-    - name: See that the device is blank
+    # Skip this for a new volume, whose extents may still contain a previous owner's data.
+    - name: Check that the device is blank
       ansible.builtin.script: blank.sh {{ plinth_device | quote }}
       when: not plinth_is_new | bool
       changed_when: false
-    - name: Make the GFS2
+    - name: Run mkfs.gfs2
       ansible.builtin.command: >-
         plinth mkfs.gfs2 -O -t {{ plinth_table | quote }} -j {{ plinth_journals }} -J {{ plinth_journal_mib }} {{ plinth_device | quote }}
       changed_when: true

@@ -6,22 +6,22 @@
   loop_control: {label: "{{ item.or }}"}
   loop:
     - that: groups.plinth_storage | length == 1 and groups.plinth_nodes | length >= 2 and plinth_san not in groups.plinth_nodes
-      or: plinth_storage has one machine, and plinth_nodes two or more others
+      or: plinth_storage must have one host, and plinth_nodes at least two other hosts
     - that: (groups.plinth_storage + groups.plinth_nodes) | difference(ansible_play_batch) == []
-      or: all machines take part, without --limit and serial
+      or: all hosts must take part; do not use --limit or serial
     - that: ansible_facts.hostname == inventory_hostname
-      or: a machine's name in the inventory is its host name
+      or: each inventory name must match the host name
     - that: plinth_address is match('^[0-9]+([.][0-9]+){3}$')
-      or: plinth_address is the machine's IPv4 address
+      or: plinth_address must be the host's IPv4 address
     - that: plinth_mirror_nodes | length in [0, 2] and plinth_mirror_nodes is subset(groups.plinth_nodes)
-      or: plinth_mirror_nodes are two of the nodes, or none
+      or: plinth_mirror_nodes must list two of the nodes, or be empty
     - that: (plinth_site_address == '') == (plinth_site_source == '')
-      or: plinth_site_address and plinth_site_source are both set, or neither
+      or: plinth_site_address and plinth_site_source must both be set, or both be empty
     - that: plinth_page_password == '' or plinth_page_password | string | length >= 8
-      or: plinth_page_password has eight signs at least
+      or: plinth_page_password must have at least eight characters
 
-# Defaults of a role are not among the variables that other hosts see.
-- name: Tell the others this machine's address and disk
+# Role defaults are not visible to other hosts through hostvars.
+- name: Publish this host's address and disk as facts
   ansible.builtin.set_fact:
     plinth_own_address: "{{ plinth_address }}"
     plinth_own_disk: "{{ plinth_mirror_disk.path }}"
@@ -38,11 +38,11 @@
     - name: Install the Debian package
       ansible.builtin.apt: {deb: "{{ plinth_copy }}"}
       when: plinth_package is match('.*[.]deb$')
-    - name: Install the RPM, which has no signature
+    - name: Install the unsigned RPM
       ansible.builtin.dnf: {name: "{{ plinth_copy }}", disable_gpg_check: true}
       when: plinth_package is not match('.*[.]deb$')
 
-- name: Let the machines know each other by name
+- name: Add the host names to /etc/hosts
   ansible.builtin.blockinfile:
     path: /etc/hosts
     marker: "# {mark} Plinth"

@@ -1,29 +1,29 @@
-- name: The machines
+- name: Prepare the hosts
   ansible.builtin.import_tasks: machines.yml
-- name: The key
+- name: Set up the cluster key
   ansible.builtin.import_tasks: key.yml
-- name: The target
+- name: Configure the target
   ansible.builtin.import_tasks: target.yml
   when: not plinth_is_node
-- name: The cluster
+- name: Configure the cluster
   ansible.builtin.import_tasks: cluster.yml
   when: plinth_is_node
-- name: The daemon
+- name: Set up the daemon
   ansible.builtin.import_tasks: daemon.yml
-- name: The sessions
+- name: Log in to the target
   ansible.builtin.import_tasks: login.yml
   when: plinth_is_node
-- name: The volume
+- name: Set up the volume
   ansible.builtin.import_tasks: volume.yml
   when: inventory_hostname == plinth_first
-- name: The mirror
+- name: Set up the replicated disk
   ansible.builtin.import_tasks: mirror.yml
   when: inventory_hostname in plinth_mirror_nodes
-- name: The services
+- name: Set up the services
   ansible.builtin.import_tasks: services.yml
   when: plinth_is_node
 
-- name: Wait until each machine says that all is well
+- name: Wait until every host is healthy
   ansible.builtin.command: plinth status
   register: plinth_status
   until: plinth_status.rc == 0
