@@ -18,13 +18,7 @@ pub trait Stored: Serialize + DeserializeOwned {
     /// up to [`Self::VERSION`].
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         let _ = fields;
-<<<<<<< HEAD
         Err(UpgradeError::UnknownVersion(version))
-||||||| 2487fc69
-        Err(format!("version {version} was never written"))
-=======
-        Err(format!("no release wrote format version {version}"))
->>>>>>> m-imp
     }
 }
 

@@ -44,24 +44,10 @@ impl FromStr for Size {
             "m" | "mib" => 20,
             "g" | "gib" => 30,
             "t" | "tib" => 40,
-<<<<<<< HEAD
             _ => return Err(ParseSizeError::UnknownUnit(text.into())),
-||||||| 2487fc69
-            _ => return Err(format!("{text}: a number with k, M, G or T would be right")),
-=======
-            _ => return Err(format!("invalid size \"{text}\": expected a number with an optional unit k, M, G or T")),
->>>>>>> m-imp
         };
-<<<<<<< HEAD
         let number: u64 = digits.parse().map_err(|_| ParseSizeError::InvalidNumber(text.into()))?;
         number.checked_mul(1 << shift).map(Size).ok_or_else(|| ParseSizeError::TooLarge(text.into()))
-||||||| 2487fc69
-        let number: u64 = digits.parse().map_err(|_| format!("{text} is no number of bytes"))?;
-        number.checked_mul(1 << shift).map(Size).ok_or_else(|| format!("{text} is too much"))
-=======
-        let number: u64 = digits.parse().map_err(|_| format!("invalid size \"{text}\": expected a whole number with an optional unit, such as 10G"))?;
-        number.checked_mul(1 << shift).map(Size).ok_or_else(|| format!("size \"{text}\" is too large"))
->>>>>>> m-imp
     }
 }
 

@@ -41,20 +41,10 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if configuration.resources.is_empty() {
         return plan.carried(format!("{} defines no resources", given.join(", ")));
     }
-<<<<<<< HEAD
-    let own = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
-    let own = own.map_err(|why| plan.error(format!("{why:#}"))).unwrap_or_default();
-    plan.add_todo("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
-||||||| 2487fc69
-    let own = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
-    let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
-    plan.add_todo("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
-=======
     let local_sections = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
-    let local_sections = local_sections.map_err(|reason| plan.error(reason)).unwrap_or_default();
+    let local_sections = local_sections.map_err(|error| plan.error(format!("{error:#}"))).unwrap_or_default();
     plan.add_todo("on each DRBD node, starting with the secondary: stop all users of the devices, run `drbdadm down all` with the stock \
              drbdadm, then `systemctl disable drbd`");
->>>>>>> m-imp
     for resource in &configuration.resources {
         let name = &resource.name;
         if let Some(reason) = obstacle(resource) {

@@ -310,21 +310,7 @@ impl<'a> CibReader<'a, '_> {
                 Err(error) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
                     self.miss(node, &format!("{error:#}"));
                 }
-<<<<<<< HEAD
-                Err(why) => self.builder.plan.lost(format!("{}: {}", id(node), error_summary(&why))),
-||||||| 2487fc69
-                Err(why) => self.builder.plan.lost(format!(
-                    "{}: {}",
-                    id(node),
-                    format!("{why:#}").split("; it has ").next().unwrap_or_default()
-                )),
-=======
-                Err(error) => self.builder.plan.lost(format!(
-                    "{}: {}",
-                    id(node),
-                    format!("{error:#}").split("; it has ").next().unwrap_or_default()
-                )),
->>>>>>> m-imp
+                Err(error) => self.builder.plan.lost(format!("{}: {}", id(node), error_summary(&error))),
             }
         }
         Some(element)
