@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use control::Operation;
+use control::{ControlClient, Operation};
 use ha_locks::api::{self, DumpedLock, EventLogEntry, LockQuery, LockspaceStatus};
 use serde_json::json;
 use tool::getopt::{JSON, OptionSpec};
@@ -92,7 +92,9 @@ fn as_json(
             let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
             json!({ "cluster": cluster, "fencing": daemon_client::fencing(&t.root).map_err(|e| e.to_string())? })
         }
-        "dump" => tool::request::<api::ReadEventLog>(&t.root, &(), LONG_REQUEST_TIMEOUT)
+        // Pass the reply through, because the daemon may be another release with other fields.
+        "dump" => ControlClient::connect(&t.root)
+            .and_then(|mut client| client.call(api::ReadEventLog::NAME, &(), LONG_REQUEST_TIMEOUT))
             .map_err(|e| e.to_string())?,
         _ => {
             let (mut all, me) = (known(name.ok_or(NO_NAME)?, t)?, me(t)?);

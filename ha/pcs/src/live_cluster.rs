@@ -8,8 +8,8 @@ use control::CallError;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_ctl::mon::ServiceSnapshot;
 use ha_manager::api::{
-    AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, InstanceStatus, ManagerStatus, NodeState,
-    NodeStatus, PreviewRequest, WaitRequest,
+    AdminRefusal, AdminRequest, ExplainRequest, InstanceStatus, ManagerStatus, NodeState, NodeStatus,
+    PreviewRequest, WaitRequest,
 };
 use ha_runner::operations::{Administer, Explain, WaitUntilSettled, failure_kind};
 use serde_json::json;

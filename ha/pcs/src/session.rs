@@ -9,7 +9,7 @@ use control::{CallError, Failure};
 use ha_ctl::conf_file::{CONFIG_PATH, is_not_in_cluster, lock, read, replace_with_backup};
 use ha_engine::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
 use ha_manager::api::PreviewRequest;
-use ha_node::api::{ClusterStatus, ConfigureReply, ConfigureRequest};
+use ha_node::api::{ClusterStatus, ConfigureRequest};
 use ha_runner::operations::{GetConfiguration, Preview};
 use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use attach::Attachment;
 use attach::api::{Attach, AttachRequest, ListDevices};
 use clap::Parser;
 use serde_json::json;

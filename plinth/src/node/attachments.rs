@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use attach::AttachOptions;
+pub use attach::AttachmentManager;
 use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments, ListDevices};
-pub use attach::{AttachmentError, AttachmentManager};
 use control::{ControlRequest, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
