@@ -45,10 +45,7 @@ impl Commands {
             }
             helps.insert(key, text);
         }
-        ensure!(
-            !tools.is_empty() && abouts.len() > tools.len(),
-            "plinth --help does not list all commands"
-        );
+        ensure!(!tools.is_empty() && abouts.len() > tools.len(), "plinth --help does not list all commands");
         Ok(Commands { tools, abouts, helps })
     }
 
@@ -74,7 +71,8 @@ fn help(program: &Path, command: &[&str]) -> Result<String> {
     let mut help_text = String::new();
     for option in ["--help", "-h"] {
         let result = Command::new(program).args(command).arg(option).output()?;
-        help_text = String::from_utf8_lossy(&result.stdout).into_owned() + &String::from_utf8_lossy(&result.stderr);
+        help_text =
+            String::from_utf8_lossy(&result.stdout).into_owned() + &String::from_utf8_lossy(&result.stderr);
         if result.status.success() {
             break;
         }
@@ -84,7 +82,8 @@ fn help(program: &Path, command: &[&str]) -> Result<String> {
     let markers = ["usage", "iscsiadm -m", "available lvm commands"];
     Some(help_text)
         .filter(|s| {
-            s.trim_start().starts_with(&title) || markers.iter().any(|marker| s.to_lowercase().contains(marker))
+            s.trim_start().starts_with(&title)
+                || markers.iter().any(|marker| s.to_lowercase().contains(marker))
         })
         .with_context(|| format!("{} {} prints no usage text", program.display(), command.join(" ")))
 }

@@ -22,7 +22,8 @@ _plinth() {
 /// Generates the completion script. `commands` maps each command to its completions, and `tools` lists the names to register it
 /// for.
 pub fn bash(commands: &BTreeMap<String, CompletionWords>, tools: &[String]) -> String {
-    let mut out = String::from("# Completions for plinth and its tools, generated from their help texts.\n\n");
+    let mut out =
+        String::from("# Completions for plinth and its tools, generated from their help texts.\n\n");
     out.push_str("declare -gA _plinth_words=(\n");
     for (command, words) in commands {
         let all: Vec<&str> = words.commands.iter().chain(&words.options).map(String::as_str).collect();

@@ -66,7 +66,8 @@ pub fn parts(text: &str) -> Vec<HelpElement> {
             continue;
         }
         let inside = entry.is_some_and(|e| at > e);
-        let is_term = at < DESCRIPTION_COLUMN && (trimmed.starts_with('-') || (is_word_list && at > 0 && !inside));
+        let is_term =
+            at < DESCRIPTION_COLUMN && (trimmed.starts_with('-') || (is_word_list && at > 0 && !inside));
         if is_term {
             let (term, about) = split(line, is_word_list);
             let about = Some(about.to_owned()).filter(|a| !a.is_empty());

@@ -68,7 +68,8 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate directory has no parent")?;
+    let repository =
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate directory has no parent")?;
     if arguments.check {
         let (program, scratch) =
             (std::env::current_exe()?.with_file_name("plinth"), arguments.out.join("check"));
@@ -123,8 +124,10 @@ fn build(repository: &Path) -> Result<PathBuf> {
         bail!("cannot build the program");
     }
     let messages = String::from_utf8_lossy(&output.stdout);
-    let path =
-        messages.lines().rev().find_map(|line| Some(line.split_once("\"executable\":\"")?.1.split_once('"')?.0));
+    let path = messages
+        .lines()
+        .rev()
+        .find_map(|line| Some(line.split_once("\"executable\":\"")?.1.split_once('"')?.0));
     path.map(PathBuf::from).context("cargo did not report the program's path")
 }
 

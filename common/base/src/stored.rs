@@ -26,13 +26,13 @@ pub trait Stored: Serialize + DeserializeOwned {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeError {
     /// No release has used this version.
-    #[error("version {0} was never written")]
+    #[error("unknown format version {0}")]
     UnknownVersion(u32),
     /// The named field is missing.
-    #[error("it has no {0}")]
+    #[error("the field {0} is missing")]
     MissingField(&'static str),
     /// The named field has an invalid value.
-    #[error("its {0} makes no sense")]
+    #[error("the field {0} is invalid")]
     InvalidField(&'static str),
 }
 
@@ -60,7 +60,10 @@ impl fmt::Display for DecodeError {
                 "checksum mismatch: the file is corrupt (if you edited it by hand, remove its last line)"
             ),
             DecodeError::Newer { version, known } => {
-                write!(f, "the file was written by a newer release (version {version}; this release supports up to {known})")
+                write!(
+                    f,
+                    "the file was written by a newer release (version {version}; this release supports up to {known})"
+                )
             }
             DecodeError::Content(reason) => write!(f, "the file is corrupt: {reason}"),
         }

@@ -191,7 +191,8 @@ fn run_exchange(stream: &UnixStream, access: SocketAccess, handler: &dyn Control
     let daemon_uid = rustix::process::geteuid().as_raw();
     // For a group's socket, the kernel has already checked the membership on connect.
     if access == SocketAccess::Owner && peer.uid != 0 && peer.uid != daemon_uid {
-        let text = format!("user {} may not access this daemon; only user {daemon_uid} and root may", peer.uid);
+        let text =
+            format!("user {} may not access this daemon; only user {daemon_uid} and root may", peer.uid);
         return write_line(&mut output, &WireReply::Error(Failure::new(Failure::ACCESS, text)));
     }
     while let Some(request) = read_line::<WireRequest>(&mut input)? {

@@ -70,7 +70,8 @@ fn holder(file: &File) -> Option<u32> {
     let find = || {
         std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let is_match = fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
+            let is_match =
+                fields.get(1) == Some(&"FLOCK") && fields.get(5)?.rsplit(':').next() == Some(&inode);
             is_match.then(|| fields[4].parse().ok())?
         })
     };

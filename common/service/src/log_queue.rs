@@ -74,8 +74,9 @@ impl LogQueue {
 }
 
 fn write_all(lines: &Receiver<LogLine>, counts: &QueueCounts, mut out: impl LogSink) {
-    let missing =
-        |n: u64| format!("{n} log lines were dropped here because the log's reader did not keep up\n").into_bytes();
+    let missing = |n: u64| {
+        format!("{n} log lines were dropped here because the log's reader did not keep up\n").into_bytes()
+    };
     loop {
         let next = match lines.try_recv() {
             Err(TryRecvError::Empty) => {

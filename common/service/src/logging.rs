@@ -103,7 +103,9 @@ pub(crate) fn ended_by(error: &anyhow::Error) {
 /// Stops sending a background daemon's lines to its caller.
 pub(crate) fn stop_logging_to_caller() {
     if CALLER_READS.load(Ordering::Acquire) {
-        tracing::warn!("no syslog daemon is listening on /dev/log; logging resumes when one starts (use --foreground to log to standard error)");
+        tracing::warn!(
+            "no syslog daemon is listening on /dev/log; logging resumes when one starts (use --foreground to log to standard error)"
+        );
         flush();
         CALLER_READS.store(false, Ordering::Release);
     }

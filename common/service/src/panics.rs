@@ -42,9 +42,8 @@ fn on_panic(panic: &PanicHookInfo<'_>) {
         stall_timeout: Duration::MAX,
         remedy: String::new(),
     };
-    let failure = format!(
-        "thread {name} has panicked; report the logged message as a bug, and run `plinth restart`"
-    );
+    let failure =
+        format!("thread {name} has panicked; report the logged message as a bug, and run `plinth restart`");
     PANICKED.get_or_init(|| Probe::new(subject())).set_failure(Some(failure));
 }
 

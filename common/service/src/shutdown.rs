@@ -75,7 +75,10 @@ impl ShutdownReceiver {
                     continue;
                 }
                 if ![SIGTERM, SIGINT].contains(&number) {
-                    tracing::info!(signal = number, "ignoring a signal; `plinth status --json` shows the daemon's state");
+                    tracing::info!(
+                        signal = number,
+                        "ignoring a signal; `plinth status --json` shows the daemon's state"
+                    );
                     continue;
                 }
                 if is_shutting_down {

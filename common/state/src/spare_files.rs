@@ -22,7 +22,9 @@ pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()>
     match write_durably(path, text, mode) {
         Ok(()) => {
             // The text is durable either way, and the next write tries again.
-            let _ = SPARES.iter().try_for_each(|suffix| preallocate_spare(&beside(path, suffix), text.len(), mode));
+            let _ = SPARES
+                .iter()
+                .try_for_each(|suffix| preallocate_spare(&beside(path, suffix), text.len(), mode));
             Ok(())
         }
         Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
@@ -76,7 +78,10 @@ mod tests {
         assert!(write_via_spare(&path, b"nothing was set aside").is_err() && !path.exists());
         write_with_reserve(&path, b"first", 0o600).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"first");
-        let stat = |suffix| fs::metadata(beside(&path, suffix)).map(|metadata| (metadata.ino(), metadata.len(), metadata.mode() & 0o777));
+        let stat = |suffix| {
+            fs::metadata(beside(&path, suffix))
+                .map(|metadata| (metadata.ino(), metadata.len(), metadata.mode() & 0o777))
+        };
         let spares = SPARES.map(|suffix| stat(suffix).unwrap());
         assert!(spares.iter().all(|&(_, bytes, mode)| bytes > GROWTH_BYTES as u64 && mode == 0o600));
         for (round, bytes) in [GROWTH_BYTES, GROWTH_BYTES + 5, 1, 9000, 2].into_iter().enumerate() {

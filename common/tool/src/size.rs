@@ -23,13 +23,13 @@ pub struct Size(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseSizeError {
     /// The suffix is not a known unit.
-    #[error("{0}: a number with k, M, G or T would be right")]
+    #[error("invalid size \"{0}\": expected a number with an optional unit k, M, G or T")]
     UnknownUnit(String),
     /// The part before the unit is not an unsigned integer.
-    #[error("{0} is no number of bytes")]
+    #[error("invalid size \"{0}\": expected a whole number with an optional unit, such as 10G")]
     InvalidNumber(String),
     /// The size does not fit in 64 bits.
-    #[error("{0} is too much")]
+    #[error("size \"{0}\" is too large")]
     TooLarge(String),
 }
 

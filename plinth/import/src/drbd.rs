@@ -41,7 +41,8 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if configuration.resources.is_empty() {
         return plan.carried(format!("{} defines no resources", given.join(", ")));
     }
-    let local_sections = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
+    let local_sections =
+        local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
     let local_sections = local_sections.map_err(|error| plan.error(format!("{error:#}"))).unwrap_or_default();
     plan.add_todo("on each DRBD node, starting with the secondary: stop all users of the devices, run `drbdadm down all` with the stock \
              drbdadm, then `systemctl disable drbd`");
@@ -98,9 +99,7 @@ fn settle(given: &[String], machine: &HostInfo, plan: &mut ImportPlan) -> Result
     let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
     replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-    plan.changed(
-        "the new drbd.conf is a single file: includes are inlined, and comments are dropped",
-    );
+    plan.changed("the new drbd.conf is a single file: includes are inlined, and comments are dropped");
     plan.write(main.unwrap_or_else(|| root.join("/etc/drbd.conf")), text);
     Ok(parsed)
 }

@@ -205,7 +205,12 @@ pub fn one<'a>(inputs: &'a [InputFile], kind: InputKind, plan: &mut ImportPlan) 
     let mut all = inputs.iter().filter(|input| input.kind == kind);
     let first = all.next()?;
     if let Some(second) = all.next() {
-        plan.error(format!("{} and {} are the same kind of input ({}); specify only one", first.name, second.name, kind.about()));
+        plan.error(format!(
+            "{} and {} are the same kind of input ({}); specify only one",
+            first.name,
+            second.name,
+            kind.about()
+        ));
     }
     Some(first)
 }

@@ -46,7 +46,9 @@ pub fn text(plan: &ImportPlan) -> String {
 
 pub fn outcome(plan: &ImportPlan) -> String {
     let line = |file: &PlannedFile| match &file.kept {
-        Some(backup) => format!("Wrote {}; the previous version is saved as {}.\n", file.path.display(), backup.display()),
+        Some(backup) => {
+            format!("Wrote {}; the previous version is saved as {}.\n", file.path.display(), backup.display())
+        }
         None => format!("Wrote {}.\n", file.path.display()),
     };
     match plan.files.iter().filter(|file| file.is_written).map(line).collect::<String>() {

@@ -79,7 +79,9 @@ impl AccountBindings {
             "None" => false,
             "CHAP" => self.incoming.is_empty(),
             _ => {
-                return Err(MgmtError::invalid(format!("invalid AuthMethod {method}: expected None or CHAP")));
+                return Err(MgmtError::invalid(format!(
+                    "invalid AuthMethod {method}: expected None or CHAP"
+                )));
             }
         };
         Ok(())

@@ -223,7 +223,8 @@ impl<'a> CibReader<'a, '_> {
     }
 
     fn settings(&mut self) {
-        let (mut properties, mut op_defaults, mut ignored) = (Pairs::new(), self.defaults("op_defaults"), Vec::new());
+        let (mut properties, mut op_defaults, mut ignored) =
+            (Pairs::new(), self.defaults("op_defaults"), Vec::new());
         for (name, value) in self.defaults("crm_config") {
             match name.as_str() {
                 "default-resource-stickiness" => properties.push(("resource-stickiness".into(), value)),
@@ -261,7 +262,9 @@ impl<'a> CibReader<'a, '_> {
             modes.iter().for_each(|(mode, on)| {
                 self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
-            let what = format!("attributes of {node} are not imported; rules are evaluated with their current values");
+            let what = format!(
+                "attributes of {node} are not imported; rules are evaluated with their current values"
+            );
             self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));
         }
         if configuration(self.document)
@@ -319,7 +322,9 @@ impl<'a> CibReader<'a, '_> {
     fn miss(&mut self, node: Xml<'_, '_>, what: &str) {
         self.builder.plan.lost(format!("{}: {what}", id(node)));
         self.held.extend(
-            node.ancestors().take_while(|ancestor| tag(*ancestor) != "resources").map(|ancestor| id(ancestor).to_owned()),
+            node.ancestors()
+                .take_while(|ancestor| tag(*ancestor) != "resources")
+                .map(|ancestor| id(ancestor).to_owned()),
         );
     }
 
@@ -366,9 +371,13 @@ impl<'a> CibReader<'a, '_> {
             if roles.into_iter().any(|meta| {
                 value(&meta, "target-role").is_some_and(|role| role.eq_ignore_ascii_case("stopped"))
             }) {
-                self.builder.plan.changed(format!("fence device {} is omitted because it is disabled", id(node)));
+                self.builder
+                    .plan
+                    .changed(format!("fence device {} is omitted because it is disabled", id(node)));
             } else if has_rule {
-                self.builder.plan.lost(format!("fence device {}: parameters with a rule are not supported", id(node)));
+                self.builder
+                    .plan
+                    .lost(format!("fence device {}: parameters with a rule are not supported", id(node)));
             } else {
                 let action = self.action.clone().filter(|_| {
                     ["action", "pcmk_reboot_action"].iter().all(|name| value(&parameters, name).is_none())
@@ -390,7 +399,9 @@ impl<'a> CibReader<'a, '_> {
         let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
         let allowed = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
-            true => Err(anyhow!("{agent} requires node attributes or notifications, which are not supported")),
+            true => {
+                Err(anyhow!("{agent} requires node attributes or notifications, which are not supported"))
+            }
             false => self.builder.allows(wrap(element.clone())),
         };
         if let Err(error) = allowed {
@@ -404,11 +415,14 @@ impl<'a> CibReader<'a, '_> {
             tag(ancestor) == "master"
                 || is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "promotable")) == Some(true)
         });
-        let notifies = node
-            .ancestors()
-            .any(|ancestor| is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "notify")) == Some(true));
+        let notifies = node.ancestors().any(|ancestor| {
+            is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "notify")) == Some(true)
+        });
         if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
-            self.miss(node, &format!("{agent} relies on notifications for promotion, which are not supported"));
+            self.miss(
+                node,
+                &format!("{agent} relies on notifications for promotion, which are not supported"),
+            );
         }
         let ops = layers()
             .flat_map(|layer| named(layer, "operations"))

@@ -168,7 +168,10 @@ impl<'a> ConstraintReader<'a, '_> {
         if let Some(name) = rule.attribute("node") {
             let known = self.builder.draft.node(name);
             if known.is_none() {
-                self.builder.plan.changed(format!("constraint {} is omitted because {name} is not a cluster node", id(rule)));
+                self.builder.plan.changed(format!(
+                    "constraint {} is omitted because {name} is not a cluster node",
+                    id(rule)
+                ));
             }
             return Ok(Vec::from_iter(known));
         }
@@ -185,7 +188,9 @@ impl<'a> ConstraintReader<'a, '_> {
                 self.holds(part, node, depth + 1)
             }
             "expression" => self.is_true(part, node),
-            other => Err(anyhow!("its rule contains a {other}, but only node expressions can be evaluated at import time")),
+            other => Err(anyhow!(
+                "its rule contains a {other}, but only node expressions can be evaluated at import time"
+            )),
         };
         let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Result<_, _>>()?;
         Ok(if rule.attribute("boolean-op") == Some("or") {

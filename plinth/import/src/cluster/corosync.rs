@@ -122,9 +122,6 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
     if values.keys().any(|name| name.starts_with("quorum.device.heuristics.exec_")) {
         plan.lost("quorum device heuristics: a witness does not support them");
     }
-    plan.idle(
-        "ignored Corosync settings (messages are always unicast and encrypted)",
-        values.keys(),
-    );
+    plan.idle("ignored Corosync settings (messages are always unicast and encrypted)", values.keys());
     Ok(members)
 }

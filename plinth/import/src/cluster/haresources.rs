@@ -55,8 +55,9 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
         return Ok(("ocf:plinth:IPaddr2".into(), parameters));
     }
     let arguments: Vec<&str> = rest.split("::").filter(|_| !rest.is_empty()).collect();
-    if let Some((_, agent, names)) =
-        AGENTS.iter().find(|(script, _, names)| *script == name && (1..=names.len()).contains(&arguments.len()))
+    if let Some((_, agent, names)) = AGENTS
+        .iter()
+        .find(|(script, _, names)| *script == name && (1..=names.len()).contains(&arguments.len()))
     {
         let mut parameters: Parameters =
             names.iter().copied().zip(arguments.iter().map(|&value| value.into())).collect();

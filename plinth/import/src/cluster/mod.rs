@@ -42,10 +42,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let [rhcs, corosync, ha_cf, cib, commands, mut haresources, authkeys] =
         kinds.map(|kind| one(inputs, kind, plan));
     if let Some(keys) = authkeys {
-        plan.changed(format!(
-            "{} is not used: all messages are encrypted with the cluster key",
-            keys.name
-        ));
+        plan.changed(format!("{} is not used: all messages are encrypted with the cluster key", keys.name));
     }
     let heartbeat = ha_cf.map(|input| heartbeat::read(input, plan)).transpose()?;
     if let Some(input) =
@@ -63,7 +60,11 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         [None, commands, haresources],
     ] {
         if let [first, second, ..] = exclusive.into_iter().flatten().collect::<Vec<_>>()[..] {
-            bail!("{} and {} belong to different clusters; specify the files of only one", first.name, second.name);
+            bail!(
+                "{} and {} belong to different clusters; specify the files of only one",
+                first.name,
+                second.name
+            );
         }
     }
     if let Some(input) = rhcs {
@@ -176,8 +177,11 @@ fn conclude(
         .chain(&agents)
         .for_each(|problem| plan.add_todo(format!("fencing: {}", problem.message)));
     resource_agents(&draft, &services.rm, machine, plan);
-    let key =
-        if machine.root.join("/etc/cluster/key").exists() { "" } else { "run `plinth keygen` on one node, then " };
+    let key = if machine.root.join("/etc/cluster/key").exists() {
+        ""
+    } else {
+        "run `plinth keygen` on one node, then "
+    };
     plan.add_todo(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
     plan.add_final_todo("start plinthd on all nodes, and test fencing with `plinth fence --drill`");
     plan.write(path, text);
@@ -205,10 +209,12 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
     {
         let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
-            ["ocf", provider, name] => {
-                ha_agents::list(&machine.root, "ocf", Some(provider)).iter().any(|installed| installed == name)
+            ["ocf", provider, name] => ha_agents::list(&machine.root, "ocf", Some(provider))
+                .iter()
+                .any(|installed| installed == name),
+            [standard, name] => {
+                ha_agents::list(&machine.root, standard, None).iter().any(|installed| installed == name)
             }
-            [standard, name] => ha_agents::list(&machine.root, standard, None).iter().any(|installed| installed == name),
             _ => false,
         };
         if !is_installed {

@@ -58,7 +58,9 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                     .filter_map(|word| word.split_once('='));
                 let parameters = pairs.map(|(name, value)| (name.into(), value.into())).collect();
                 match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
-                    true => builder.plan.changed(format!("fence device {id} is omitted because it is disabled")),
+                    true => {
+                        builder.plan.changed(format!("fence device {id} is omitted because it is disabled"))
+                    }
                     false => {
                         stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));
                     }
@@ -79,9 +81,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                 }
             },
             _ => {
-                bail!(
-                    "{at}: not a pcs command; import the CIB (`pcs cluster cib`) instead of a script"
-                );
+                bail!("{at}: not a pcs command; import the CIB (`pcs cluster cib`) instead of a script");
             }
         }
     }

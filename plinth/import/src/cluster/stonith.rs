@@ -90,8 +90,9 @@ fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
 /// control only one of two power supplies.
 pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, devices: &str) {
     let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
-    let fences =
-        |name: &&str| builder.draft.fenced_by(name).iter().any(|(owner, _)| base::text::same_name(owner, node));
+    let fences = |name: &&str| {
+        builder.draft.fenced_by(name).iter().any(|(owner, _)| base::text::same_name(owner, node))
+    };
     let added = match names.iter().find(|name| !fences(name)) {
         Some(name) => Err(anyhow!("{name} does not fence this node")),
         None => {
@@ -99,11 +100,14 @@ pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, 
         }
     };
     if let Err(error) = added {
-        builder.plan.lost(format!("fencing level {index} of {node}, including all of its devices: {error:#}"));
+        builder
+            .plan
+            .lost(format!("fencing level {index} of {node}, including all of its devices: {error:#}"));
         if let Some(node) = builder.draft.node(node) {
             let levels = builder.draft.levels();
-            let is_alone =
-                |name: &&str| !levels.iter().any(|(owner, _, devices)| *owner == node && devices.contains(name));
+            let is_alone = |name: &&str| {
+                !levels.iter().any(|(owner, _, devices)| *owner == node && devices.contains(name))
+            };
             let alone: Vec<&str> = names.into_iter().filter(is_alone).collect();
             alone.iter().for_each(|name| builder.draft.spare(&node, name));
         }

@@ -54,8 +54,13 @@ fn texts(values: &[LocatedValue]) -> Vec<String> {
 
 /// All users with a password, in the order in which tgt creates their accounts.
 pub fn logins(conf: &TargetsConf) -> impl Iterator<Item = &AccountConf> {
-    let target_accounts = conf.targets.values().flat_map(|target| target.incoming.iter().chain(&target.outgoing));
-    conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(target_accounts)
+    let target_accounts =
+        conf.targets.values().flat_map(|target| target.incoming.iter().chain(&target.outgoing));
+    conf.accounts
+        .iter()
+        .chain(&conf.incoming_discovery)
+        .chain(&conf.outgoing_discovery)
+        .chain(target_accounts)
 }
 
 impl TargetsConfModel {

@@ -163,7 +163,10 @@ pub(super) fn convert(
         let name = &fabric.wwn;
         match check_target_name(name) {
             _ if fabric.fabric != "iscsi" => {
-                plan.lost(format!("target {name}: the {} fabric is not supported, only iSCSI", fabric.fabric));
+                plan.lost(format!(
+                    "target {name}: the {} fabric is not supported, only iSCSI",
+                    fabric.fabric
+                ));
             }
             Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {
@@ -249,11 +252,13 @@ fn target(
     for lun in &group.luns {
         let what = format!("{name} LUN {}", lun.index);
         let object = saved.storage_objects.iter().find(|object| object.path() == lun.storage_object);
-        let unit = object.with_context(|| format!("storage object {} does not exist", lun.storage_object)).and_then(|object| {
-            let unit = object.unit(lun, &what, plan)?;
-            look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
-            Ok(unit)
-        });
+        let unit = object
+            .with_context(|| format!("storage object {} does not exist", lun.storage_object))
+            .and_then(|object| {
+                let unit = object.unit(lun, &what, plan)?;
+                look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
+                Ok(unit)
+            });
         // Number 0 belongs to the controller. A LUN gets another number, and is only mapped to 0 for initiators.
         let is_free = |number: &u64| {
             !target.units.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
@@ -306,7 +311,10 @@ impl StorageObject {
                 "IBLOCK"
             }
             other => {
-                bail!("{} has the unsupported type {other}; a LUN must be a file, a block device or a Ceph image", self.path());
+                bail!(
+                    "{} has the unsupported type {other}; a LUN must be a file, a block device or a Ceph image",
+                    self.path()
+                );
             }
         };
         if !self.dev.starts_with('/') || self.dev.contains(',') {
@@ -353,7 +361,9 @@ impl StorageObject {
             .is_some_and(|state| state != "0" && state != "1");
         if is_passive {
             set(options, "online", "0");
-            plan.lost(format!("{what} is OFFLINE: its ALUA group is not active, and port states are not imported"));
+            plan.lost(format!(
+                "{what} is OFFLINE: its ALUA group is not active, and port states are not imported"
+            ));
         } else if self.alua_tpgs.len() > 1 {
             plan.changed(format!(
                 "{what}: each portal group becomes an ALUA group, and all are active/optimized"

@@ -31,7 +31,8 @@ struct Chap {
 impl Chap {
     fn of(map: &Map, prefix: &str) -> Chap {
         let account = |direction: &str| {
-            text(map, &format!("{prefix}{direction}userid")).zip(text(map, &format!("{prefix}{direction}password")))
+            text(map, &format!("{prefix}{direction}userid"))
+                .zip(text(map, &format!("{prefix}{direction}password")))
         };
         Chap { incoming: account(""), outgoing: account("mutual_") }
     }
@@ -44,7 +45,9 @@ impl Chap {
                 bail!("user name '{user}' contains a space, a comma, a slash or a quote");
             }
             if conf.accounts.entry(user.clone()).or_insert_with(|| password.clone()) != password {
-                bail!("user {user} has a different password elsewhere, but Plinth allows only one password per user");
+                bail!(
+                    "user {user} has a different password elsewhere, but Plinth allows only one password per user"
+                );
             }
         }
         Ok(ChapUsers {
@@ -58,9 +61,7 @@ pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()>
     if flag(module.get("discovery_enable_auth")) == Some(true) {
         conf.discovery = Chap::of(module, "discovery_").users(conf).context("discovery")?;
         if conf.discovery.incoming.is_empty() {
-            bail!(
-                "discovery requires CHAP but has no account; set discovery_userid and discovery_password"
-            );
+            bail!("discovery requires CHAP but has no account; set discovery_userid and discovery_password");
         }
     }
     Ok(())
@@ -118,7 +119,9 @@ impl PortalGroup {
                 continue;
             };
             if ["iser", "offload"].iter().any(|transport| flag(portal.get(*transport)) == Some(true)) {
-                plan.lost(format!("{name}: iSER and offload at {host} are not supported; the portal is imported for TCP"));
+                plan.lost(format!(
+                    "{name}: iSER and offload at {host} are not supported; the portal is imported for TCP"
+                ));
             }
             // In the kernel, a socket on the IPv6 wildcard address also accepts IPv4.
             let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
@@ -126,7 +129,9 @@ impl PortalGroup {
             for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
                 match check_target_parameter(initiator_access::PORTALS_PARAMETER, &word) {
                     Ok(()) => all.push(word),
-                    Err(_) => plan.lost(format!("{name}: portal {word}: the portal group tag must be between 1 and 4095")),
+                    Err(_) => plan.lost(format!(
+                        "{name}: portal {word}: the portal group tag must be between 1 and 4095"
+                    )),
                 }
             }
         }
@@ -223,7 +228,11 @@ pub(super) fn initiators(
         let others = is_open.then(|| mapping(*index, group.is("demo_mode_write_protect", true)));
         all.retain(|(_, acl_mapping)| acl_mapping != others.as_ref().unwrap_or(&hidden));
         all.extend(others.map(|mapping| (OTHER_INITIATORS, mapping)));
-        let words = all.iter().map(|(initiator, mapping)| format!("{initiator}{mapping}")).collect::<Vec<_>>().join(" ");
+        let words = all
+            .iter()
+            .map(|(initiator, mapping)| format!("{initiator}{mapping}"))
+            .collect::<Vec<_>>()
+            .join(" ");
         if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
             set(&mut unit.options, "initiators", if words.is_empty() { NO_INITIATORS } else { &words });
         }
@@ -262,8 +271,9 @@ fn accounts(
             }
         }
     };
-    let default_users =
-        group.is("generate_node_acls", false).then(|| users("an initiator without an ACL", &group.rest, is_required));
+    let default_users = group
+        .is("generate_node_acls", false)
+        .then(|| users("an initiator without an ACL", &group.rest, is_required));
     let acl_users = |acl: &&Acl| {
         users(&acl.node_wwn, &acl.rest, flag(acl.attributes.get("authentication")).unwrap_or(is_required))
     };
@@ -276,8 +286,10 @@ fn accounts(
     for (acl, own_users) in acls.iter().zip(per_acl).filter(|(_, own_users)| *own_users != common) {
         let names = own_users.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
         match names.is_empty() {
-            true => plan
-                .lost(format!("{name}: {} needed no password, but now needs the one that all other initiators use", acl.node_wwn)),
+            true => plan.lost(format!(
+                "{name}: {} needed no password, but now needs the one that all other initiators use",
+                acl.node_wwn
+            )),
             false => words.push(format!("{}/{}", acl.node_wwn, names.join("/"))),
         }
     }

@@ -106,7 +106,9 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     lio_text.into_iter().for_each(|text| plan.write(lio_path.clone(), text));
     plan.write(main, text);
     plan.changed("persistent reservations are not imported: initiators must register again");
-    plan.add_final_todo("start plinthd; initiators that are waiting for the target resume, and others log in again");
+    plan.add_final_todo(
+        "start plinthd; initiators that are waiting for the target resume, and others log in again",
+    );
     Ok(())
 }
 
@@ -127,13 +129,18 @@ fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConf
                 (paths, t.users.clone(), t.names.clone(), t.addresses.len())
             };
             if found.targets.get(name).map(plain) != Some(plain(target)) {
-                bail!("{name} is already in targets.conf, or has a name or path that targets.conf cannot represent");
+                bail!(
+                    "{name} is already in targets.conf, or has a name or path that targets.conf cannot represent"
+                );
             }
         }
         if let Some(login) = conf::logins(&read.conf)
             .find(|l| conf.accounts.get(&l.user).is_some_and(|password| *password != l.password))
         {
-            bail!("user {} has a different password in targets.conf, or a password that targets.conf cannot represent", login.user);
+            bail!(
+                "user {} has a different password in targets.conf, or a password that targets.conf cannot represent",
+                login.user
+            );
         }
     }
     Ok(())

@@ -54,8 +54,9 @@ pub(super) fn convert(
             }
             if !is_dump || !conf.targets.contains_key(&name) {
                 conf.targets.insert(name.clone(), target);
-            } else if let Some((_, known)) =
-                numbered(&present, false).into_iter().find(|(present_name, _)| *present_name == name && !imported.contains(present_name))
+            } else if let Some((_, known)) = numbered(&present, false)
+                .into_iter()
+                .find(|(present_name, _)| *present_name == name && !imported.contains(present_name))
             {
                 conf.targets.insert(name.clone(), known);
             }
@@ -92,11 +93,11 @@ pub(super) fn convert(
     }
     refused(&present, plan);
     if main.exists() {
-        plan.changed(
-            "the new targets.conf is a single file: includes are inlined, and comments are dropped",
-        );
+        plan.changed("the new targets.conf is a single file: includes are inlined, and comments are dropped");
     }
-    plan.add_todo("stop tgt, which does not understand all directives in the new file: `systemctl disable --now tgt`");
+    plan.add_todo(
+        "stop tgt, which does not understand all directives in the new file: `systemctl disable --now tgt`",
+    );
     Ok(Some(conf))
 }
 
