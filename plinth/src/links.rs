@@ -29,8 +29,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
         return 2;
     }
     match make(Path::new(dir)) {
-        Ok(made) => {
-            for path in made {
+        Ok(created) => {
+            for path in created {
                 println!("{}", path.display());
             }
             0
@@ -46,40 +46,40 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
     let tools = crate::command_table::public().filter(|c| c.linked).map(|c| c.name);
-    let searched = std::env::var_os("PATH").unwrap_or_default();
-    let own = is_in_search_path(dir, &searched).then_some("plinth");
-    let mut made = Vec::new();
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let own = is_in_search_path(dir, &search_path).then_some("plinth");
+    let mut created = Vec::new();
     for name in own.into_iter().chain(tools) {
         let path = dir.join(name);
-        let explain = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+        let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         if is_lvm2_tool(&path, &program) {
-            eprintln!("plinth links: {} is lvm2's, and stays", path.display());
+            eprintln!("plinth links: skipping {}: it belongs to lvm2", path.display());
             continue;
         }
-        if let Some(theirs) = own.and_then(|_| find_pacemaker_tool(name, &searched)) {
+        if let Some(stock_tool) = own.and_then(|_| find_pacemaker_tool(name, &search_path)) {
             eprintln!(
-                "plinth links: {} is Pacemaker's, and is not hidden; ours is `plinth {name}`",
-                theirs.display()
+                "plinth links: not shadowing Pacemaker's {}; run `plinth {name}` to use Plinth's version",
+                stock_tool.display()
             );
             continue;
         }
         match std::fs::symlink_metadata(&path) {
             // Replace only symlinks. A real program with this name belongs to another package.
-            Ok(meta) if meta.is_symlink() => std::fs::remove_file(&path).map_err(explain)?,
+            Ok(meta) if meta.is_symlink() => std::fs::remove_file(&path).map_err(with_path)?,
             // The program itself is in this directory under that name.
             Ok(_) if path.canonicalize()? == program => continue,
             Ok(_) => {
-                return Err(explain(io::Error::new(
+                return Err(with_path(io::Error::new(
                     io::ErrorKind::AlreadyExists,
-                    "is there and is not a link",
+                    "already exists and is not a symbolic link",
                 )));
             }
             Err(_) => {}
         }
-        symlink(&program, &path).map_err(explain)?;
-        made.push(path);
+        symlink(&program, &path).map_err(with_path)?;
+        created.push(path);
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Whether `path` is one of lvm2's tools. They are links to a single program, which the host needs in order to boot.

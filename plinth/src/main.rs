@@ -34,10 +34,10 @@ use crate::command_table::{BALANCER, find};
 
 fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    let own = arguments.first().map(|a| file_name(a)).unwrap_or_default();
-    // Resource agents find a `dmsetup` link in their PATH, but `plinth links` must not hide the machine's own.
-    let name = match find(&own).filter(|c| c.linked || c.name == "dmsetup") {
-        Some(_) => own,
+    let invoked_as = arguments.first().map(|a| file_name(a)).unwrap_or_default();
+    // Resource agents find a `dmsetup` link in their PATH, but `plinth links` must not hide the host's own.
+    let name = match find(&invoked_as).filter(|c| c.linked || c.name == "dmsetup") {
+        Some(_) => invoked_as,
         None if arguments.len() > 1 => {
             arguments.remove(0);
             match arguments.first().map(|a| a.to_string_lossy().into_owned()).unwrap_or_default() {

@@ -14,7 +14,7 @@ use target_daemon::tgtd::TgtdOptions;
 #[command(
     name = "tgtd",
     version,
-    about = "Plinth's iSCSI target daemon, in tgtd's place",
+    about = "Plinth's iSCSI target daemon, a replacement for tgtd",
     disable_version_flag = true
 )]
 struct Arguments {
@@ -24,7 +24,7 @@ struct Arguments {
     /// use port NNNN for the mgmt channel
     #[arg(short = 'C', long, value_name = "NNNN", default_value_t = 0)]
     control_port: i16,
-    /// specify the number of I/O threads; 0 is one a core
+    /// specify the number of I/O threads; 0 means one per core
     #[arg(
         short = 't',
         long = "nr_iothreads",
@@ -39,22 +39,22 @@ struct Arguments {
     /// print debugging information
     #[arg(short = 'd', long = "debug", value_name = "debuglevel", default_value_t = 0)]
     debug: u32,
-    /// portal=HOST:PORT, nop_interval=N, nop_count=N, by commas
+    /// comma-separated parameters: portal=HOST:PORT, nop_interval=N, nop_count=N
     #[arg(long, value_name = "PARAMS", default_value = "")]
     iscsi: Vec<String>,
-    /// keep what is configured across restarts
+    /// persist the configuration across restarts
     #[arg(long)]
     persist: bool,
-    /// serve Prometheus metrics at ADDRESS:PORT
+    /// serve Prometheus metrics on ADDRESS:PORT
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics: Option<SocketAddr>,
-    /// log commands that take longer, milliseconds; 0 logs none
+    /// log commands that take longer than MS milliseconds; 0 disables this
     #[arg(long, value_name = "MS", default_value_t = 2000)]
     slow_request_ms: u64,
-    /// do not spin before sleeping: less CPU, more latency at low depth
+    /// do not spin before sleeping; uses less CPU, but increases latency at low queue depth
     #[arg(long)]
     no_spin: bool,
-    /// stands for / in every path (also PLINTH_ROOT)
+    /// directory that replaces / in all paths (or set PLINTH_ROOT)
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
     /// print version and exit

@@ -12,9 +12,9 @@ use super::common::{CommonArgs, command, print_json};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum BackendArg {
-    /// /dev/nbdN
+    /// An NBD device, /dev/nbdN
     Nbd,
-    /// FUSE and a loop device
+    /// A loop device on top of FUSE
     Fuse,
 }
 
@@ -27,29 +27,29 @@ impl From<BackendArg> for Backend {
     }
 }
 
-/// Makes a block device of this machine out of a device of the node, and prints its path.
+/// Attach one of the node's devices as a block device on this host, and print its path
 #[derive(Debug, Parser)]
 #[command(name = "plinth attach", version)]
 struct AttachArgs {
-    /// a device that `plinth devices` lists, the path of a file, or a remote disk: nbd://HOST/EXPORT, rbd:POOL/IMAGE
+    /// A device listed by `plinth devices`, a file path, or a remote disk (nbd://HOST/EXPORT or rbd:POOL/IMAGE)
     name: String,
-    /// how the kernel gets it; without it, by the first that the kernel has
+    /// Kernel interface to use; defaults to the first one that the kernel supports
     #[arg(long, value_enum)]
     backend: Option<BackendArg>,
-    /// refuse writes
+    /// Attach the device read-only
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-/// Takes a block device that `plinth attach` attachment away again.
+/// Remove a block device that was created by `plinth attach`
 #[derive(Debug, Parser)]
 #[command(name = "plinth detach", version)]
 struct DetachArgs {
-    /// the device's name, or the path of the block device
+    /// Name of the device, or path of the block device
     name: String,
-    /// also where it is mounted or open: what was not written yet is lost
+    /// Detach the device even if it is mounted or open; unwritten data is lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub fn attach(arguments: &[OsString]) -> i32 {
         };
         let attachment = tool::request::<Attach>(&a.common.root(), &request, LONG_REQUEST_TIMEOUT)?;
         if attachment.read_only && !a.read_only {
-            eprintln!("plinth attach: {} can only be read", attachment.name);
+            eprintln!("plinth attach: {} is read-only", attachment.name);
         }
         if a.common.json {
             return print_json(&attachment);

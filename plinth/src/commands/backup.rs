@@ -7,10 +7,10 @@ use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
 
-/// Copies a logical volume out as it is at one moment, while all nodes go on using it.
+/// Back up a point-in-time image of a logical volume while all nodes keep using it
 ///
-/// Its file system is frozen for that moment. FILE is a raw, sparse image; FILE.sha256 is for `sha256sum -c`, and FILE.json says what
-/// it is. They are there only once the image is whole.
+/// The volume's file system is frozen briefly to capture that point in time. FILE is a sparse raw image, FILE.sha256 holds its
+/// checksum for `sha256sum -c`, and FILE.json describes it. These files appear only when the image is complete.
 #[derive(Debug, Parser)]
 #[command(name = "plinth backup", version)]
 struct BackupArgs {
@@ -20,9 +20,9 @@ struct BackupArgs {
     common: CommonArgs,
 }
 
-/// Writes an image of `plinth backup` to a logical volume that no node uses.
+/// Restore an image from `plinth backup` to a logical volume that no node is using
 ///
-/// The image's checksum is checked before anything is overwritten.
+/// The image's checksum is verified before anything is overwritten.
 #[derive(Debug, Parser)]
 #[command(name = "plinth restore", version)]
 struct RestoreArgs {
@@ -35,24 +35,24 @@ struct RestoreArgs {
 /// Runs `plinth backup` and returns its exit code.
 pub fn backup(arguments: &[OsString]) -> i32 {
     command("backup", arguments, |BackupArgs { job, common }| {
-        let made = job.run(&common.root(), common.json)?;
-        made.remarks.iter().for_each(|remark| eprintln!("plinth backup: {remark}"));
-        let about = &made.description;
+        let summary = job.run(&common.root(), common.json)?;
+        summary.remarks.iter().for_each(|remark| eprintln!("plinth backup: {remark}"));
+        let description = &summary.description;
         match (common.json, job.is_streamed()) {
-            (true, false) => return print_json(&made),
-            (true, true) => eprintln!("{}", serde_json::to_string_pretty(&made)?),
+            (true, false) => return print_json(&summary),
+            (true, true) => eprintln!("{}", serde_json::to_string_pretty(&summary)?),
             (false, is_streamed) => {
-                let frozen = match (&about.file_system, made.frozen_seconds) {
-                    (Some(kind), Some(seconds)) => format!("its {kind} was frozen for {seconds:.2} s"),
-                    _ => "nothing was frozen".to_owned(),
+                let frozen = match (&description.file_system, summary.frozen_seconds) {
+                    (Some(kind), Some(seconds)) => format!("the {kind} file system was frozen for {seconds:.2} s"),
+                    _ => "no file system was frozen".to_owned(),
                 };
-                let verified = if made.verified { "; read back and equal" } else { "" };
-                let (all, zeroes) = (size::text(about.bytes), size::text(made.zero_bytes));
+                let verified = if summary.verified { "; read back and verified" } else { "" };
+                let (total, zeroes) = (size::text(description.bytes), size::text(summary.zero_bytes));
                 eprintln!(
-                    "{}: {all} in {:.1} s, {zeroes} of zeroes; {frozen}{verified}",
-                    about.volume, made.seconds
+                    "{}: {total} backed up in {:.1} s ({zeroes} of zeroes); {frozen}{verified}",
+                    description.volume, summary.seconds
                 );
-                let line = format!("{}  {}", about.sha256, made.file);
+                let line = format!("{}  {}", description.sha256, summary.file);
                 if is_streamed { eprintln!("{line}") } else { println!("{line}") }
             }
         }
@@ -63,13 +63,13 @@ pub fn backup(arguments: &[OsString]) -> i32 {
 /// Runs `plinth restore` and returns its exit code.
 pub fn restore(arguments: &[OsString]) -> i32 {
     command("restore", arguments, |RestoreArgs { job, common }| {
-        let done = job.run(&common.root(), common.json)?;
-        done.remarks.iter().for_each(|remark| eprintln!("plinth restore: {remark}"));
+        let summary = job.run(&common.root(), common.json)?;
+        summary.remarks.iter().for_each(|remark| eprintln!("plinth restore: {remark}"));
         if common.json {
-            return print_json(&done);
+            return print_json(&summary);
         }
-        let verified = if done.verified { ", read back and equal" } else { "" };
-        println!("{}: {} restored in {:.1} s{verified}", done.volume, size::text(done.bytes), done.seconds);
+        let verified = if summary.verified { ", read back and verified" } else { "" };
+        println!("{}: {} restored in {:.1} s{verified}", summary.volume, size::text(summary.bytes), summary.seconds);
         Ok(())
     })
 }

@@ -15,13 +15,13 @@ use tool::ExitError;
 
 use crate::arguments::parse;
 
-/// What each of these commands takes.
+/// Options common to all of these commands
 #[derive(Clone, Debug, Args)]
 pub struct CommonArgs {
-    /// the daemon's root (also PLINTH_ROOT)
+    /// Root directory of the node daemon (or set PLINTH_ROOT)
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// print JSON
+    /// Print the output as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -45,7 +45,7 @@ impl CommonArgs {
     pub fn cluster(&self) -> Result<Option<ClusterStatus>, CallError> {
         match self.query::<GetClusterStatus>() {
             Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => Ok(None),
-            asked => asked.map(Some),
+            result => result.map(Some),
         }
     }
 
@@ -63,9 +63,9 @@ pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(
         Err(code) => return code,
     };
     let Err(e) = body(parsed) else { return 0 };
-    let asked = e.downcast_ref::<CallError>();
+    let call_error = e.downcast_ref::<CallError>();
     eprintln!("plinth {name}: {e:#}");
-    asked.map_or(1, ExitError::exit_code_for)
+    call_error.map_or(1, ExitError::exit_code_for)
 }
 
 /// Prints `value` as indented JSON to standard output.

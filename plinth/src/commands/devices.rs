@@ -9,7 +9,7 @@ use tool::{Table, size};
 
 use super::common::{CommonArgs, command, print_json};
 
-/// Lists the node's devices: what `plinth attach` and a LUN of the target can stand on.
+/// List the node's devices, which can be attached with `plinth attach` or used to back a LUN
 #[derive(Debug, Parser)]
 #[command(name = "plinth devices", version)]
 struct Arguments {
@@ -39,13 +39,13 @@ fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
     let read_only = if d.read_only { " (read-only)" } else { "" };
     let size = format!("{}{read_only}", size::text(d.size_bytes));
     let links = d.links.iter().map(|link| link.display().to_string());
-    let others: Vec<String> = match d.attached {
+    let aliases: Vec<String> = match d.attached {
         Some(_) => links.filter(|link| *link != d.name).collect(),
         None => d.aliases.clone(),
     };
-    let own = [d.name.clone(), size, d.block_bytes.to_string(), users.join(", ")];
-    let others = others.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
-    std::iter::once(own).chain(others).map(|row| row.map(|cell| shown(&cell).into_owned())).collect()
+    let device_row = [d.name.clone(), size, d.block_bytes.to_string(), users.join(", ")];
+    let aliases = aliases.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
+    std::iter::once(device_row).chain(aliases).map(|row| row.map(|cell| shown(&cell).into_owned())).collect()
 }
 
 #[cfg(test)]

@@ -15,11 +15,11 @@ use super::common::{CommonArgs, command, print_json};
 use super::status::evicted_text;
 use crate::node::status::{DaemonStatus, GetStatus, ProblemSubject};
 
-/// Says what stands behind a device, and why its requests wait, where they do.
+/// Show what backs a device and, if its requests are waiting, why
 #[derive(Debug, Parser)]
 #[command(name = "plinth explain", version)]
 struct Arguments {
-    /// a device that `plinth devices` lists, or the path of a block device
+    /// A device listed by `plinth devices`, or the path of a block device
     device: String,
     #[command(flatten)]
     common: CommonArgs,
@@ -65,7 +65,7 @@ fn explain(
     if let Some(a) = attachment {
         lines.push(format!("{} is {}", a.path.display(), a.name));
         if a.waiting {
-            lines.push("Its device is not there: its requests wait until it is. `plinth detach --force` gives it up.".into());
+            lines.push("The backing device is missing, so requests wait until it returns. To stop waiting, run `plinth detach --force`.".into());
         }
     }
     for resource in replicas {
@@ -78,10 +78,10 @@ fn explain(
             return Ok(lines);
         }
     }
-    if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|own| remote::is_same(own, name))) {
-        lines.push(format!("{name} has {}, and is {}", size::text(disk.size_bytes), disk.about));
+    if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|alias| remote::is_same(alias, name))) {
+        lines.push(format!("{name} ({}) is {}", size::text(disk.size_bytes), disk.about));
         lines.push(
-            disk.trouble.as_ref().map_or("It works.".into(), |why| format!("It does not work: {why}.")),
+            disk.trouble.as_ref().map_or("The disk is available.".into(), |reason| format!("The disk is unavailable: {reason}.")),
         );
         return Ok(lines);
     }
@@ -93,11 +93,11 @@ fn explain(
         // Not an iSCSI disk. It may be a logical volume, or a device that the node had before an eviction.
         None if !volumes.is_empty() => lines.extend(volumes),
         None if attachment.is_none() && status.evicted.is_some() => {
-            lines.push(format!("{device}: this node has no such device now."));
+            lines.push(format!("{device}: this node currently has no such device."));
             lines.extend(status.evicted.as_ref().map(evicted_text));
         }
         None if attachment.is_none() => {
-            bail!("{device}: no device of this node; `plinth devices` lists them")
+            bail!("{device}: no device with this name on this node; run `plinth devices` to list them")
         }
         None => {}
     }
@@ -125,28 +125,29 @@ fn untyped_problem_mentions(problem: &str, device: &str) -> bool {
 
 fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
     let mut lines = vec![format!(
-        "{} is a disk of {} ({} {})",
+        "{} is a {} disk ({} {})",
         disk.device,
         size::text(disk.size_bytes),
         disk.vendor,
         disk.product
     )];
-    let mut longest: Option<i32> = Some(0);
+    let mut max_timeout: Option<i32> = Some(0);
     for p in &disk.paths {
         let session = sessions.iter().find(|s| s.sid == p.sid);
-        let why = session.and_then(|s| s.why.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
-        lines.push(format!("  by {} (session {}, LUN {}): {}{why}", p.portal, p.sid, p.lun, p.state));
+        let reason = session.and_then(|s| s.why.as_deref()).map(|reason| format!(": {reason}")).unwrap_or_default();
+        lines.push(format!("  path {} (session {}, LUN {}): {}{reason}", p.portal, p.sid, p.lun, p.state));
         let limit = session.map_or(0, |s| s.connect.limits.replacement_timeout);
-        longest = longest.filter(|_| limit >= 0).map(|l| l.max(limit));
+        max_timeout = max_timeout.filter(|_| limit >= 0).map(|l| l.max(limit));
     }
-    let working = disk.paths.iter().filter(|p| p.is_usable()).count();
+    let usable_paths = disk.paths.iter().filter(|p| p.is_usable()).count();
     let in_flight: u32 = disk.paths.iter().map(|p| p.commands).sum();
-    lines.push(match (working, longest) {
+    lines.push(match (usable_paths, max_timeout) {
         (0, Some(seconds)) => format!(
-            "No path works. Requests wait, until {seconds} s after the loss (replacement_timeout); then they fail until a path is back."
+            "All paths are down. Requests wait for up to {seconds} s after the failure (replacement_timeout), and then fail until a \
+             path recovers."
         ),
-        (0, None) => "No path works. Requests wait until one does (replacement_timeout is -1).".into(),
-        _ => format!("It works; {in_flight} commands are in flight."),
+        (0, None) => "All paths are down. Requests wait until a path recovers (replacement_timeout is -1).".into(),
+        _ => format!("The disk is available; {in_flight} commands are in flight."),
     });
     lines
 }
@@ -185,16 +186,16 @@ mod tests {
     #[test]
     fn problems_are_selected_by_subject_and_otherwise_by_mention() {
         let mut status = DaemonStatus::default();
-        let own = status.problem_subjects.device("/dev/vg/lv1", "the volume is missing".into());
+        let matching = status.problem_subjects.device("/dev/vg/lv1", "the volume is missing".into());
         let other = status.problem_subjects.device("/dev/vg/lv10", "/dev/vg/lv10 is missing".into());
-        status.degraded = vec![own.clone(), other.clone()];
+        status.degraded = vec![matching.clone(), other.clone()];
         let mut reply = serde_json::to_value(&status).unwrap();
         let select = |reply: &serde_json::Value| {
             device_problems(&serde_json::from_value(reply.clone()).unwrap(), "/dev/vg/lv1")
         };
-        assert_eq!(select(&reply), [own.as_str()]);
+        assert_eq!(select(&reply), [matching.as_str()]);
         reply["problem_subjects"][&other] = serde_json::json!({ "kind": "added_later", "id": 7 });
-        assert_eq!(select(&reply), [own.as_str(), other.as_str()]);
+        assert_eq!(select(&reply), [matching.as_str(), other.as_str()]);
         reply.as_object_mut().unwrap().remove("problem_subjects");
         assert_eq!(select(&reply), [other], "the previous release sends no subjects");
     }
@@ -212,18 +213,18 @@ mod tests {
             }],
             ..DaemonStatus::default()
         };
-        let ask = |s: &DaemonStatus, device: &str| {
+        let explain_device = |s: &DaemonStatus, device: &str| {
             explain(s, (&[], &[], &[]), device, std::path::Path::new(device))
         };
-        let lines = ask(&status(disk("active")), "/dev/loop7").unwrap();
+        let lines = explain_device(&status(disk("active")), "/dev/loop7").unwrap();
         assert_eq!(lines[0], "/dev/loop7 is /dev/disk/by-id/scsi-3600");
         assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");
-        let lines = ask(&status(disk("failed")), "3600").unwrap();
+        let lines = explain_device(&status(disk("failed")), "3600").unwrap();
         assert!(lines.last().unwrap().starts_with("No path works. Requests wait"), "{lines:?}");
-        assert!(ask(&status(disk("failed")), "/dev/sda").unwrap_err().to_string().contains("plinth devices"));
-        let why = "the storage refuses this node".to_owned();
-        let evicted = Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why, back: true });
-        let lines = ask(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
+        assert!(explain_device(&status(disk("failed")), "/dev/sda").unwrap_err().to_string().contains("plinth devices"));
+        let reason = "the storage refuses this node".to_owned();
+        let evicted = Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why: reason, back: true });
+        let lines = explain_device(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
         assert!(lines[1].contains("was evicted") && lines[1].contains("It is back"), "{lines:?}");
     }
 }

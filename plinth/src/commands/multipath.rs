@@ -9,11 +9,11 @@ use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
 
-/// Shows the initiator's disks and the paths that lead to them.
+/// Show the initiator's disks and their paths
 #[derive(Debug, Parser)]
 #[command(name = "plinth multipath", version)]
 struct Arguments {
-    /// only the disk of this name, alias or wwid
+    /// Show only the disk with this name, alias or WWID
     disk: Option<String>,
     #[command(flatten)]
     common: CommonArgs,
@@ -25,7 +25,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         let mut disks = tool::query::<ListDisks>(&a.common.root())?;
         if let Some(name) = &a.disk {
             disks.retain(|d| d.matches_name(name));
-            anyhow::ensure!(!disks.is_empty(), "no disk is called {name}; without a name all are shown");
+            anyhow::ensure!(!disks.is_empty(), "unknown disk {name}; omit the name to list all disks");
         }
         if a.common.json {
             return print_json(&disks);
@@ -49,7 +49,7 @@ fn show(disk: &DiskView) -> String {
     for (i, p) in disk.paths.iter().enumerate() {
         let branch = if i + 1 == disk.paths.len() { '`' } else { '|' };
         text.push_str(&format!(
-            "{branch}- session {} lun {} {} {} {}: {} in flight, {} done, {} tried again\n",
+            "{branch}- session {} lun {} {} {} {}: {} in flight, {} done, {} retried\n",
             p.sid, p.lun, p.portal, p.state, p.access, p.commands, p.done, p.failed
         ));
     }

@@ -18,20 +18,20 @@ use crate::node::status::DeviceView;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until a device can be mounted, and prints its name. A logical volume is activated as soon as its disks are there.
+/// Wait until a device can be mounted, and print its name. A logical volume is activated as soon as its disks are available.
 #[derive(Debug, Parser)]
 #[command(name = "plinth provide", version)]
 struct Arguments {
-    /// a name that `plinth devices` is to list, or the path of a file or a block device
+    /// Device name as `plinth devices` will list it, or the path of a file or block device
     name: String,
-    /// for a file system of the kernel: a volume is activated on this node alone, the device is attached, and its block device is
-    /// printed. Without it, for a GFS2: a node of a cluster also waits for quorum
+    /// Prepare for a kernel file system: activate a logical volume exclusively on this node, attach the device, and print the path of
+    /// its block device. Without this option, the command prepares for GFS2, and a cluster node also waits for quorum.
     #[arg(long)]
     attach: bool,
-    /// one that can only be read will do, such as a replica in the secondary role
+    /// Accept a read-only device, such as a replica in the secondary role
     #[arg(long)]
     read_only: bool,
-    /// how long that may take
+    /// Maximum time to wait
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u32,
     #[command(flatten)]
@@ -41,14 +41,14 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("provide", arguments, |a: Arguments| {
-        let (began, mut reported) = (Instant::now(), String::new());
-        while let Some(why) = a.unready_reason()? {
-            if began.elapsed().as_secs() >= a.timeout.into() {
-                bail!("{} is not ready after {} s: {why}", a.name, a.timeout);
+        let (started, mut reported) = (Instant::now(), String::new());
+        while let Some(reason) = a.unready_reason()? {
+            if started.elapsed().as_secs() >= a.timeout.into() {
+                bail!("{} is not ready after {} s: {reason}", a.name, a.timeout);
             }
-            if why != reported {
-                eprintln!("plinth provide: waiting for {}: {why}", a.name);
-                reported = why;
+            if reason != reported {
+                eprintln!("plinth provide: waiting for {}: {reason}", a.name);
+                reported = reason;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -71,7 +71,7 @@ impl Arguments {
         let mut found = self.device()?;
         if !self.attach && crate::node::cluster::is_configured(&self.common.root()) {
             match self.common.cluster()? {
-                None => return Ok(Some("this node is not in its cluster".into())),
+                None => return Ok(Some("this node is not in a cluster".into())),
                 Some(cluster) if !cluster.quorum.quorate => return Ok(Some(cluster.quorum.why)),
                 Some(_) => {}
             }
@@ -91,7 +91,7 @@ impl Arguments {
         Ok(match found {
             None => Some("`plinth devices` does not list it".into()),
             Some(device) if device.read_only && !self.read_only => {
-                Some("it can only be read, as a replica in the secondary role".into())
+                Some("the device is read-only (for example, a replica in the secondary role)".into())
             }
             Some(_) => None,
         })
@@ -99,10 +99,10 @@ impl Arguments {
 
     fn device(&self) -> Result<Option<DeviceView>> {
         let all: Vec<DeviceView> = self.common.query::<ListDevices>()?;
-        let is_it = |name: &String| {
-            *name == self.name || volume_of(name).is_some_and(|own| Some(own) == volume_of(&self.name))
+        let matches_name = |name: &String| {
+            *name == self.name || volume_of(name).is_some_and(|volume| Some(volume) == volume_of(&self.name))
         };
-        Ok(all.into_iter().find(|device| is_it(&device.name) || device.aliases.iter().any(is_it)))
+        Ok(all.into_iter().find(|device| matches_name(&device.name) || device.aliases.iter().any(matches_name)))
     }
 
     /// Runs lvchange to activate the volume, and returns its output as one line.
@@ -122,12 +122,12 @@ impl Arguments {
 
 /// Converts `/dev/VG/LV` or `/dev/mapper/VG-LV` to `VG/LV`.
 fn volume_of(name: &str) -> Option<String> {
-    let (folder, last) = name.strip_prefix("/dev/")?.split_once('/')?;
+    let (directory, last) = name.strip_prefix("/dev/")?.split_once('/')?;
     if last.contains('/') {
         return None;
     }
-    if folder != "mapper" {
-        return Some(format!("{folder}/{last}"));
+    if directory != "mapper" {
+        return Some(format!("{directory}/{last}"));
     }
     // A double dash is an escaped dash within a name.
     let pieces: Vec<String> = last.split("--").map(|piece| piece.replace('-', "/")).collect();

@@ -9,8 +9,8 @@ use tool::{LONG_REQUEST_TIMEOUT, Table, size};
 
 use super::common::{CommonArgs, command, print_json};
 
-/// NBD exports and images of Ceph as devices of the node. A LUN, a replica and `plinth attach` take their names as they are; a PV has to
-/// be added, which pvcreate does on its own node.
+/// Manage NBD exports and Ceph RBD images as devices of this node. LUNs, replicas and `plinth attach` accept their names directly. A
+/// disk must be added before it is used as a PV; pvcreate does this on the node where it runs.
 #[derive(Debug, Parser)]
 #[command(name = "plinth remote", version)]
 struct Arguments {
@@ -20,17 +20,18 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// those that are open or added, how they do, and who uses them
+    /// List the open and added remote disks with their state and users
     List(CommonArgs),
-    /// open one, and keep it among the node's devices, also after a restart
+    /// Open a remote disk and add it to this node's devices; it is reopened after a restart
     Add(RemoteNameArgs),
-    /// forget one that was added; its data stay
+    /// Remove an added remote disk from this node; its data is not deleted
     Remove(RemoteNameArgs),
 }
 
 #[derive(Debug, clap::Args)]
 struct RemoteNameArgs {
-    /// nbd://HOST:PORT/EXPORT, nbd+unix:///EXPORT?socket=PATH, or rbd:POOL/IMAGE with :id=ID, :conf=PATH and :cluster=NAME behind it
+    /// Remote disk: nbd://HOST:PORT/EXPORT, nbd+unix:///EXPORT?socket=PATH, or rbd:POOL/IMAGE, optionally followed by :id=ID,
+    /// :conf=PATH and :cluster=NAME
     name: String,
     #[command(flatten)]
     common: CommonArgs,
@@ -52,15 +53,15 @@ fn change<O: Operation<Request = String, Reply = Done>>(args: &RemoteNameArgs) -
 }
 
 fn list(common: &CommonArgs) -> anyhow::Result<()> {
-    let lines = tool::query::<ListRemotes>(&common.root())?;
+    let disks = tool::query::<ListRemotes>(&common.root())?;
     if common.json {
-        return print_json(&lines);
+        return print_json(&disks);
     }
     let mut table = Table::new(["NAME", "SIZE", "ADDED", "USED BY", "STATE"]);
-    table.extend(lines.into_iter().map(|line| {
-        let added = if line.added { "yes" } else { "no" }.to_owned();
-        let size = line.size_bytes.map(size::text).unwrap_or_default();
-        [line.name, size, added, line.users.join(", "), line.error.unwrap_or_else(|| "works".into())]
+    table.extend(disks.into_iter().map(|disk| {
+        let added = if disk.added { "yes" } else { "no" }.to_owned();
+        let size = disk.size_bytes.map(size::text).unwrap_or_default();
+        [disk.name, size, added, disk.users.join(", "), disk.error.unwrap_or_else(|| "available".into())]
     }));
     print!("{table}");
     Ok(())

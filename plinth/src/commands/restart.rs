@@ -30,15 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The same exit code as in `plinth status`.
 const EXIT_DEGRADED: i32 = 3;
 
-/// Restarts plinthd by systemd, unless somebody would notice more than a pause: sessions, mounted disks, replicas and services stay.
-/// Exit code 28: something is in the way, and nothing was done; 3: it runs again, and is not well yet.
+/// Restart plinthd through systemd, unless that would cause more than a pause. Sessions, mounted disks, replicas and services are
+/// preserved. Exit code 28: the restart is blocked, and nothing was changed. Exit code 3: the daemon was restarted, but still has
+/// problems.
 #[derive(Debug, Parser)]
 #[command(name = "plinth restart", version)]
 struct Arguments {
-    /// only say what is in the way
+    /// Only report what blocks a restart
     #[arg(long)]
     check: bool,
-    /// how long the new daemon may take until all is as well as before
+    /// Maximum time to wait until the new daemon is as healthy as the old one
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u32,
     #[command(flatten)]
@@ -68,15 +69,17 @@ pub fn main(arguments: &[OsString]) -> i32 {
         if a.common.json {
             print_json(&report)?;
         } else if report.restarted {
-            println!("plinthd is restarted.");
-            report.degraded.iter().for_each(|line| println!("Not as it should be: {line}"));
+            println!("Restarted plinthd.");
+            if !report.degraded.is_empty() {
+                println!("Problems\n  {}", report.degraded.join("\n  "));
+            }
         } else if report.obstacles.is_empty() {
-            println!("Nothing is in the way of a restart.");
+            println!("Nothing blocks a restart.");
         }
         if report.obstacles.is_empty() {
             return Ok(());
         }
-        let text = format!("plinthd goes on as it is, since\n  {}", report.obstacles.join("\n  "));
+        let text = format!("plinthd was not restarted, because:\n  {}", report.obstacles.join("\n  "));
         Err(CallError::Refused(Failure::new(Failure::BUSY, text)).into())
     });
     if code == 0 && !report.degraded.is_empty() { EXIT_DEGRADED } else { code }
@@ -96,21 +99,21 @@ impl NodeSnapshot {
 
     fn obstacles(&self, common: &CommonArgs) -> Result<Vec<String>> {
         let mounts: Vec<gfs2_fs::api::MountStatus> = common.query::<ListMounts>()?;
-        let ends = |m: &gfs2_fs::api::MountStatus| {
-            format!("the GFS2 at {} would end with it: unmount it first", m.options.path)
+        let mount_obstacle = |m: &gfs2_fs::api::MountStatus| {
+            format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
         };
-        let mut all: Vec<String> = mounts.iter().map(ends).collect();
+        let mut all: Vec<String> = mounts.iter().map(mount_obstacle).collect();
         // The next daemon follows cluster.conf, whether or not the current one has joined the cluster.
         let is_member = crate::node::cluster::is_configured(&common.root());
         let fragile = attach::fragile(&common.root());
         all.extend(self.status.attachments.iter().filter_map(|a| {
-            let why = match fragile.contains(&a.path) {
-                _ if is_member => "a node that joins its cluster gives up the disks that it had",
-                true => "the FUSE of this kernel answers with errors while no daemon runs",
+            let reason = match fragile.contains(&a.path) {
+                _ if is_member => "a node detaches its previous disks when it joins its cluster",
+                true => "this kernel's FUSE returns errors while no daemon is running",
                 false => return None,
             };
             let (path, usage) = (a.path.display(), attach::usage::of(&a.path)?);
-            Some(format!("{path} {usage}, and {why}: unmount it, or move its service, first"))
+            Some(format!("{path} {usage}, and {reason}: unmount it or move its service first"))
         }));
         let Some(cluster) = &self.cluster else { return Ok(all) };
         all.extend(quorum_lost(cluster));
@@ -123,27 +126,27 @@ impl NodeSnapshot {
     }
 
     fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus) -> Result<BTreeSet<String>> {
-        let spaces: Vec<LockspaceStatus> = common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
+        let lockspaces: Vec<LockspaceStatus> = common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut all = BTreeSet::new();
-        for space in spaces.into_iter().filter(|space| space.own_locks > 0) {
-            let about = LockQuery { lockspace: space.name, name: String::new() };
-            let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&about, SHORT_REQUEST_TIMEOUT)?;
-            let of_programs = locks.into_iter().filter(|DumpedLock { party, .. }| {
+        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.own_locks > 0) {
+            let query = LockQuery { lockspace: lockspace.name, name: String::new() };
+            let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&query, SHORT_REQUEST_TIMEOUT)?;
+            let client_locks = locks.into_iter().filter(|DumpedLock { party, .. }| {
                 party.node == cluster.me.0 && ![0, self.status.pid].contains(&party.pid)
             });
-            all.extend(of_programs.map(|DumpedLock { name, party, .. }| {
-                format!("process {} would lose the lock {name:?}: wait for its end", party.pid)
+            all.extend(client_locks.map(|DumpedLock { name, party, .. }| {
+                format!("process {} would lose the lock {name:?}: wait for it to exit", party.pid)
             }));
         }
         Ok(all)
     }
 
     fn restart(&self, common: &CommonArgs) -> Result<()> {
-        let main = systemctl(&["show", "--value", "--property=MainPID", SYSTEMD_UNIT]);
+        let main_pid = systemctl(&["show", "--value", "--property=MainPID", SYSTEMD_UNIT]);
         ensure!(
-            main.is_ok_and(|main| main.trim() == self.status.pid.to_string()),
-            "process {} is not systemd's {SYSTEMD_UNIT}. Nothing is in the way: say `plinth service detach` where it runs services, end \
-             it, and start it again",
+            main_pid.is_ok_and(|main_pid| main_pid.trim() == self.status.pid.to_string()),
+            "process {} is not managed by systemd as {SYSTEMD_UNIT}. Nothing blocks a restart, so restart it manually: run `plinth \
+             service detach` if it runs services, stop it, and start it again",
             self.status.pid
         );
         let detach = |wanted| common.request::<Detach>(&DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT);
@@ -158,7 +161,7 @@ impl NodeSnapshot {
             // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
             if has_services && detach(false).is_err() {
                 return e
-                    .context("this node's services go on, and nobody watches them until plinthd runs again");
+                    .context("this node's services are still running, but are not monitored until plinthd is started again");
             }
             e
         })
@@ -169,23 +172,23 @@ impl NodeSnapshot {
         let is_quorate =
             |node: &NodeSnapshot| node.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate);
         let sessions = |node: &NodeSnapshot| node.status.sessions.iter().filter(|s| s.why.is_none()).count();
-        let (began, mut told) = (Instant::now(), Vec::new());
+        let (started, mut reported) = (Instant::now(), Vec::new());
         loop {
-            let now = NodeSnapshot::ask(&a.common).context("the new daemon")?;
-            let mut lacks = now.status.degraded.clone();
-            let is_behind = (is_quorate(self) && !is_quorate(&now)) || sessions(&now) < sessions(self);
-            if !is_behind && lacks.len() <= self.status.degraded.len() {
-                return Ok(lacks);
+            let current = NodeSnapshot::ask(&a.common).context("cannot query the restarted daemon")?;
+            let mut problems = current.status.degraded.clone();
+            let is_recovering = (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self);
+            if !is_recovering && problems.len() <= self.status.degraded.len() {
+                return Ok(problems);
             }
-            if lacks.is_empty() {
-                lacks.push("its sessions, or its place in the cluster, are not back yet".into());
+            if problems.is_empty() {
+                problems.push("the node has not yet restored its sessions or rejoined a quorate cluster".into());
             }
-            if began.elapsed().as_secs() >= a.timeout.into() {
-                return Ok(lacks);
+            if started.elapsed().as_secs() >= a.timeout.into() {
+                return Ok(problems);
             }
-            if began.elapsed() > SHORT_REQUEST_TIMEOUT && lacks != told {
-                eprintln!("plinth restart: waiting, since {}", lacks.join("; "));
-                told = lacks;
+            if started.elapsed() > SHORT_REQUEST_TIMEOUT && problems != reported {
+                eprintln!("plinth restart: waiting for recovery: {}", problems.join("; "));
+                reported = problems;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -194,10 +197,10 @@ impl NodeSnapshot {
 
 fn quorum_lost(cluster: &ClusterStatus) -> Option<String> {
     let members = || cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
-    let own = members().find(|node| node.id == cluster.me)?.votes;
-    let (left, needed) = (cluster.quorum.total.saturating_sub(own), cluster.quorum.quorum);
-    (cluster.quorum.quorate && members().count() > 1 && left < needed).then(|| {
-        format!("the other nodes would have {left} of the {needed} votes that they need: bring back what is away first")
+    let own_votes = members().find(|node| node.id == cluster.me)?.votes;
+    let (remaining, needed) = (cluster.quorum.total.saturating_sub(own_votes), cluster.quorum.quorum);
+    (cluster.quorum.quorate && members().count() > 1 && remaining < needed).then(|| {
+        format!("the other nodes would have only {remaining} of the {needed} votes needed for quorum: restore the missing votes first")
     })
 }
 
@@ -211,29 +214,29 @@ fn local_service_instances(
 }
 
 fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Result<Vec<String>> {
-    let here = local_service_instances(common, cluster)?;
-    if here.is_empty() {
+    let instances = local_service_instances(common, cluster)?;
+    if instances.is_empty() {
         return Ok(Vec::new());
     }
     let text: String = common.query::<GetOutline>()?;
-    let Ok(reading) = ha_conf::rm::read(&text) else {
-        return Ok(vec!["the services of cluster.conf have a mistake: see `plinth cluster check`".into()]);
+    let Ok(parsed) = ha_conf::rm::read(&text) else {
+        return Ok(vec!["the service configuration in cluster.conf is invalid: run `plinth cluster check`".into()]);
     };
     let is_target =
-        |name: &str| reading.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
+        |name: &str| parsed.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
     let blocking_entries = |services::InstanceStatus { resource, under_way, .. }| match under_way {
         _ if is_target(&resource) => Some(format!(
-            "the target {resource} is a service that would end with it: move it to another node first"
+            "target {resource} is a service that would stop with the daemon: move it to another node first"
         )),
         None | Some(Operation::Monitor) => None,
-        Some(operation) => Some(format!("a {} of {resource} is under way: wait for it", operation.word())),
+        Some(operation) => Some(format!("the {} operation on {resource} is in progress: wait for it to finish", operation.word())),
     };
-    Ok(here.into_iter().filter_map(blocking_entries).collect())
+    Ok(instances.into_iter().filter_map(blocking_entries).collect())
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String> {
     let path = Path::new("systemctl");
-    let ended = Program {
+    let output = Program {
         path,
         arguments,
         variables: &[],
@@ -242,8 +245,8 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
         output_bytes_max: 64 << 10,
     }
     .run()?;
-    ensure!(ended.status.success(), "systemctl {}: {}", arguments.join(" "), ended.last(1000));
-    Ok(ended.last(1000))
+    ensure!(output.status.success(), "systemctl {}: {}", arguments.join(" "), output.last(1000));
+    Ok(output.last(1000))
 }
 
 /// Whether the executable of process `pid` has been replaced since it started. Only root can detect this.

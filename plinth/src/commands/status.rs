@@ -12,11 +12,11 @@ use tool::size;
 use super::common::{CommonArgs, command, print_json};
 use crate::node::status::{DaemonStatus, EvictionRecord, GetStatus};
 
-/// Shows what the node daemon does. Exit code 3: it runs, and something is not as it should be.
+/// Show the state of the node daemon. Exit code 3: the daemon is running, but has problems.
 #[derive(Debug, Parser)]
 #[command(name = "plinth status", version)]
 struct Arguments {
-    /// show it again every second, until Ctrl-C
+    /// Refresh the status every second until you press Ctrl-C
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
@@ -66,9 +66,9 @@ fn duration_text(seconds: u64) -> String {
 pub(super) fn evicted_text(evicted: &EvictionRecord) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     let ago = duration_text(now.saturating_sub(evicted.unix));
-    let now = if evicted.back { "It is back" } else { "It is not back yet" };
+    let state = if evicted.back { "It has rejoined the cluster" } else { "It has not rejoined the cluster yet" };
     format!(
-        "This node was evicted from its cluster {ago} ago: {}. The sessions and disks that it had then are gone. {now}.",
+        "This node was evicted from its cluster {ago} ago: {}. Its previous sessions and disks were released. {state}.",
         evicted.why
     )
 }
@@ -77,12 +77,12 @@ fn show(s: &DaemonStatus) -> String {
     let up = duration_text(s.uptime_s);
     let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, shown(&s.root));
     if super::restart::is_outdated(s.pid) {
-        text.push_str("Its program was replaced since it started: `plinth restart` runs the new one.\n");
+        text.push_str("The executable was replaced after the daemon started. Run `plinth restart` to use the new one.\n");
     }
     for e in &s.engines {
         let state = match &e.why {
             None => "running".to_owned(),
-            Some(why) => format!("not running ({})", shown(why)),
+            Some(reason) => format!("not running ({})", shown(reason)),
         };
         text.push_str(&format!("  {:<10} {state}\n", e.engine));
     }
@@ -116,16 +116,16 @@ fn show(s: &DaemonStatus) -> String {
         format!("{} {}", r.names.join(" = "), size::text(r.size_bytes))
     });
     section(&mut text, "Attached", &s.attachments, |a| {
-        let how = serde_json::to_value(a.backend).ok();
-        let how = how.as_ref().and_then(|h| h.as_str()).unwrap_or_default();
-        let notes = [(a.read_only, ", read-only"), (a.waiting, ", WAITS for its device")];
+        let backend = serde_json::to_value(a.backend).ok();
+        let backend = backend.as_ref().and_then(|h| h.as_str()).unwrap_or_default();
+        let notes = [(a.read_only, ", read-only"), (a.waiting, ", WAITING for its device")];
         let notes: String = notes.iter().filter(|(on, _)| *on).map(|(_, note)| *note).collect();
-        format!("{} is {} ({how}{notes})", a.path.display(), a.name)
+        format!("{} is {} ({backend}{notes})", a.path.display(), a.name)
     });
     for (name, lines) in &s.more {
         section(&mut text, name, lines, Clone::clone);
     }
-    section(&mut text, "Not as it should be", &s.degraded, Clone::clone);
+    section(&mut text, "Problems", &s.degraded, Clone::clone);
     text
 }
 

@@ -43,7 +43,7 @@ impl Subsystem for Attachments {
         if started.0.get().is_none() {
             let attached =
                 AttachmentManager::start(&context.home, &context.root, Arc::clone(&context.registry))
-                    .context("attached devices cannot be taken over")?;
+                    .context("cannot take over the existing attachments")?;
             let attached = Arc::new(attached);
             attached.watch_files()?;
             // This cannot fail, because nothing else sets it.
@@ -86,11 +86,11 @@ impl Subsystem for Attachments {
         let failed = attached
             .failed()
             .into_iter()
-            .map(|(name, why)| problems.subjects.device(&name, format!("{name} is not attached: {why}")));
+            .map(|(name, reason)| problems.subjects.device(&name, format!("{name} is not attached: {reason}")));
         problems.without_device.extend(failed);
         let waiting = status.attachments.iter().filter(|a| a.waiting).map(|a| {
             let problem = format!(
-                "{} waits for {}, which is not there; `plinth detach --force` gives it up",
+                "{} is waiting for the missing device {}; to stop waiting, run `plinth detach --force`",
                 a.path.display(),
                 a.name
             );
@@ -105,7 +105,7 @@ impl Subsystem for Attachments {
                 let labels = vec![("device", a.name), ("path", a.path.display().to_string())];
                 (labels, i64::from(!a.waiting))
             });
-        gauge(&mut encoder, "attached", "Whether an attached device has its device behind it", rows)
+        gauge(&mut encoder, "attached", "Whether the backing device of an attached block device is available", rows)
     }
 
     fn ending(&self) -> String {

@@ -61,17 +61,17 @@ impl NodeContext {
         let state = states.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));
         Arc::clone(state).downcast().unwrap_or_else(|_| {
             let name = std::any::type_name::<T>();
-            tracing::error!("internal error: the state for {name} has a different type");
+            tracing::error!(state = name, "internal error: stored subsystem state has the wrong type");
             debug_assert!(false, "each state is keyed by its type");
             Arc::default()
         })
     }
 
     /// Records why the subsystem `name` is not running.
-    pub fn set_stopped(&self, name: &'static str, why: String) {
+    pub fn set_stopped(&self, name: &'static str, reason: String) {
         let mut stopped = lock(&self.stopped);
         stopped.retain(|(other, _)| *other != name);
-        stopped.push((name, why));
+        stopped.push((name, reason));
     }
 
     /// Records that the subsystem `name` is running.

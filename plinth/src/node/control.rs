@@ -19,10 +19,10 @@ impl ControlDispatcher {
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        tracing::debug!("process {} of user {} asks {op}", peer.pid, peer.uid);
-        let parts =
-            self.0.upgrade().ok_or_else(|| Failure::new(Failure::STOPPING, "the node daemon is ending"))?;
-        parts.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
+        tracing::debug!(pid = peer.pid, uid = peer.uid, op, "received control request");
+        let subsystems =
+            self.0.upgrade().ok_or_else(|| Failure::new(Failure::STOPPING, "the node daemon is shutting down"))?;
+        subsystems.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
     }
 }
 

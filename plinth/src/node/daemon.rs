@@ -48,54 +48,54 @@ pub struct Daemon {
 
 impl Daemon {
     /// Starts the daemon. `listener` is the control socket if a supervisor created it.
-    pub fn start(setup: DaemonOptions, listener: Option<UnixListener>) -> Result<Daemon> {
-        let DaemonOptions { root, engines, pid_file, metrics, view_group, settings } = setup;
+    pub fn start(options: DaemonOptions, listener: Option<UnixListener>) -> Result<Daemon> {
+        let DaemonOptions { root, engines, pid_file, metrics, view_group, settings } = options;
         let pid_file = PidFile::take(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
-        let parts = Subsystems::start(root.clone(), settings, engines)?;
-        let handler = Arc::new(ControlDispatcher(Arc::downgrade(&parts)));
+        let subsystems = Subsystems::start(root.clone(), settings, engines)?;
+        let handler = Arc::new(ControlDispatcher(Arc::downgrade(&subsystems)));
         let server = match listener {
             Some(listener) => ControlServer::adopt(listener, handler),
             None => ControlServer::bind(&root.join(control::SOCKET), handler),
         };
-        let view = read_only::serve(&root, view_group.as_deref(), ControlDispatcher(Arc::downgrade(&parts)))
-            .context("the socket of those who may look on")?;
-        let servers = view.into_iter().chain([server.context("the control socket")?]).collect();
+        let read_only_server = read_only::serve(&root, view_group.as_deref(), ControlDispatcher(Arc::downgrade(&subsystems)))
+            .context("cannot open the read-only control socket")?;
+        let servers = read_only_server.into_iter().chain([server.context("cannot open the control socket")?]).collect();
         if let Some(address) = metrics {
-            service::metrics::serve(address, parts.metrics())
-                .with_context(|| format!("metrics at {address}"))?;
+            service::metrics::serve(address, subsystems.metrics())
+                .with_context(|| format!("cannot serve metrics on {address}"))?;
         }
-        tracing::info!("plinthd {}: {}", env!("CARGO_PKG_VERSION"), parts.status_line());
-        Ok(Daemon { parts, servers, pid_file })
+        tracing::info!(version = %env!("CARGO_PKG_VERSION"), status = %subsystems.status_line(), "plinthd started");
+        Ok(Daemon { parts: subsystems, servers, pid_file })
     }
 
     /// Hands over the services, which have their own timeouts, and then stops the daemon within `limit`. On a timeout, the error
     /// names what it was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
-        let Daemon { parts, servers, pid_file } = self;
-        parts.hand_over();
-        let waits_for = Arc::new(Mutex::new("the control socket".to_owned()));
-        let (done, ended) = sync_channel(1);
-        let stage = Arc::clone(&waits_for);
+        let Daemon { parts: subsystems, servers, pid_file } = self;
+        subsystems.hand_over();
+        let current_stage = Arc::new(Mutex::new("the control socket".to_owned()));
+        let (done, stopped) = sync_channel(1);
+        let stage = Arc::clone(&current_stage);
         let body = move || {
             drop(servers);
-            parts.stop(limit, &|part| *lock(&stage) = part);
+            subsystems.stop(limit, &|name| *lock(&stage) = name);
             drop(pid_file);
             let _ = done.send(());
         };
         task::detach("end", body)?;
-        match ended.recv_timeout(limit) {
+        match stopped.recv_timeout(limit) {
             Ok(()) => {
-                tracing::info!("plinthd ended");
+                tracing::info!("plinthd stopped");
                 Ok(())
             }
             Err(RecvTimeoutError::Timeout) => {
                 bail!(
-                    "not ended within {} s, waiting for {}; leaving all the same",
+                    "shutdown timed out after {} s while waiting for {}; exiting anyway",
                     limit.as_secs(),
-                    lock(&waits_for)
+                    lock(&current_stage)
                 )
             }
-            Err(RecvTimeoutError::Disconnected) => bail!("the end failed at {}", lock(&waits_for)),
+            Err(RecvTimeoutError::Disconnected) => bail!("shutdown failed while stopping {}", lock(&current_stage)),
         }
     }
 }

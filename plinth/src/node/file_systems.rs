@@ -31,7 +31,7 @@ impl MountHost for MountEnvironment<'_> {
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
         let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
         let attached = attachments::attached(self.0).map(|attached| attached.list()).unwrap_or_default();
-        let by_path = attached.into_iter().find(|one| Some(&one.path) == real.as_ref()).map(|one| one.name);
+        let by_path = attached.into_iter().find(|attachment| Some(&attachment.path) == real.as_ref()).map(|attachment| attachment.name);
         let name = by_path.unwrap_or_else(|| attachments::registered(self.0, name.to_owned()));
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
@@ -39,14 +39,14 @@ impl MountHost for MountEnvironment<'_> {
     fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), Failure> {
         let locks = locks::manager(self.0)?;
         let incarnation = self.0.state::<Membership>().for_session().ok().flatten();
-        let left = || Failure::new(NOT_JOINED, "this node has just left its cluster");
-        Ok((locks, incarnation.ok_or_else(left)?.cluster))
+        let not_joined = || Failure::new(NOT_JOINED, "this node has just left its cluster");
+        Ok((locks, incarnation.ok_or_else(not_joined)?.cluster))
     }
 
     fn cluster(&self) -> ClusterState {
-        let why = match cluster::seat(self.0) {
+        let reason = match cluster::seat(self.0) {
             MembershipStatus::Out => return ClusterState::Outside,
-            MembershipStatus::NoQuorum(why) => why,
+            MembershipStatus::NoQuorum(reason) => reason,
             MembershipStatus::Waits => "this node has not been admitted to its cluster yet".into(),
             MembershipStatus::In => match self.locks() {
                 Ok((locks, cluster)) => return ClusterState::Member { locks, cluster },
@@ -54,19 +54,19 @@ impl MountHost for MountEnvironment<'_> {
             },
         };
         let cluster = ha_engine::configured(&self.0.root).map(|conf| conf.name).unwrap_or_default();
-        ClusterState::Inquorate { cluster, why }
+        ClusterState::Inquorate { cluster, why: reason }
     }
 
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck {
         let (registry, name, device) =
             (Arc::clone(&self.0.registry), name.to_owned(), Arc::downgrade(device));
         Box::new(move || {
-            let is_it = |name: &String| {
+            let is_same_device = |name: &String| {
                 registry
                     .get(name)
                     .is_some_and(|found| std::ptr::addr_eq(Arc::as_ptr(&found), device.as_ptr()))
             };
-            is_it(&name) || registry.names().iter().any(is_it)
+            is_same_device(&name) || registry.names().iter().any(is_same_device)
         })
     }
 
@@ -116,9 +116,9 @@ impl Subsystem for FileSystems {
             let path = &mount.options.path;
             problems
                 .missing
-                .extend(mount.waits_for.map(|what| format!("the GFS2 at {path} waits for {what}")));
+                .extend(mount.waits_for.map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}")));
             problems.missing.extend(mount.corruption.map(|fault| {
-                format!("the GFS2 at {path} is corrupt: {fault}; unmount it on all nodes and run `fsck.gfs2`")
+                format!("the GFS2 file system at {path} is corrupt: {fault}; unmount it on all nodes and run `fsck.gfs2`")
             }));
         }
     }
@@ -131,36 +131,36 @@ impl Subsystem for FileSystems {
         type Of = fn(&api::MountStatus) -> u64;
         let gauges: [(&str, &str, Of); 7] = [
             ("withdrawn", "Whether the mount is withdrawn", |m| m.why.is_some().into()),
-            ("frozen", "Whether this node has frozen it", |m| {
+            ("frozen", "Whether this node has frozen the file system", |m| {
                 (m.mount_state() == Some(api::MountState::Frozen)).into()
             }),
-            ("waiting", "Whether new glocks wait for a fence, a replay, a thaw or quorum", |m| {
+            ("waiting", "Whether new glock requests are waiting for fencing, journal replay, a thaw or quorum", |m| {
                 m.waits_for.is_some().into()
             }),
-            ("glocks", "Glocks that the node has an entry for", |m| m.glocks as u64),
-            ("cached_blocks", "Blocks of metadata in memory", |m| m.cached_blocks as u64),
-            ("journal_used_blocks", "Blocks of the node's journal that are in use", |m| {
+            ("glocks", "Glocks tracked by this node", |m| m.glocks as u64),
+            ("cached_blocks", "Cached metadata blocks", |m| m.cached_blocks as u64),
+            ("journal_used_blocks", "Used blocks in this node's journal", |m| {
                 m.journal_blocks.0 as u64
             }),
-            ("open_files", "Files that are open", |m| m.open_files),
+            ("open_files", "Open files", |m| m.open_files),
         ];
         let counters: [(&str, &str, Of); 7] = [
-            ("requests", "Requests of the kernel", |m| m.counts.requests),
-            ("blocks_read", "Blocks of metadata that were not in memory", |m| m.counts.blocks_read),
+            ("requests", "Requests from the kernel", |m| m.counts.requests),
+            ("blocks_read", "Metadata blocks read because of cache misses", |m| m.counts.blocks_read),
             ("commits", "Transactions", |m| m.counts.commits),
-            ("lock_requests", "Questions to the lock manager", |m| m.counts.lock_requests),
-            ("lock_waits", "Times that a request waited for a glock", |m| m.counts.lock_waits),
-            ("lock_moves", "Glocks that were given up", |m| m.counts.lock_moves),
-            ("replays", "Journals that were replayed", |m| m.counts.replays),
+            ("lock_requests", "Requests to the lock manager", |m| m.counts.lock_requests),
+            ("lock_waits", "Number of times that a request waited for a glock", |m| m.counts.lock_waits),
+            ("lock_moves", "Glocks released", |m| m.counts.lock_moves),
+            ("replays", "Journals replayed", |m| m.counts.replays),
         ];
         let mounts = context.state::<MountManager>().list();
         let rows =
-            |of: Of| mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], of(mount)));
-        for (name, help, of) in gauges.into_iter().filter(|_| !mounts.is_empty()) {
-            gauge(&mut encoder, name, help, rows(of).map(|(labels, value)| (labels, value as i64)))?;
+            |getter: Of| mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], getter(mount)));
+        for (name, help, getter) in gauges.into_iter().filter(|_| !mounts.is_empty()) {
+            gauge(&mut encoder, name, help, rows(getter).map(|(labels, value)| (labels, value as i64)))?;
         }
         let mut counters = counters.into_iter().filter(|_| !mounts.is_empty());
-        counters.try_for_each(|(name, help, of)| counter(&mut encoder, name, help, rows(of)))
+        counters.try_for_each(|(name, help, getter)| counter(&mut encoder, name, help, rows(getter)))
     }
 
     fn ending(&self) -> String {

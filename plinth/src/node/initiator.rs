@@ -49,7 +49,7 @@ impl Subsystem for Initiator {
             return Ok(());
         }
         let attached =
-            attachments::attached(context).context("the initiator starts after attached devices")?;
+            attachments::attached(context).context("the attachments subsystem must start before the initiator")?;
         let services = Services {
             registry: Arc::clone(&context.registry),
             membership: context.state(),
@@ -105,11 +105,11 @@ impl Subsystem for Initiator {
         let paths =
             || disks.iter().flat_map(|d| d.paths.iter().map(|p| (path_metric_labels(&d.device, p), p)));
         let up = paths().map(|(labels, p)| (labels, i64::from(p.is_usable())));
-        gauge(&mut encoder, "initiator_path_up", "Whether a path of a disk works", up)?;
-        let ended = paths().map(|(labels, p)| (labels, p.done));
-        counter(&mut encoder, "initiator_path_commands", "Commands that ended on a path", ended)?;
+        gauge(&mut encoder, "initiator_path_up", "Whether a path to a disk is usable", up)?;
+        let completed = paths().map(|(labels, p)| (labels, p.done));
+        counter(&mut encoder, "initiator_path_commands", "Commands completed on a path", completed)?;
         let failed = paths().map(|(labels, p)| (labels, p.failed));
-        let help = "Commands that failed on a path and were tried again";
+        let help = "Commands that failed on a path and were retried";
         counter(&mut encoder, "initiator_path_failures", help, failed)
     }
 

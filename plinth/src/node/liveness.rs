@@ -32,11 +32,11 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
     });
     let context = Arc::downgrade(context);
     let body = move || {
-        while let Some(home) = context.upgrade().map(|context| context.home.clone()) {
+        while let Some(reactor) = context.upgrade().map(|context| context.home.clone()) {
             let ping = probe.begin();
             // Any other error means that the thread has ended with the daemon.
-            while let Err(ReactorCallError::TimedOut) = home.ask(REACTOR_STALL_TIMEOUT, |_| ()) {}
-            drop((ping, home));
+            while let Err(ReactorCallError::TimedOut) = reactor.ask(REACTOR_STALL_TIMEOUT, |_| ()) {}
+            drop((ping, reactor));
             std::thread::sleep(PING_INTERVAL);
         }
     };
@@ -76,7 +76,7 @@ impl StatusCollectors {
             drop(send.send(result));
         };
         if let Err(error) = task::detach("status", body) {
-            tracing::error!("cannot start a thread for the status: {error}");
+            tracing::error!(%error, "cannot start the status thread");
         }
         let result = receive.recv_timeout(timeout).map_err(|_| *lock(&step));
         *lock(&self.timed_out_step) = result.as_ref().err().copied().unwrap_or_default();
@@ -90,16 +90,16 @@ pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let mut subjects = BTreeMap::<String, (bool, Duration)>::new();
     for reading in health::verdict().readings {
         let (is_healthy, oldest) = (reading.is_healthy(), reading.oldest_request.unwrap_or_default());
-        let known = subjects.entry(reading.subject.name).or_insert((true, Duration::ZERO));
-        *known = (known.0 && is_healthy, known.1.max(oldest));
+        let entry = subjects.entry(reading.subject.name).or_insert((true, Duration::ZERO));
+        *entry = (entry.0 && is_healthy, entry.1.max(oldest));
     }
     let rows = || subjects.iter().map(|(name, state)| (vec![("subject", name.clone())], state));
     let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
-    gauge(encoder, "healthy", "0 if a thread, device or connection has failed or stalled", healthy)?;
+    gauge(encoder, "healthy", "Health of a thread, device or connection: 0 if it has failed or stalled", healthy)?;
     let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
-    gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)?;
+    gauge(encoder, "oldest_request_seconds", "Age of the subject's oldest outstanding request", ages)?;
     let tasks = task::running().into_iter().map(|(name, count)| (vec![("name", name)], count as i64));
-    gauge(encoder, "tasks", "The number of running control-plane threads", tasks)
+    gauge(encoder, "tasks", "Number of running control-plane threads", tasks)
 }
 
 #[cfg(test)]

@@ -36,13 +36,13 @@ impl LockHost for NodeLockHost {
 
     fn join_group(&self, name: &str) -> Result<Group, ClusterError> {
         let context = self.context.upgrade().ok_or(ClusterError::Exiting)?;
-        cluster::join(&context, name).map_err(|why| ClusterError::Engine(why.to_string()))
+        cluster::join(&context, name).map_err(|reason| ClusterError::Engine(reason.to_string()))
     }
 
     fn quorum(&self) -> QuorumState {
         match self.context.upgrade().map(|context| cluster::seat(&context)) {
             None | Some(MembershipStatus::Out) => QuorumState::Outside,
-            Some(MembershipStatus::NoQuorum(why)) => QuorumState::Inquorate(why),
+            Some(MembershipStatus::NoQuorum(reason)) => QuorumState::Inquorate(reason),
             Some(MembershipStatus::Waits) => QuorumState::AwaitingAdmission,
             Some(MembershipStatus::In) => QuorumState::Member,
         }

@@ -28,7 +28,7 @@ struct LunClusterLink(Weak<NodeContext>, Root);
 
 impl LunClusterLink {
     fn context(&self) -> Result<Arc<NodeContext>, ClusterUnavailable> {
-        self.0.upgrade().ok_or_else(|| "the daemon ends".into())
+        self.0.upgrade().ok_or_else(|| "the node daemon is shutting down".into())
     }
 }
 
@@ -43,14 +43,14 @@ impl LedgerCluster for LunClusterLink {
 
     fn has_failover_target(&self) -> bool {
         let text = self.context().ok().and_then(|context| cluster::configuration(&context));
-        let reading = text.and_then(|text| ha_conf::rm::read(&text).ok());
-        reading
-            .is_some_and(|reading| reading.rm.resources.iter().any(|resource| resource.agent == TARGET_AGENT))
+        let parsed = text.and_then(|text| ha_conf::rm::read(&text).ok());
+        parsed
+            .is_some_and(|parsed| parsed.rm.resources.iter().any(|resource| resource.agent == TARGET_AGENT))
     }
 
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {
         let incarnation = self.context()?.state::<Membership>().for_session()?;
-        let me = incarnation.ok_or("this node is not in its cluster")?.node;
+        let me = incarnation.ok_or("this node is not in a cluster")?.node;
         let conf = ha_engine::configured(&self.1)?;
         Ok((me, conf.nodes.iter().map(|node| node.id).collect()))
     }
@@ -97,7 +97,7 @@ impl Subsystem for LunStateStore {
         let store = keeper(context);
         context
             .state::<Membership>()
-            .follow(move || store.came().unwrap_or_else(|why| tracing::error!("{why}")));
+            .follow(move || store.came().unwrap_or_else(|error| tracing::error!("{error}")));
     }
 
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
@@ -136,10 +136,10 @@ impl Subsystem for LunStateStore {
         let Some(report) = context.state::<LunStoreState>().get().and_then(|store| store.report()) else {
             return;
         };
-        let waits = |unit: &target_cluster::UnitReport| {
-            Some(format!("the cluster's unit {} is not served here: {}", unit.name, unit.waits.as_ref()?))
+        let unserved_problem = |unit: &target_cluster::UnitReport| {
+            Some(format!("clustered LUN {} is not served on this node: {}", unit.name, unit.waits.as_ref()?))
         };
-        problems.missing.extend(report.units.iter().filter_map(waits).chain(report.trouble));
+        problems.missing.extend(report.units.iter().filter_map(unserved_problem).chain(report.trouble));
         problems.missing.extend(report.units.iter().filter_map(target_cluster::UnitReport::delay));
     }
 

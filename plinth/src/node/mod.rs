@@ -59,58 +59,58 @@ use service::{ShutdownReceiver, StartOptions, WatchdogFeeder, notify};
 use context::NodeSettings;
 use daemon::{Daemon, DaemonOptions};
 
-/// The node daemon: the iSCSI target and initiator of this machine, and devices attached to it.
+/// Run the node daemon, which provides this host's iSCSI target, initiator and attached devices
 #[derive(Debug, Parser)]
 #[command(name = "plinthd", version)]
 struct Arguments {
-    /// stay in the foreground, and log to standard error
+    /// Run in the foreground and log to standard error
     #[arg(short = 'f', long)]
     foreground: bool,
-    /// stands for / in every path of configuration and state (also PLINTH_ROOT)
+    /// Directory that replaces / in all configuration and state paths (or set PLINTH_ROOT)
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// the engines to run; without it, those that have a configuration: the target by /etc/tgt/targets.conf or what was
-    /// kept of it, the initiator by /etc/iscsi/initiatorname.iscsi, the cluster by /etc/cluster/cluster.conf, the witness by
-    /// a cluster's key in /etc/cluster/keys
+    /// Engines to run. By default, every configured engine runs: the target if /etc/tgt/targets.conf or a persisted configuration
+    /// exists, the initiator if /etc/iscsi/initiatorname.iscsi exists, the cluster if /etc/cluster/cluster.conf exists, and the
+    /// witness if /etc/cluster/keys contains a cluster key.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = subsystems::engines())]
     engines: Option<Vec<String>>,
-    /// where the process id goes; the daemon also holds a lock on it
+    /// Path of the PID file, which the daemon also locks
     #[arg(long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
-    /// log debugging messages
+    /// Log debug messages
     #[arg(short = 'd', long)]
     debug: bool,
-    /// serve Prometheus metrics at ADDRESS:PORT
+    /// Serve Prometheus metrics on ADDRESS:PORT
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics: Option<SocketAddr>,
-    /// serve clusters, as their witness and storage, at ADDRESS:PORT in place of port 5406 at all addresses
+    /// Listen address for the witness and storage fencing service; defaults to port 5406 on all addresses
     #[arg(long, value_name = "ADDRESS:PORT")]
     witness: Option<SocketAddr>,
-    /// serve the page that shows and steers the SAN (`plinth web`): with TLS, or as plain HTTP at an address of loopback, which a
-    /// PORT alone stands for
+    /// Serve the web UI (see `plinth web`). It uses TLS, or plain HTTP on a loopback address. A PORT without an address listens on
+    /// loopback.
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = ::web::address)]
     web: Option<SocketAddr>,
-    /// tell the pages of the cluster's other machines this one's part at ADDRESS:PORT in place of port 5407 at all addresses, and
-    /// ask them at that port
+    /// Listen address for exchanging status with the web UIs of the cluster's other hosts, which are queried on the same port;
+    /// defaults to port 5407 on all addresses
     #[arg(long, value_name = "ADDRESS:PORT", requires = "web")]
     web_peers: Option<SocketAddr>,
-    /// the target's portal=HOST:PORT, nop_interval=N, nop_count=N, by commas, as tgtd takes them
+    /// Comma-separated target parameters, as for tgtd: portal=HOST:PORT, nop_interval=N, nop_count=N
     #[arg(long, value_name = "PARAMS", default_value = "")]
     iscsi: Vec<String>,
-    /// the target's threads; 0 is one a core
+    /// Number of target threads; 0 means one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
-    /// whose members may ask for the node's status and change nothing: a group of /etc/group, or its number; without it `plinth`,
-    /// where there is one
+    /// Group whose members have read-only access to the node's status, as a name in /etc/group or a GID; defaults to `plinth` if that
+    /// group exists
     #[arg(long, value_name = "GROUP")]
     view_group: Option<String>,
-    /// how long a clean end may take, seconds
+    /// Maximum time for a clean shutdown
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_timeout: u64,
-    /// feed this watchdog device, such as /dev/watchdog, while the daemon is healthy; otherwise it resets the machine
+    /// Feed this watchdog device, such as /dev/watchdog, while the daemon is healthy; otherwise the watchdog resets the host
     #[arg(long, value_name = "DEVICE")]
     watchdog: Option<PathBuf>,
-    /// the time without feeding after which the watchdog resets the machine
+    /// Time after which the watchdog resets the host if it is not fed
     #[arg(long, value_name = "SECONDS", default_value_t = 15, requires = "watchdog", value_parser = clap::value_parser!(u16).range(2..))]
     watchdog_timeout: u16,
 }
@@ -121,13 +121,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let how = StartOptions {
+    let start_options = StartOptions {
         name: "plinthd",
         arguments: arguments.get(1..).unwrap_or_default(),
         foreground: parsed.foreground,
         debug: parsed.debug,
     };
-    match service::run(how, |service| run(service, parsed)) {
+    match service::run(start_options, |service| run(service, parsed)) {
         Ok(()) => 0,
         Err(e) => {
             service::logging::complain(&format!("plinthd: {e:#}"));
@@ -139,7 +139,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Result<()> {
     // This must run before anything else opens a file descriptor.
     let listener = service::socket_activation::control();
-    let setup = DaemonOptions {
+    let options = DaemonOptions {
         root: arguments.root.map_or_else(tool::root, Root::new),
         engines: arguments.engines,
         pid_file: arguments.pid_file,
@@ -153,29 +153,29 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
             threads: arguments.threads,
         },
     };
-    let ending = ShutdownReceiver::default();
+    let shutdown = ShutdownReceiver::default();
     // Handle signals before arming the watchdog, because a signal that killed the daemon would reset the host. A signal during
     // startup is deferred.
-    let parts = Arc::new(OnceLock::<Arc<subsystems::Subsystems>>::new());
-    let started = Arc::clone(&parts);
-    ending.serve_signals(move || started.wait().reread())?;
+    let subsystems_cell = Arc::new(OnceLock::<Arc<subsystems::Subsystems>>::new());
+    let started = Arc::clone(&subsystems_cell);
+    shutdown.serve_signals(move || started.wait().reread())?;
     let watchdog = arguments.watchdog.map(|path| WatchdogFeeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
     // Disarm the watchdog if startup fails, so that a configuration error does not cause a reboot loop. It stays armed if a
     // crashed daemon may have left resources running, because only a reset stops them.
-    let root = setup.root.clone();
-    let daemon = Daemon::start(setup, listener).inspect_err(|_| {
+    let root = options.root.clone();
+    let daemon = Daemon::start(options, listener).inspect_err(|_| {
         if !ha_runner::may_have_running_resources(&root) {
             watchdog.take().into_iter().for_each(WatchdogFeeder::disarm);
         }
     })?;
     watchdog.iter_mut().for_each(WatchdogFeeder::started);
-    parts.get_or_init(|| Arc::clone(&daemon.parts));
+    subsystems_cell.get_or_init(|| Arc::clone(&daemon.parts));
     service.ready();
     supervisor::start(&daemon.parts)?;
-    let ended = ending.wait();
+    let result = shutdown.wait();
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
     watchdog.into_iter().for_each(WatchdogFeeder::disarm);
-    ended
+    result
 }

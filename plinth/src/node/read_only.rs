@@ -26,7 +26,7 @@ impl ControlHandler for ReadOnlyHandler {
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         if !is_read_only_op(op) {
-            let text = format!("user {} may look at this node's state, and not ask for `{op}`", peer.uid);
+            let text = format!("operation `{op}` is not permitted: user {} has read-only access to this node", peer.uid);
             return Err(Failure::new(Failure::ACCESS, text));
         }
         self.0.answer((peer, true), op, body, progress)
@@ -42,7 +42,7 @@ pub fn serve(
 ) -> anyhow::Result<Option<ControlServer>> {
     let groups = std::fs::read_to_string(GROUP_FILE).unwrap_or_else(|error| {
         if error.kind() != ErrorKind::NotFound {
-            tracing::warn!("cannot read {GROUP_FILE}: {error}");
+            tracing::warn!(path = %GROUP_FILE, %error, "cannot read the group database");
         }
         String::new()
     });
@@ -50,7 +50,7 @@ pub fn serve(
     let number = match (number, group) {
         (Some(number), _) => number,
         (None, None) => return Ok(None),
-        (None, Some(name)) => anyhow::bail!("--view-group {name}: there is no such group in {GROUP_FILE}"),
+        (None, Some(name)) => anyhow::bail!("--view-group {name}: no such group in {GROUP_FILE}"),
     };
     Ok(Some(ControlServer::bind_for_group(
         &root.join(VIEW_SOCKET),
@@ -61,11 +61,11 @@ pub fn serve(
 
 /// Looks up a group's number. Lines have the group(5) format `name:password:number:members`.
 fn number_of(groups: &str, name: &str) -> Option<u32> {
-    let of = |line: &str| {
+    let parse_line = |line: &str| {
         let mut fields = line.split(':');
         (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok())?
     };
-    groups.lines().find_map(of).or_else(|| name.parse().ok())
+    groups.lines().find_map(parse_line).or_else(|| name.parse().ok())
 }
 
 #[cfg(test)]
@@ -86,17 +86,17 @@ mod tests {
 
     #[test]
     fn read_only_access_rejects_modifying_operations() {
-        let view = ReadOnlyHandler(ControlDispatcher(Weak::new()));
-        let ask = |op: &str| {
-            view.handle(PeerCredentials { pid: 1, uid: 7 }, op, Value::Null, &mut |_| ()).unwrap_err().kind
+        let handler = ReadOnlyHandler(ControlDispatcher(Weak::new()));
+        let error_kind = |op: &str| {
+            handler.handle(PeerCredentials { pid: 1, uid: 7 }, op, Value::Null, &mut |_| ()).unwrap_err().kind
         };
         for op in
             ["attach", "detach", "log.level", "iscsi.login", "iscsi.logout", "cluster.join", "fence.node"]
         {
-            assert_eq!(ask(op), Failure::ACCESS, "{op}");
+            assert_eq!(error_kind(op), Failure::ACCESS, "{op}");
         }
         for op in ["status", "devices", "attachments", "iscsi.sessions", "iscsi.disks", "volumes.read"] {
-            assert_eq!(ask(op), Failure::STOPPING, "{op}");
+            assert_eq!(error_kind(op), Failure::STOPPING, "{op}");
         }
     }
 }

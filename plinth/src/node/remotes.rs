@@ -69,7 +69,7 @@ impl DiskHost for NodeContext {
 
 impl Subsystem for Remotes {
     fn name(&self) -> &'static str {
-        "list of remote disks"
+        "remote disks"
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
@@ -107,7 +107,7 @@ impl Subsystem for Remotes {
             problems.lost.extend(
                 view.trouble
                     .iter()
-                    .map(|why| problems.subjects.device(&disk.name(), format!("{}: {why}", disk.name()))),
+                    .map(|reason| problems.subjects.device(&disk.name(), format!("{}: {reason}", disk.name()))),
             );
             status.remotes.push(view);
         }
@@ -115,7 +115,7 @@ impl Subsystem for Remotes {
         problems.missing.extend(
             missing
                 .iter()
-                .map(|(name, why)| problems.subjects.device(name, format!("{name} is not there: {why}"))),
+                .map(|(name, reason)| problems.subjects.device(name, format!("{name} is unavailable: {reason}"))),
         );
     }
 
@@ -126,8 +126,8 @@ impl Subsystem for Remotes {
         if all.is_empty() {
             return Ok(());
         }
-        let rows = all.into_iter().map(|(name, works)| (vec![("device", name)], works));
-        gauge(&mut encoder, "remote_up", "Whether an NBD export or an image of Ceph works", rows)
+        let rows = all.into_iter().map(|(name, is_up)| (vec![("device", name)], is_up));
+        gauge(&mut encoder, "remote_up", "Whether an NBD export or Ceph RBD image is available", rows)
     }
 
     fn quiesce(&self, context: &NodeContext) {

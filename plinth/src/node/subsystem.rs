@@ -80,7 +80,7 @@ pub trait Subsystem: Sync {
 
     /// Describes what the daemon is waiting for while this subsystem stops.
     fn ending(&self) -> String {
-        format!("the {}", self.name())
+        format!("the {} subsystem", self.name())
     }
 
     /// Stops the subsystem. `limit` bounds any wait for other parties.

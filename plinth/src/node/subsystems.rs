@@ -60,18 +60,18 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 /// The values of `--engines`.
 pub fn engines() -> PossibleValuesParser {
     let value =
-        |part: &&dyn Subsystem| Some(PossibleValue::new(part.name()).help(part.configuration()?.about));
+        |subsystem: &&dyn Subsystem| Some(PossibleValue::new(subsystem.name()).help(subsystem.configuration()?.about));
     SUBSYSTEMS.iter().filter_map(value).collect::<Vec<_>>().into()
 }
 
 /// Whether `op` changes nothing and reveals no secrets.
 pub fn is_read_only_op(op: &str) -> bool {
-    op == GetStatus::NAME || SUBSYSTEMS.iter().any(|part| part.views().contains(&op))
+    op == GetStatus::NAME || SUBSYSTEMS.iter().any(|subsystem| subsystem.views().contains(&op))
 }
 
-/// Whether `known` equals `op`, or is a prefix of it that ends in a dot.
-fn covers(known: &str, op: &str) -> bool {
-    op == known || (known.ends_with('.') && op.starts_with(known))
+/// Whether `pattern` equals `op`, or is a prefix of it that ends in a dot.
+fn covers(pattern: &str, op: &str) -> bool {
+    op == pattern || (pattern.ends_with('.') && op.starts_with(pattern))
 }
 
 /// The subsystems of a running node.
@@ -92,17 +92,17 @@ fn collect_status(
     step: &dyn Fn(&'static str),
 ) -> DaemonStatus {
     let (stopped, mut problems) = (context.stopped(), Problems::default());
-    for part in SUBSYSTEMS {
-        step(part.name());
-        part.status(context, &mut status, &mut problems);
-        let Some(configuration) = part.configuration() else { continue };
-        let running = part.is_running(context);
-        let why = stopped.iter().find(|(name, _)| *name == part.name()).map(|(_, why)| why.clone());
-        let why = why.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
-        let why = (!running).then_some(why);
-        status.engines.push(EngineView { engine: part.name().into(), running, why });
+    for subsystem in SUBSYSTEMS {
+        step(subsystem.name());
+        subsystem.status(context, &mut status, &mut problems);
+        let Some(configuration) = subsystem.configuration() else { continue };
+        let running = subsystem.is_running(context);
+        let reason = stopped.iter().find(|(name, _)| *name == subsystem.name()).map(|(_, reason)| reason.clone());
+        let reason = reason.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
+        let reason = (!running).then_some(reason);
+        status.engines.push(EngineView { engine: subsystem.name().into(), running, why: reason });
     }
-    let stopped = stopped.iter().map(|(name, why)| format!("the {name} does not run: {why}"));
+    let stopped = stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
     status.problem_subjects = std::mem::take(&mut problems.subjects);
     status.degraded = stopped.chain(problems.into_lines()).collect();
     status
@@ -113,20 +113,20 @@ impl Subsystems {
     pub fn start(root: Root, settings: NodeSettings, chosen: Option<Vec<String>>) -> Result<Arc<Subsystems>> {
         let context = NodeContext::new(root, settings)
             .map_err(crate::uring_diagnosis::explain)
-            .context("the node's thread cannot be started")?;
+            .context("cannot start the node's main I/O thread")?;
         let (starting, collectors) = Default::default();
-        let parts =
+        let subsystems =
             Subsystems { started: Instant::now(), chosen, context: Arc::new(context), starting, collectors };
-        liveness::watch_reactor(&parts.context)?;
-        SUBSYSTEMS.iter().for_each(|part| part.prepare(&parts.context));
-        parts.start_enabled_subsystems(true)?;
-        Ok(Arc::new(parts))
+        liveness::watch_reactor(&subsystems.context)?;
+        SUBSYSTEMS.iter().for_each(|subsystem| subsystem.prepare(&subsystems.context));
+        subsystems.start_enabled_subsystems(true)?;
+        Ok(Arc::new(subsystems))
     }
 
-    fn wants(&self, part: &dyn Subsystem) -> bool {
-        match (part.configuration(), &self.chosen) {
+    fn wants(&self, subsystem: &dyn Subsystem) -> bool {
+        match (subsystem.configuration(), &self.chosen) {
             (None, _) => true,
-            (Some(_), Some(chosen)) => chosen.iter().any(|name| name == part.name()),
+            (Some(_), Some(chosen)) => chosen.iter().any(|name| name == subsystem.name()),
             (Some(configuration), None) => (configuration.is_there)(&self.context.root),
         }
     }
@@ -134,41 +134,41 @@ impl Subsystems {
     /// Starts the enabled subsystems. After the `first` start, not even a vital subsystem's failure keeps the others from
     /// starting.
     fn start_enabled_subsystems(&self, first: bool) -> Result<()> {
-        let _alone = lock(&self.starting);
-        for part in SUBSYSTEMS.iter().filter(|part| self.wants(**part)) {
-            match part.start(&self.context) {
-                Ok(()) => self.context.set_running(part.name()),
-                Err(e) if first && part.is_vital() => return Err(e),
+        let _guard = lock(&self.starting);
+        for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.wants(**subsystem)) {
+            match subsystem.start(&self.context) {
+                Ok(()) => self.context.set_running(subsystem.name()),
+                Err(e) if first && subsystem.is_vital() => return Err(e),
                 Err(e) => {
-                    tracing::error!("the {} does not run: {e:#}", part.name());
-                    self.context.set_stopped(part.name(), format!("{e:#}"));
+                    tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
+                    self.context.set_stopped(subsystem.name(), format!("{e:#}"));
                 }
             }
         }
-        SUBSYSTEMS.iter().for_each(|part| part.read_files(&self.context));
+        SUBSYSTEMS.iter().for_each(|subsystem| subsystem.read_files(&self.context));
         Ok(())
     }
 
     /// Handles SIGHUP: starts newly configured engines and rereads the files. It uses a separate thread, so that a subsequent
     /// SIGTERM does not wait for it.
     pub fn reread(self: &Arc<Self>) {
-        tracing::info!("SIGHUP: reading the configuration again");
-        let parts = Arc::clone(self);
+        tracing::info!("received SIGHUP; reloading the configuration");
+        let subsystems = Arc::clone(self);
         let body = move || {
-            if let Err(e) = parts.start_enabled_subsystems(false) {
+            if let Err(e) = subsystems.start_enabled_subsystems(false) {
                 tracing::error!("{e:#}");
             }
         };
         if let Err(e) = task::detach("reread", body) {
-            tracing::error!("the configuration is not read again: {e}");
+            tracing::error!(error = %e, "cannot reload the configuration");
         }
     }
 
     /// Dispatches a control socket request.
     pub fn answer(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
         let op = request.op;
-        match SUBSYSTEMS.iter().find(|part| part.operations().iter().any(|known| covers(known, op))) {
-            Some(part) => part.answer(&self.context, request),
+        match SUBSYSTEMS.iter().find(|subsystem| subsystem.operations().iter().any(|pattern| covers(pattern, op))) {
+            Some(subsystem) => subsystem.answer(&self.context, request),
             None if op == GetStatus::NAME => request.serve::<GetStatus>(|(), _| Ok(self.status())),
             None if op == SetLogLevel::NAME => request.serve::<SetLogLevel>(|level, _| {
                 service::logging::set_debug(level.debug);
@@ -190,9 +190,9 @@ impl Subsystems {
         let (context, status) = (Arc::clone(&self.context), base.clone());
         let collected =
             self.collectors.run(STATUS_TIMEOUT, move |step| collect_status(&context, status, step));
-        let mut status = collected.unwrap_or_else(|part| {
+        let mut status = collected.unwrap_or_else(|subsystem| {
             let problem = format!(
-                "the daemon's {part} part does not report its status; if that lasts, run `systemctl restart plinthd`"
+                "the {subsystem} subsystem is not reporting its status; if this persists, run `systemctl restart plinthd`"
             );
             DaemonStatus { degraded: vec![problem], ..base }
         });
@@ -224,31 +224,31 @@ impl Subsystems {
     /// The metrics of all subsystems.
     pub fn metrics(self: &Arc<Self>) -> Registry {
         let mut registry = Registry::default();
-        let parts = Arc::downgrade(self);
+        let subsystems = Arc::downgrade(self);
         let degraded = written(move |mut encoder| {
-            let count = parts.upgrade().map(|parts| parts.status().degraded.len() as i64);
+            let count = subsystems.upgrade().map(|subsystems| subsystems.status().degraded.len() as i64);
             let rows = count.map(|count| (Vec::new(), count));
             liveness::metrics(&mut encoder)?;
-            gauge(&mut encoder, "degraded", "Things that are not as they should be", rows)
+            gauge(&mut encoder, "degraded", "Number of current problems on this node", rows)
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);
         // The status above is collected first, with a timeout. If a subsystem is stuck, skip these metrics, or it would block the
         // scrape that should report it.
-        for part in SUBSYSTEMS {
-            let parts = Arc::downgrade(self);
-            let metrics = written(move |encoder| match parts.upgrade() {
-                Some(parts) if !parts.collectors.is_stuck() => part.metrics(&parts.context, encoder),
+        for subsystem in SUBSYSTEMS {
+            let subsystems = Arc::downgrade(self);
+            let metrics = written(move |encoder| match subsystems.upgrade() {
+                Some(subsystems) if !subsystems.collectors.is_stuck() => subsystem.metrics(&subsystems.context, encoder),
                 _ => Ok(()),
             });
-            let own = registry.sub_registry_with_prefix(part.metrics_prefix());
-            own.register_collector(metrics);
+            let sub_registry = registry.sub_registry_with_prefix(subsystem.metrics_prefix());
+            sub_registry.register_collector(metrics);
         }
         registry
     }
 
     /// Calls [`Subsystem::hand_over`] on every subsystem, and then runs the shutdown unmounts.
     pub fn hand_over(&self) {
-        SUBSYSTEMS.iter().for_each(|part| part.hand_over(&self.context));
+        SUBSYSTEMS.iter().for_each(|subsystem| subsystem.hand_over(&self.context));
         let Some(attached) = attachments::attached(&self.context) else { return };
         service::host_shutdown::unmount(|| {
             // Skip attachments that are waiting for their device, because the unmount would hang.
@@ -257,14 +257,14 @@ impl Subsystems {
         });
     }
 
-    /// Stops all subsystems within about `limit`. Reports each stage to `waits_for`.
-    pub fn stop(&self, limit: Duration, waits_for: &dyn Fn(String)) {
-        SUBSYSTEMS.iter().for_each(|part| part.quiesce(&self.context));
-        for part in SUBSYSTEMS {
-            waits_for(part.ending());
-            part.stop(&self.context, limit / STOP_TIMEOUT_DIVISOR);
+    /// Stops all subsystems within about `limit`. Reports each stage to `report_stage`.
+    pub fn stop(&self, limit: Duration, report_stage: &dyn Fn(String)) {
+        SUBSYSTEMS.iter().for_each(|subsystem| subsystem.quiesce(&self.context));
+        for subsystem in SUBSYSTEMS {
+            report_stage(subsystem.ending());
+            subsystem.stop(&self.context, limit / STOP_TIMEOUT_DIVISOR);
         }
-        waits_for("the node's thread".into());
+        report_stage("the node's main I/O thread".into());
         self.context.home.stop();
     }
 }
@@ -275,20 +275,20 @@ mod tests {
 
     #[test]
     fn config_files_determine_which_subsystems_run() {
-        let folder = world::TestDir::new();
+        let dir = world::TestDir::new();
         let configured = || {
-            let is_there =
-                |part: &&&dyn Subsystem| part.configuration().is_some_and(|c| (c.is_there)(folder.root()));
-            SUBSYSTEMS.iter().filter(is_there).map(|part| part.name()).collect::<Vec<_>>()
+            let is_enabled =
+                |subsystem: &&&dyn Subsystem| subsystem.configuration().is_some_and(|c| (c.is_there)(dir.root()));
+            SUBSYSTEMS.iter().filter(is_enabled).map(|subsystem| subsystem.name()).collect::<Vec<_>>()
         };
-        let write = |path: &str| folder.put(path, "");
+        let write = |path: &str| dir.put(path, "");
         assert!(configured().is_empty());
         write("/etc/iscsi/initiatorname.iscsi");
         assert_eq!(configured(), ["initiator"]);
         write("/var/lib/plinth/tgtd.0.json");
         assert_eq!(configured(), ["target", "initiator"]);
         write("/etc/cluster/cluster.conf");
-        assert_eq!(configured(), ["target", "initiator", "cluster"], "it says that it needs a key");
+        assert_eq!(configured(), ["target", "initiator", "cluster"], "the cluster engine is enabled without a key, so that it can report the missing key");
         write("/etc/cluster/key");
         assert_eq!(
             configured(),
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn each_operation_belongs_to_exactly_one_subsystem() {
-        let operations: Vec<&str> = SUBSYSTEMS.iter().flat_map(|part| part.operations()).copied().collect();
+        let operations: Vec<&str> = SUBSYSTEMS.iter().flat_map(|subsystem| subsystem.operations()).copied().collect();
         for (i, one) in operations.iter().enumerate() {
             let others = operations.iter().skip(i + 1);
             assert!(
@@ -308,8 +308,8 @@ mod tests {
                 "{one}"
             );
         }
-        let answers = |view: &&str| operations.iter().any(|known| covers(known, view));
-        let views: Vec<&str> = SUBSYSTEMS.iter().flat_map(|part| part.views()).copied().collect();
-        assert!(!views.is_empty() && views.iter().all(answers), "{views:?}");
+        let is_handled = |view: &&str| operations.iter().any(|pattern| covers(pattern, view));
+        let views: Vec<&str> = SUBSYSTEMS.iter().flat_map(|subsystem| subsystem.views()).copied().collect();
+        assert!(!views.is_empty() && views.iter().all(is_handled), "{views:?}");
     }
 }

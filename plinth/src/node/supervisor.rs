@@ -12,42 +12,42 @@ use super::subsystems::Subsystems;
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the notification threads if a supervisor is listening.
-pub(super) fn start(parts: &Arc<Subsystems>) -> std::io::Result<()> {
+pub(super) fn start(subsystems: &Arc<Subsystems>) -> std::io::Result<()> {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }
     if let Some(limit) = notify::watchdog_interval() {
         // Use half of the supervisor's timeout, as sd_watchdog_enabled(3) recommends.
-        let (parts, interval) = (Arc::downgrade(parts), (limit / 2).min(STATUS_INTERVAL));
-        let body = move || run_watchdog_notifier(&parts, interval);
+        let (subsystems, interval) = (Arc::downgrade(subsystems), (limit / 2).min(STATUS_INTERVAL));
+        let body = move || run_watchdog_notifier(&subsystems, interval);
         task::detach("watchdog", body)?;
     }
-    let parts = Arc::downgrade(parts);
-    task::detach("status-line", move || run_status_notifier(&parts))
+    let subsystems = Arc::downgrade(subsystems);
+    task::detach("status-line", move || run_status_notifier(&subsystems))
 }
 
-fn run_watchdog_notifier(parts: &Weak<Subsystems>, interval: Duration) {
-    while let Some(parts) = parts.upgrade() {
-        let began = Instant::now();
-        match (parts.is_alive(interval), health::verdict().node_problem()) {
+fn run_watchdog_notifier(subsystems: &Weak<Subsystems>, interval: Duration) {
+    while let Some(subsystems) = subsystems.upgrade() {
+        let started = Instant::now();
+        match (subsystems.is_alive(interval), health::verdict().node_problem()) {
             (Ok(()), None) => notify::alive(),
-            (Err(error), _) => tracing::error!("systemd's watchdog is not fed: {error}"),
-            (_, Some(problem)) => tracing::error!("systemd's watchdog is not fed: {problem}"),
+            (Err(error), _) => tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding"),
+            (_, Some(problem)) => tracing::error!(%problem, "not feeding the systemd watchdog: the node is unhealthy"),
         }
-        drop(parts);
-        std::thread::sleep(interval.saturating_sub(began.elapsed()));
+        drop(subsystems);
+        std::thread::sleep(interval.saturating_sub(started.elapsed()));
     }
 }
 
-fn run_status_notifier(parts: &Weak<Subsystems>) {
+fn run_status_notifier(subsystems: &Weak<Subsystems>) {
     let mut last = String::new();
-    while let Some(parts) = parts.upgrade() {
-        let text = parts.status_line();
+    while let Some(subsystems) = subsystems.upgrade() {
+        let text = subsystems.status_line();
         if text != last {
             notify::status(&text);
             last = text;
         }
-        drop(parts);
+        drop(subsystems);
         std::thread::sleep(STATUS_INTERVAL);
     }
 }

@@ -92,7 +92,7 @@ impl Subsystem for Target {
         Some(EnablingConfig {
             about: "The iSCSI target",
             is_there: |root| root.join(TARGETS_CONF).exists() || ConfigStore::default_path(root, 0).exists(),
-            advice: format!("write {TARGETS_CONF}"),
+            advice: format!("create {TARGETS_CONF}"),
         })
     }
 
@@ -102,9 +102,9 @@ impl Subsystem for Target {
 
     fn start(&self, context: &Arc<NodeContext>) -> Result<()> {
         let (running, starting) = (context.state::<RunningTarget>(), context.state::<TargetStartLock>());
-        let _alone = lock(&starting.0);
+        let _guard = lock(&starting.0);
         if !self.is_running(context) {
-            let daemon = self.start_daemon(context).context("the target cannot be started")?;
+            let daemon = self.start_daemon(context).context("cannot start the target")?;
             *lock(&running.0) = Some(daemon);
         }
         Ok(())
@@ -124,14 +124,14 @@ impl Subsystem for Target {
         status.target = context.state::<RunningTarget>().handle().and_then(|daemon| daemon.summary());
         problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
             format!(
-                "the target does not listen at {portal}: another program has the port (see `ss -ltnp`), or this machine lacks the \
-                 address; when that is fixed, run `tgtadm --mode portal --op new --param portal={portal}`"
+                "the target cannot listen on {portal}: another program is using the port (see `ss -ltnp`), or this host does not have \
+                 the address; fix that, then run `tgtadm --mode portal --op new --param portal={portal}`"
             )
         }));
         let targets = status.target.iter().flat_map(|t| &t.targets);
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
         problems.without_device.extend(units.filter(|(_, u)| u.missing).map(|(t, u)| {
-            format!("{} LUN {}: {} is not there", t.name, u.lun, u.path.as_deref().unwrap_or("its medium"))
+            format!("{} LUN {}: {} is missing", t.name, u.lun, u.path.as_deref().unwrap_or("the backing store"))
         }));
     }
 
@@ -155,7 +155,7 @@ impl Subsystem for Target {
 
 impl Target {
     fn start_daemon(&self, context: &Arc<NodeContext>) -> Result<TargetDaemon> {
-        let ending = ShutdownReceiver::default();
+        let shutdown = ShutdownReceiver::default();
         let options = TgtdOptions {
             foreground: true,
             control_port: 0,
@@ -173,14 +173,14 @@ impl Target {
             services: context.state(),
         };
         let daemon =
-            TargetDaemon::start_in(Some(super::lun_state::keeper(context)), options, ending.teller())?;
+            TargetDaemon::start_in(Some(super::lun_state::keeper(context)), options, shutdown.teller())?;
         let (name, context) = (self.name(), Arc::downgrade(context));
         let body = move || {
-            let why = match ending.wait() {
-                Ok(()) => "tgtadm ended it; SIGHUP starts it again".to_owned(),
+            let reason = match shutdown.wait() {
+                Ok(()) => "stopped by tgtadm; send SIGHUP to start it again".to_owned(),
                 Err(e) => format!("{e:#}"),
             };
-            ended(name, &context, why);
+            ended(name, &context, reason);
         };
         task::detach("target-end", body)?;
         Ok(daemon)
@@ -188,12 +188,12 @@ impl Target {
 }
 
 /// Cleans up after the target has stopped on its own.
-fn ended(name: &'static str, context: &Weak<NodeContext>, why: String) {
+fn ended(name: &'static str, context: &Weak<NodeContext>, reason: String) {
     let Some(context) = context.upgrade() else { return };
     // Remove it first, so that status and other requests do not wait for its sessions to end.
     if let Some(daemon) = context.state::<RunningTarget>().take() {
-        tracing::info!("the target ended: {why}");
-        context.set_stopped(name, why);
+        tracing::info!(%reason, "the target stopped");
+        context.set_stopped(name, reason);
         daemon.stop();
     }
 }
@@ -209,7 +209,7 @@ fn apply_targets_conf(root: &Root, daemon: TargetHandle) {
         if code == 0 { tracing::info!("{line}") } else { tracing::error!("{line}") }
     }
     if code != 0 {
-        tracing::error!("{}: not applied; the target stays as it was", path.display());
+        tracing::error!(path = %path.display(), "cannot apply the target configuration; the target is unchanged");
     }
 }
 
@@ -256,38 +256,38 @@ mod tests {
 
     #[test]
     fn fencing_does_not_wait_for_a_config_change() {
-        let folder = world::TestDir::new();
+        let dir = world::TestDir::new();
         let port = testkit::ports::reserve_port();
         let settings =
             NodeSettings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..NodeSettings::default() };
-        let context = Arc::new(NodeContext::new(folder.root().clone(), settings).unwrap());
+        let context = Arc::new(NodeContext::new(dir.root().clone(), settings).unwrap());
         let device = NullDevice::new(1 << 20, 512);
         let slow = Arc::new(Slow { device, hold: Mutex::default(), holds: AtomicBool::new(false) });
         context.registry.insert("slow", Arc::clone(&slow) as _).unwrap();
         Target.start(&context).unwrap();
         let running = context.state::<RunningTarget>();
         let daemon = running.handle().unwrap();
-        let ask = |mode, op, lun, payload: &str| {
+        let apply_request = |mode, op, lun, payload: &str| {
             let request = MgmtRequest { tid: 1, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
             daemon.apply(&request).unwrap();
         };
-        ask(Mode::Target, Op::New, 0, "targetname=iqn.2026-01.com.example:t");
-        ask(Mode::Device, Op::New, 1, "path=slow");
+        apply_request(Mode::Target, Op::New, 0, "targetname=iqn.2026-01.com.example:t");
+        apply_request(Mode::Device, Op::New, 1, "path=slow");
         let hold = lock(&slow.hold);
         std::thread::scope(|s| {
-            let change = || ask(Mode::Device, Op::Update, 1, "readonly=1");
+            let change = || apply_request(Mode::Device, Op::Update, 1, "readonly=1");
             std::thread::Builder::new().name("change".into()).spawn_scoped(s, change).unwrap();
             while !slow.holds.load(Ordering::Acquire) {
                 std::thread::yield_now();
             }
-            let look = || Target.status(&context, &mut DaemonStatus::default(), &mut Problems::default());
-            let looking = s.spawn(look);
+            let query_status = || Target.status(&context, &mut DaemonStatus::default(), &mut Problems::default());
+            let status_thread = s.spawn(query_status);
             std::thread::sleep(Duration::from_millis(100));
-            assert!(!looking.is_finished(), "it waits for the change");
-            let (tell, told) = channel();
+            assert!(!status_thread.is_finished(), "the status request should wait for the configuration change");
+            let (sender, receiver) = channel();
             let running = &running;
-            s.spawn(move || tell.send(running.admission().is_some()));
-            let admission = told.recv_timeout(Duration::from_secs(20));
+            s.spawn(move || sender.send(running.admission().is_some()));
+            let admission = receiver.recv_timeout(Duration::from_secs(20));
             drop(hold);
             assert_eq!(admission, Ok(true));
         });

@@ -57,10 +57,10 @@ impl VolumeHost for VolumeEnvironment {
         let mut users = super::device_users::of(&context, name);
         users.extend(replicas::on(&context, name));
         if let Some(attached) = attachments::attached(&context) {
-            let attachments = attached.list().into_iter().filter(|one| one.name == name);
-            let used = attachments.filter_map(|one| {
-                let how = attached.in_use(name)?;
-                Some(format!("{}, which {how}", one.path.display()))
+            let attachments = attached.list().into_iter().filter(|entry| entry.name == name);
+            let used = attachments.filter_map(|entry| {
+                let usage = attached.in_use(name)?;
+                Some(format!("{}, which {usage}", entry.path.display()))
             });
             users.extend(used);
         }
@@ -100,16 +100,16 @@ impl VolumeHost for VolumeEnvironment {
         // While the daemon starts, the previous daemon's attachments are still in the kernel.
         let all = attachments::attached(&context)
             .map_or_else(|| attach::left(&context.root), |attached| attached.list());
-        all.into_iter().map(|one| (one.name, one.path)).collect()
+        all.into_iter().map(|entry| (entry.name, entry.path)).collect()
     }
 
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
         let attachment = attachments::attached(&context)
-            .and_then(|attached| attached.list().into_iter().find(|one| one.name == name));
-        if let Some(DeviceUsage::Mounted(at)) = attachment.and_then(|one| attach::usage::of(&one.path)) {
-            mounts.push(format!("the file system at {at}"));
+            .and_then(|attached| attached.list().into_iter().find(|entry| entry.name == name));
+        if let Some(DeviceUsage::Mounted(mount_point)) = attachment.and_then(|entry| attach::usage::of(&entry.path)) {
+            mounts.push(format!("the file system at {mount_point}"));
         }
         mounts
     }
@@ -117,10 +117,10 @@ impl VolumeHost for VolumeEnvironment {
     /// Detaches the volume's block device, so that an unused attachment does not block a change.
     fn let_go(&self, name: &str) {
         let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
-        if let Some(attached) = attached.filter(|a| a.list().iter().any(|one| one.name == name))
+        if let Some(attached) = attached.filter(|a| a.list().iter().any(|entry| entry.name == name))
             && let Err(e) = attached.detach(name, false)
         {
-            tracing::info!("{name} stays attached: {e}");
+            tracing::info!(device = %name, error = %e, "cannot detach the volume; it remains attached");
         }
     }
 
@@ -151,7 +151,7 @@ impl ClusterHost for VolumeEnvironment {
     fn membership(&self) -> ClusterMembership {
         match self.0.upgrade().map(|context| cluster::seat(&context)) {
             None | Some(MembershipStatus::Out) => ClusterMembership::NoCluster,
-            Some(MembershipStatus::NoQuorum(why)) => ClusterMembership::NoQuorum(why),
+            Some(MembershipStatus::NoQuorum(reason)) => ClusterMembership::NoQuorum(reason),
             Some(MembershipStatus::Waits | MembershipStatus::In) => ClusterMembership::Quorate,
         }
     }
@@ -163,7 +163,7 @@ impl ClusterHost for VolumeEnvironment {
     }
 
     fn lock_manager(&self) -> Result<Arc<ha_locks::LockManager>, VolumeError> {
-        let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the daemon ends"))?;
+        let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the node daemon is shutting down"))?;
         locks::manager(&context).map_err(|e| VolumeError::new(e.to_string()))
     }
 }
@@ -194,7 +194,7 @@ impl Subsystem for LogicalVolumes {
         let node = Arc::downgrade(context);
         context.state::<Membership>().follow(move || {
             if let Some(Err(e)) = node.upgrade().map(|context| join(&context)) {
-                tracing::error!("volumes of the cluster cannot be used: {e}");
+                tracing::error!(error = %e, "cannot use clustered volumes");
             }
         });
     }
@@ -240,27 +240,27 @@ impl Subsystem for LogicalVolumes {
         let labels = |active: &ActiveVolume| -> Labels {
             vec![("group", active.group.clone()), ("volume", active.name.clone())]
         };
-        let rows = |figure: fn(&ActiveVolume) -> Option<u32>| {
-            let share =
-                move |active: &ActiveVolume| Some((labels(active), f64::from(figure(active)?) / 10_000.0));
-            all.iter().filter_map(share).collect::<Vec<_>>()
+        let rows = |getter: fn(&ActiveVolume) -> Option<u32>| {
+            let ratio =
+                move |active: &ActiveVolume| Some((labels(active), f64::from(getter(active)?) / 10_000.0));
+            all.iter().filter_map(ratio).collect::<Vec<_>>()
         };
         let to = &mut encoder;
         gauge(
             to,
             "volume_sync_ratio",
-            "How far a raid, a mirror or a move is, from 0 to 1",
+            "Progress of a RAID or mirror sync or a pvmove, from 0 to 1",
             rows(|a| a.sync),
         )?;
-        gauge(to, "volume_data_ratio", "How full a snapshot or a pool is, from 0 to 1", rows(|a| a.data))?;
+        gauge(to, "volume_data_ratio", "Data usage of a snapshot or thin pool, from 0 to 1", rows(|a| a.data))?;
         gauge(
             to,
             "volume_metadata_ratio",
-            "How full a pool's metadata are, from 0 to 1",
+            "Metadata usage of a thin pool, from 0 to 1",
             rows(|a| a.metadata),
         )?;
-        let unwell = all.iter().map(|active| (labels(active), i64::from(active.trouble.is_some())));
-        gauge(to, "volume_degraded", "Whether a volume is not as it should be", unwell)
+        let degraded = all.iter().map(|active| (labels(active), i64::from(active.trouble.is_some())));
+        gauge(to, "volume_degraded", "Whether the volume is degraded or has another problem", degraded)
     }
 
     fn quiesce(&self, context: &NodeContext) {

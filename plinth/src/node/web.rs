@@ -27,16 +27,16 @@ type WebState = Mutex<Option<WebServer>>;
 
 fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
-    let mut activity = running.onlooker().map(|onlooker| onlooker.activity()).unwrap_or_default();
+    let mut activity = running.onlooker().map(|monitor| monitor.activity()).unwrap_or_default();
     let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
     // A target that is a cluster service is reachable only at its own portals, if it has any.
     let portals = |name: &str| {
-        let own = services
+        let service_portals = services
             .iter()
             .filter(|service| service.target.name == name)
             .flat_map(|service| &service.target.portals);
-        let own: Vec<String> = own.map(|portal| portal.address.to_string()).collect();
-        if own.is_empty() { summary.portals.clone() } else { own }
+        let service_portals: Vec<String> = service_portals.map(|portal| portal.address.to_string()).collect();
+        if service_portals.is_empty() { summary.portals.clone() } else { service_portals }
     };
     let unit = |unit: UnitView| Unit {
         lun: unit.lun,
@@ -49,9 +49,9 @@ fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
         initiator: session.initiator,
         addresses: session.connections.iter().map(|connection| connection.address.to_string()).collect(),
     };
-    let one = |TargetView { name, units, .. }| {
+    let served_target = |TargetView { name, units, .. }| {
         let TargetActivity { sessions, stats } = activity.remove(&name).unwrap_or_default();
-        let ways = [&stats.read, &stats.write];
+        let directions = [&stats.read, &stats.write];
         ServedTarget {
             target: Target {
                 portals: portals(&name),
@@ -60,17 +60,17 @@ fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
                 sessions: sessions.into_iter().map(session).collect(),
                 ..Target::default()
             },
-            bytes: ways.map(|way| way.done_bytes),
-            commands: ways.map(|way| way.latency.count()),
-            nanoseconds: ways.map(|way| way.latency.sum_ns()),
+            bytes: directions.map(|direction| direction.done_bytes),
+            commands: directions.map(|direction| direction.latency.count()),
+            nanoseconds: directions.map(|direction| direction.latency.sum_ns()),
         }
     };
-    summary.targets.into_iter().map(one).collect()
+    summary.targets.into_iter().map(served_target).collect()
 }
 
 impl Subsystem for Web {
     fn name(&self) -> &'static str {
-        "page"
+        "web UI"
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
@@ -78,9 +78,7 @@ impl Subsystem for Web {
         let (root, peers) = (context.root.clone(), context.settings.web_peers);
         let server = WebServer::start(WebOptions { root, address, peers, program: PROGRAM.into() })?;
         let web::WebEndpoint { url, fingerprint } = server.listening();
-        let proof =
-            fingerprint.as_ref().map(|own| format!(", its certificate has the SHA-256 fingerprint {own}"));
-        tracing::info!("the page is at {url}{}", proof.unwrap_or_default());
+        tracing::info!(%url, certificate_sha256 = fingerprint.as_deref(), "serving the web UI");
         *lock(&context.state::<WebState>()) = Some(server);
         Ok(())
     }

@@ -23,8 +23,8 @@ type WitnessState = Mutex<WitnessService>;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "no target runs on this machine, and fence_plinth needs one even if it exports nothing: run \
-     `mkdir -p /etc/tgt; touch /etc/tgt/targets.conf; systemctl reload plinthd` there"
+    "the target is not running on this host, and fence_plinth requires it even if it exports nothing: run \
+     `mkdir -p /etc/tgt; touch /etc/tgt/targets.conf; systemctl reload plinthd` on that host"
 )]
 struct NoTarget;
 
@@ -47,12 +47,12 @@ impl Admission for FenceableTarget {
         Ok(self.admission()?.close(last, initiators, limit)?)
     }
 
-    fn open(&self, back: &NodeIncarnation) -> Result<(), AdmissionError> {
-        Ok(self.admission()?.open(back)?)
+    fn open(&self, incarnation: &NodeIncarnation) -> Result<(), AdmissionError> {
+        Ok(self.admission()?.open(incarnation)?)
     }
 
-    fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
-        self.admission().ok()?.is_closed(life)
+    fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String> {
+        self.admission().ok()?.is_closed(incarnation)
     }
 
     fn check(&self) -> Result<(), AdmissionError> {
@@ -79,9 +79,9 @@ impl Subsystem for Witness {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "What this machine does for clusters, as their witness and storage",
+            about: "Witness and storage fencing service for clusters",
             is_there: is_configured,
-            advice: format!("copy the {KEY_PATH} of a cluster to {KEYS_DIR}/CLUSTER"),
+            advice: format!("copy a cluster's {KEY_PATH} to {KEYS_DIR}/CLUSTER"),
         })
     }
 
@@ -103,14 +103,14 @@ impl Subsystem for Witness {
         let state = context.state::<WitnessState>();
         let service = lock(&state);
         status.witness = view(&service);
-        problems.lost.extend(service.problems().iter().map(|p| format!("a cluster is not served: {p}")));
+        problems.lost.extend(service.problems().iter().map(|p| format!("the witness cannot serve a cluster: {p}")));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let view = view(&lock(&context.state::<WitnessState>()));
         let votes = view.into_iter().flat_map(|w| w.clusters);
         let votes = votes.map(|c| (vec![("cluster", c.name)], c.vote.map_or(0, |node| i64::from(node.0))));
-        gauge(&mut encoder, "witness_vote", "The node that has the witness's vote, 0 for none", votes)
+        gauge(&mut encoder, "witness_vote", "ID of the node that holds the witness's vote, or 0 for none", votes)
     }
 
     fn stop(&self, context: &NodeContext, _limit: Duration) {
@@ -126,12 +126,12 @@ mod tests {
 
     #[test]
     fn cluster_is_served_only_while_its_key_exists() {
-        let folder = world::TestDir::new();
-        let put = |name: &str| folder.put(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
+        let dir = world::TestDir::new();
+        let put = |name: &str| dir.put(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
         put("one");
         let settings =
             NodeSettings { witness: Some("127.0.0.1:0".parse().unwrap()), ..NodeSettings::default() };
-        let context = Arc::new(NodeContext::new(folder.root().clone(), settings).unwrap());
+        let context = Arc::new(NodeContext::new(dir.root().clone(), settings).unwrap());
         Witness.start(&context).unwrap();
         let served = || {
             Witness.read_files(&context);
@@ -139,8 +139,8 @@ mod tests {
             view.clusters.into_iter().map(|c| c.name).collect::<Vec<_>>()
         };
         assert_eq!(served(), ["one"]);
-        std::fs::remove_file(folder.path(&format!("{KEYS_DIR}/one"))).unwrap();
-        assert!(served().is_empty(), "the last key is like any other one");
+        std::fs::remove_file(dir.path(&format!("{KEYS_DIR}/one"))).unwrap();
+        assert!(served().is_empty(), "removing the last key should stop serving its cluster");
         put("two");
         assert_eq!(served(), ["two"]);
         Witness.stop(&context, Duration::ZERO);

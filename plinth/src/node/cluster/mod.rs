@@ -77,8 +77,8 @@ pub fn members(context: &NodeContext) -> Vec<NodeId> {
 
 /// The text of the cluster.conf that this node uses, or will use when it joins.
 pub fn configuration(context: &NodeContext) -> Option<String> {
-    let of_file = || ha_conf::text(&std::fs::read(context.root.join(CONF_PATH)).ok()?).ok();
-    context.state::<ClusterMember>().configuration().or_else(of_file)
+    let read_file = || ha_conf::text(&std::fs::read(context.root.join(CONF_PATH)).ok()?).ok();
+    context.state::<ClusterMember>().configuration().or_else(read_file)
 }
 
 impl Subsystem for Cluster {
@@ -88,10 +88,10 @@ impl Subsystem for Cluster {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "The node's part in a cluster",
+            about: "Cluster membership",
             // The key is not checked here. Without one, the engine fails to start and reports why.
             is_there: is_configured,
-            advice: format!("write {CONF_PATH}, and make {KEY_PATH} (`plinth keygen`)"),
+            advice: format!("create {CONF_PATH}, and generate {KEY_PATH} with `plinth keygen`"),
         })
     }
 
@@ -145,7 +145,7 @@ impl Subsystem for Cluster {
                 .evicted
                 .iter()
                 .filter(|e| !e.back)
-                .map(|e| format!("this node was evicted from its cluster, and is not back yet: {}", e.why)),
+                .map(|e| format!("this node was evicted from its cluster and has not rejoined yet: {}", e.why)),
         );
         problems.lost.extend(context.state::<ClusterMember>().problems());
         problems.missing.extend(context.state::<ClusterMember>().outages());

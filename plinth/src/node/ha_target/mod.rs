@@ -67,7 +67,7 @@ impl TargetHost for NodeContext {
     }
 
     fn attach(&self, device: &str) -> Result<PathBuf, HostError> {
-        let attached = attachments::attached(self).ok_or("nothing can be attached here")?;
+        let attached = attachments::attached(self).ok_or("cannot attach devices on this node")?;
         Ok(attached.attach(device, attach::AttachOptions::default())?.path)
     }
 }

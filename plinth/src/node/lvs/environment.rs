@@ -53,32 +53,32 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             return Ok(None);
         }
         let conf = ha_engine::configured(&self.root)?;
-        let (mut own, mut others, mut unknown) = (None, Vec::new(), None);
+        let (mut own, mut others, mut resolve_error) = (None, Vec::new(), None);
         for node in &conf.nodes {
-            let found = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
+            let resolved = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
                 .map_err(|e| e.to_string());
-            match found.map(|all| all.first().copied()) {
-                Ok(Some(at))
+            match resolved.map(|all| all.first().copied()) {
+                Ok(Some(address))
                     if own.is_none()
-                        && AddressLocality::of(at.ip()).is_ok_and(|w| w == AddressLocality::Own) =>
+                        && AddressLocality::of(address.ip()).is_ok_and(|w| w == AddressLocality::Own) =>
                 {
-                    own = Some(at);
+                    own = Some(address);
                 }
-                Ok(at) => others.extend(at),
-                Err(why) => unknown = Some(why),
+                Ok(address) => others.extend(address),
+                Err(reason) => resolve_error = Some(reason),
             }
         }
-        match (own, unknown) {
+        match (own, resolve_error) {
             (Some(own), _) if !others.is_empty() => {
                 Ok(Some(SyncSettings { id: 0, reach: SyncTransport::Peers { own, others }, bytes_max: 0 }))
             }
             (_, Some(error)) => Err(error.into()),
             (Some(_), None) => Ok(None),
-            (None, None) => Err("no node of cluster.conf has an address of this machine".into()),
+            (None, None) => Err("no node in cluster.conf resolves to an address of this host".into()),
         }
     }
 
     fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError> {
-        Ok(ha_target::ask_away(&*self.context.upgrade().ok_or("the daemon is ending")?, connections)?)
+        Ok(ha_target::ask_away(&*self.context.upgrade().ok_or("the node daemon is shutting down")?, connections)?)
     }
 }

@@ -12,7 +12,7 @@ type CounterGetter = fn(&Counters) -> u64;
 
 /// The counters, with node_exporter's names.
 const COUNTERS: [(&str, &str, CounterGetter); 5] = [
-    ("connections", "Connections that were begun", |c| c.connections),
+    ("connections", "Connections opened", |c| c.connections),
     ("incoming_packets", "Packets from clients", |c| c.in_packets),
     ("outgoing_packets", "Packets to clients", |c| c.out_packets),
     ("incoming_bytes", "Bytes from clients", |c| c.in_bytes),
@@ -29,52 +29,52 @@ fn one<V>(value: V) -> [(Labels, V); 1] {
 
 pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     routers(status, encoder)?;
-    let of_service = |service: &ServiceReport| vec![("service", service.service.key.to_string())];
-    let of_server = |service, server: &ServerReport| {
-        [of_service(service), vec![("server", server.view.server.address.to_string())]].concat()
+    let service_labels = |service: &ServiceReport| vec![("service", service.service.key.to_string())];
+    let server_labels = |service, server: &ServerReport| {
+        [service_labels(service), vec![("server", server.view.server.address.to_string())]].concat()
     };
     let each =
-        |value: fn(&ServerReport) -> i64| servers(status).map(move |(a, b)| (of_server(a, b), value(b)));
+        |value: fn(&ServerReport) -> i64| servers(status).map(move |(a, b)| (server_labels(a, b), value(b)));
     gauge(
         encoder,
         "ready",
-        "Whether the director may be given the virtual addresses",
+        "Whether the director is ready to take over the virtual addresses",
         one(i64::from(status.is_ready)),
     )?;
-    let served = status.services.iter().map(|service| (of_service(service), i64::from(service.is_served())));
-    gauge(encoder, "service_served", "Whether a new client finds a server", served)?;
-    let quorum = status.services.iter().map(|service| (of_service(service), i64::from(service.has_quorum)));
+    let served = status.services.iter().map(|service| (service_labels(service), i64::from(service.is_served())));
+    gauge(encoder, "service_served", "Whether the virtual service has a server available for new clients", served)?;
+    let quorum = status.services.iter().map(|service| (service_labels(service), i64::from(service.has_quorum)));
     gauge(encoder, "service_quorum", "Whether enough real servers are up", quorum)?;
     let is_up = |s: &ServerReport| {
         i64::from(!matches!(s.standing, RealServerState::Down | RealServerState::Unchecked))
     };
-    gauge(encoder, "server_up", "Whether its checks pass", each(is_up))?;
-    gauge(encoder, "server_weight", "The weight that it has now", each(|s| s.view.server.weight.into()))?;
-    gauge(encoder, "server_active_connections", "Its active connections", each(|s| s.view.active.into()))?;
-    gauge(encoder, "server_inactive_connections", "Its other connections", each(|s| s.view.inactive.into()))?;
+    gauge(encoder, "server_up", "Whether the real server passes its health checks", each(is_up))?;
+    gauge(encoder, "server_weight", "Current weight of the real server", each(|s| s.view.server.weight.into()))?;
+    gauge(encoder, "server_active_connections", "Active connections of the real server", each(|s| s.view.active.into()))?;
+    gauge(encoder, "server_inactive_connections", "Inactive connections of the real server", each(|s| s.view.inactive.into()))?;
     for (name, help, count) in COUNTERS {
-        let rows = servers(status).map(|(a, b)| (of_server(a, b), count(&b.view.counters)));
+        let rows = servers(status).map(|(a, b)| (server_labels(a, b), count(&b.view.counters)));
         counter(encoder, &format!("server_{name}"), help, rows)?;
     }
     let checked = || servers(status).filter(|(_, server)| !server.checks.is_empty());
-    let failures = checked().map(|(a, b)| (of_server(a, b), b.checks.iter().map(|(_, h)| h.failures).sum()));
-    counter(encoder, "check_failures", "Checks that failed", failures)?;
-    let changes = checked().map(|(a, b)| (of_server(a, b), b.checks.iter().map(|(_, h)| h.changes).sum()));
-    counter(encoder, "check_changes", "Checks that changed their verdict", changes)?;
+    let failures = checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.failures).sum()));
+    counter(encoder, "check_failures", "Failed health checks", failures)?;
+    let changes = checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.changes).sum()));
+    counter(encoder, "check_changes", "Health check state changes", changes)?;
     table(status, encoder)
 }
 
 fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let view =
         |value: fn(&PathView) -> u64| status.path.iter().map(move |path| (Labels::new(), value(&path.view)));
-    gauge(encoder, "entries", "Connections and templates", view(|v| v.entries).map(signed))?;
+    gauge(encoder, "entries", "Connections and templates in the connection table", view(|v| v.entries).map(signed))?;
     gauge(
         encoder,
         "room",
-        "Room for connections and templates",
-        view(|v| v.room).filter(|(_, room)| *room > 0).map(signed),
+        "Capacity of the connection table, in connections and templates",
+        view(|v| v.room).filter(|(_, capacity)| *capacity > 0).map(signed),
     )?;
-    counter(encoder, "dropped_full", "New connections that found no room", view(|v| v.dropped_full))?;
+    counter(encoder, "dropped_full", "New connections dropped because the connection table was full", view(|v| v.dropped_full))?;
     let sync =
         |value: fn(&sync::SyncView) -> u64| status.sync.iter().map(move |sync| (Labels::new(), value(sync)));
     let peers = || {
@@ -85,18 +85,18 @@ fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::R
             .map(|peer| (vec![("peer", peer.address.ip().to_string())], peer))
     };
     let problems = sync(|s| s.problems.len() as u64).map(signed);
-    gauge(encoder, "sync_problems", "What keeps other directors from its connections", problems)?;
+    gauge(encoder, "sync_problems", "Problems that prevent connection synchronization with other directors", problems)?;
     gauge(
         encoder,
         "sync_peer_entries",
-        "What another director has",
+        "Connections and templates last reported by a peer director",
         peers().map(|(l, p)| (l, p.entries as i64)),
     )?;
     let ages = peers().map(|(labels, peer)| (labels, peer.age_ms as f64 / 1000.0));
-    gauge(encoder, "sync_peer_age_seconds", "Since another director was heard", ages)?;
-    counter(encoder, "sync_sent", "Connections that were told", sync(|s| s.sent))?;
-    counter(encoder, "sync_received", "Connections that were heard of", sync(|s| s.received))?;
-    counter(encoder, "sync_refused", "Datagrams that were refused", sync(|s| s.refused))
+    gauge(encoder, "sync_peer_age_seconds", "Time since the last message from a peer director", ages)?;
+    counter(encoder, "sync_sent", "Connections sent to peer directors", sync(|s| s.sent))?;
+    counter(encoder, "sync_received", "Connections received from peer directors", sync(|s| s.received))?;
+    counter(encoder, "sync_refused", "Synchronization datagrams rejected", sync(|s| s.refused))
 }
 
 fn signed((labels, value): (Labels, u64)) -> (Labels, i64) {
@@ -107,14 +107,14 @@ fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
     let all = || status.routers.iter().map(|router| (vec![("router", router.name.clone())], router));
     let is_master =
         all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Master)));
-    gauge(encoder, "vrrp_master", "Whether this router has the addresses", is_master)?;
+    gauge(encoder, "vrrp_master", "Whether the VRRP router is the master and holds the virtual addresses", is_master)?;
     let is_faulty =
         all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Fault)));
-    gauge(encoder, "vrrp_fault", "Whether it could not take them", is_faulty)?;
+    gauge(encoder, "vrrp_fault", "Whether the VRRP router is in the fault state and could not take over the virtual addresses", is_faulty)?;
     gauge(
         encoder,
         "vrrp_priority",
-        "Its priority now",
+        "Effective priority of the VRRP router",
         all().map(|(l, r)| (l, i64::from(r.effective_priority))),
     )
 }
@@ -144,15 +144,15 @@ pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncod
             ("remote_port", server.view.server.address.port().to_string()),
         ]
     };
-    let there = || servers(status).filter(|(_, server)| server.standing != RealServerState::Deleted);
+    let existing = || servers(status).filter(|(_, server)| server.standing != RealServerState::Deleted);
     let each =
-        |value: fn(&ServerReport) -> u32| there().map(move |(a, b)| (labels(a, b), i64::from(value(b))));
+        |value: fn(&ServerReport) -> u32| existing().map(move |(a, b)| (labels(a, b), i64::from(value(b))));
     gauge(
         encoder,
         "backend_connections_active",
-        "Active connections of a real server",
+        "Active connections of the real server",
         each(|s| s.view.active),
     )?;
-    gauge(encoder, "backend_connections_inactive", "Its other connections", each(|s| s.view.inactive))?;
-    gauge(encoder, "backend_weight", "Its weight", each(|s| s.view.server.weight))
+    gauge(encoder, "backend_connections_inactive", "Inactive connections of the real server", each(|s| s.view.inactive))?;
+    gauge(encoder, "backend_weight", "Current weight of the real server", each(|s| s.view.server.weight))
 }

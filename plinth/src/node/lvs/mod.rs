@@ -87,10 +87,10 @@ impl Subsystem for Lvs {
         problems
             .lost
             .extend(director.problems.iter().take(PROBLEMS_MAX).map(|problem| format!("lvs: {problem}")));
-        let more = director.problems.len().saturating_sub(PROBLEMS_MAX);
+        let omitted = director.problems.len().saturating_sub(PROBLEMS_MAX);
         problems
             .lost
-            .extend((more > 0).then(|| format!("lvs: and {more} more, which `plinth lvs status` has")));
+            .extend((omitted > 0).then(|| format!("lvs: and {omitted} more; run `plinth lvs status` to list all problems")));
         let lines = lvs_ctl::summary(&director);
         if !lines.is_empty() {
             status.more.insert("Load balancer".into(), lines);
@@ -116,7 +116,7 @@ impl Subsystem for Lvs {
 
 impl Subsystem for IpvsCompatMetrics {
     fn name(&self) -> &'static str {
-        "load balancer's metrics"
+        "load balancer metrics"
     }
 
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {

@@ -56,7 +56,7 @@ impl DeviceUsers for NodeContext {
 
     fn is_attached(&self, device: &str) -> bool {
         attachments::attached(self)
-            .is_some_and(|attached| attached.list().iter().any(|one| one.name == device))
+            .is_some_and(|attached| attached.list().iter().any(|attachment| attachment.name == device))
     }
 
     fn attachment_in_use(&self, device: &str) -> Option<String> {
@@ -91,15 +91,12 @@ impl DeviceUsers for NodeContext {
     fn device_closed(&self, device: &str) -> Option<Attachment> {
         match attachments::attached(self)?.detach(device, true) {
             Ok(attachment) => {
-                tracing::warn!(
-                    "{} was detached by force: what uses it gets errors",
-                    attachment.path.display()
-                );
+                tracing::warn!(path = %attachment.path.display(), "block device was forcibly detached; its users will get I/O errors");
                 Some(attachment)
             }
             Err(e) if e.is_not_attached() => None,
             Err(e) => {
-                tracing::error!("{device}: {e}");
+                tracing::error!(%device, error = %e, "cannot detach the block device");
                 None
             }
         }

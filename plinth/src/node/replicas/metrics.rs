@@ -37,45 +37,45 @@ fn state<'a>(
 }
 
 /// Writes all replica metrics.
-pub fn write(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
+pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let connected = |v: &VolumeStatus| Some(i64::from(v.state.connection >= ConnectionState::Connected));
-    gauge(to, "replica_connected", "Whether the device's peer is there", rows(all, connected))?;
+    gauge(encoder, "replica_connected", "Whether the device is connected to its peer", rows(all, connected))?;
     let primary = |v: &VolumeStatus| Some(i64::from(v.state.role == Role::Primary));
-    gauge(to, "replica_primary", "Whether the device is written to on this node", rows(all, primary))?;
-    let whole = |v: &VolumeStatus| Some(i64::from(v.state.disk == DiskState::UpToDate));
-    gauge(to, "replica_up_to_date", "Whether this node's disk has all of the data", rows(all, whole))?;
+    gauge(encoder, "replica_primary", "Whether the device is primary on this node", rows(all, primary))?;
+    let up_to_date = |v: &VolumeStatus| Some(i64::from(v.state.disk == DiskState::UpToDate));
+    gauge(encoder, "replica_up_to_date", "Whether this node's disk is up to date", rows(all, up_to_date))?;
     let suspended = |v: &VolumeStatus| Some(i64::from(v.waits()));
-    gauge(to, "replica_suspended", "Whether requests to the device wait", rows(all, suspended))?;
+    gauge(encoder, "replica_suspended", "Whether I/O to the device is suspended", rows(all, suspended))?;
     let label = |v: &VolumeStatus| v.state.connection.word();
-    gauge(to, "replica_connection_state", "1 for the state that the connection is in", state(all, label))?;
+    gauge(encoder, "replica_connection_state", "Connection state, as a label with the value 1", state(all, label))?;
     let label = |v: &VolumeStatus| v.state.disk.word();
-    gauge(to, "replica_disk_state", "1 for the state that this node's disk is in", state(all, label))?;
+    gauge(encoder, "replica_disk_state", "State of this node's disk, as a label with the value 1", state(all, label))?;
     let label = |v: &VolumeStatus| v.state.peer_disk.word();
-    gauge(to, "replica_peer_disk_state", "1 for the state that the peer's disk is in", state(all, label))?;
-    let behind = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
-    gauge(to, "replica_out_of_sync_bytes", "Bytes that may differ from the peer's", rows(all, behind))?;
+    gauge(encoder, "replica_peer_disk_state", "State of the peer's disk, as a label with the value 1", state(all, label))?;
+    let out_of_sync = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
+    gauge(encoder, "replica_out_of_sync_bytes", "Bytes that may be out of sync with the peer", rows(all, out_of_sync))?;
     let ratio = |v: &VolumeStatus| v.progress.map(|p| p.ratio());
-    gauge(to, "replica_sync_ratio", "How far a resync or verify is, from 0 to 1", rows(all, ratio))?;
+    gauge(encoder, "replica_sync_ratio", "Progress of a resync or verify, from 0 to 1", rows(all, ratio))?;
     let speed = |v: &VolumeStatus| v.progress.map(|p| p.bytes_per_second);
-    gauge(to, "replica_sync_bytes_per_second", "How fast it is", rows(all, speed))?;
-    counters(all, to)?;
+    gauge(encoder, "replica_sync_bytes_per_second", "Speed of a resync or verify", rows(all, speed))?;
+    counters(all, encoder)?;
     let pending = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).flat_map(|(r, v)| {
         let p = v.pending;
         let all = [("users", p.upper), ("disk", p.lower), ("peer", p.peer), ("for_peer", p.unacknowledged)];
-        all.map(|(of, count)| {
+        all.map(|(queue, count)| {
             let mut labels = device(r, v);
-            labels.push(("of", of.to_owned()));
+            labels.push(("of", queue.to_owned()));
             (labels, count as i64)
         })
     });
-    gauge(to, "replica_pending_requests", "Requests under way, by whom they wait for", pending)
+    gauge(encoder, "replica_pending_requests", "Requests in flight, by queue: from applications, to the disk, to the peer and from the peer", pending)
 }
 
-fn counters(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn counters(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     type Value = fn(&VolumeStatus) -> u64;
     let values: [(&str, &str, Value); 6] = [
         ("replica_sent_bytes", "Data sent to the peer", |v| v.done.sent_bytes),
-        ("replica_received_bytes", "Data that came from the peer", |v| v.done.received_bytes),
+        ("replica_received_bytes", "Data received from the peer", |v| v.done.received_bytes),
         ("replica_written_bytes", "Data written to this node's disk", |v| v.done.written_bytes),
         ("replica_read_bytes", "Data read from this node's disk", |v| v.done.read_bytes),
         ("replica_activity_log_writes", "Blocks written to the activity log", |v| v.done.log_writes),
@@ -83,5 +83,5 @@ fn counters(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Resu
     ];
     values
         .into_iter()
-        .try_for_each(|(name, help, value)| counter(to, name, help, rows(all, move |v| Some(value(v)))))
+        .try_for_each(|(name, help, value)| counter(encoder, name, help, rows(all, move |v| Some(value(v)))))
 }

@@ -42,13 +42,13 @@ pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
         // The previous daemon's devices are about to be restored.
         None => PersistedConfig::load(&context.root).ok().flatten().unwrap_or_default(),
     };
-    let one = |minor: u32| {
+    let describe_device = |minor: u32| {
         let passed_over = if config.is_primary(minor) {
             config
                 .is_suspended(minor)
-                .then(|| format!("its I/O is suspended; `drbdadm resume-io minor-{minor}` resumes it"))
+                .then(|| format!("its I/O is suspended; run `drbdadm resume-io minor-{minor}` to resume it"))
         } else {
-            Some("it is in the secondary role, and cannot be read here".to_owned())
+            Some("it is in the secondary role and cannot be read on this node".to_owned())
         };
         ReplicatedDevice {
             name: format!("/dev/drbd{minor}"),
@@ -60,7 +60,7 @@ pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
             passed_over,
         }
     };
-    config.minors().map(one).collect()
+    config.minors().map(describe_device).collect()
 }
 
 impl Subsystem for Replicas {
@@ -70,9 +70,9 @@ impl Subsystem for Replicas {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "Replicated devices, as DRBD has them",
+            about: "DRBD-compatible replicated devices",
             is_there: replicator_daemon::is_configured,
-            advice: "write /etc/drbd.conf".to_owned(),
+            advice: "create /etc/drbd.conf".to_owned(),
         })
     }
 
@@ -99,10 +99,10 @@ impl Subsystem for Replicas {
     fn status(&self, context: &NodeContext, daemon: &mut DaemonStatus, problems: &mut Problems) {
         let replicas = context.replicas();
         let unrestored = replicas.restore_problems();
-        problems.lost.extend(unrestored.iter().map(|p| format!("a replicated device is not there: {p}")));
+        problems.lost.extend(unrestored.iter().map(|p| format!("cannot restore a replicated device: {p}")));
         let Some(all) = replicas.view() else {
             let problem =
-                "the replicator does not respond; if this persists, run `systemctl restart plinthd`";
+                "the replicator is not responding; if this persists, run `systemctl restart plinthd`";
             return problems.missing.push(problem.into());
         };
         let lines: Vec<String> = all.iter().map(status::summary).collect();

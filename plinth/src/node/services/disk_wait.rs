@@ -18,26 +18,26 @@ const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);
 
 /// Returns a check for whether a start must wait for a disk.
 pub fn pending_disk_check(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
-    let came = Arc::new(Mutex::new(Instant::now()));
-    let (told, node) = (Arc::clone(&came), Arc::downgrade(context));
-    context.state::<Membership>().follow(move || *lock(&told) = Instant::now());
+    let joined_at = Arc::new(Mutex::new(Instant::now()));
+    let (last_join, node) = (Arc::clone(&joined_at), Arc::downgrade(context));
+    context.state::<Membership>().follow(move || *lock(&last_join) = Instant::now());
     move |call| {
-        let is_young = lock(&came).elapsed() < DISK_ARRIVAL_WINDOW;
-        is_young && node.upgrade().is_some_and(|context| lacks(&context, call))
+        let joined_recently = lock(&joined_at).elapsed() < DISK_ARRIVAL_WINDOW;
+        joined_recently && node.upgrade().is_some_and(|context| lacks(&context, call))
     }
 }
 
 fn lacks(context: &NodeContext, call: &AgentCall) -> bool {
-    let logs_in = context.state::<initiator::RunningInitiator>().is_first_login_pending();
+    let is_logging_in = context.state::<initiator::RunningInitiator>().is_first_login_pending();
     // If the node has no devices and no pending logins, no further device can appear.
-    let may_come = logs_in || !context.registry.names().is_empty();
+    let may_appear = is_logging_in || !context.registry.names().is_empty();
     let is_missing = |path: &String| {
         let name = attachments::registered(context, path.clone());
         path.starts_with("/dev/") && context.registry.get(&name).is_none() && !Path::new(path).exists()
     };
     call.parameters.iter().any(|(name, value)| match name.as_str() {
-        "device" | "path" => may_come && is_missing(value),
-        "vgname" | "vg_name" | "volgrpname" => logs_in,
+        "device" | "path" => may_appear && is_missing(value),
+        "vgname" | "vg_name" | "volgrpname" => is_logging_in,
         _ => false,
     })
 }

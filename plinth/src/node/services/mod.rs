@@ -48,7 +48,7 @@ fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
     }
     let units = super::lun_state::keeper(context).report().into_iter().flat_map(|report| report.units);
     units
-        .filter_map(|unit| Some(format!("{} accepts no logins on this node: {}", unit.name, unit.waits?)))
+        .filter_map(|unit| Some(format!("{} is not accepting logins on this node: {}", unit.name, unit.waits?)))
         .collect()
 }
 
@@ -85,16 +85,16 @@ impl Subsystem for Services {
     }
 
     fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let out = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
+        let not_joined = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
         let runner = runner(context)
             .filter(|_| super::cluster::seat(context) != super::cluster::MembershipStatus::Out)
-            .ok_or_else(out)?;
+            .ok_or_else(not_joined)?;
         runner.handle_request(request, || deferred_logins(context))
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
-        problems.lost.extend(runner.problem().map(|why| format!("services are not run: {why}")));
+        problems.lost.extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
         let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.quick_status()
         else {
             return;

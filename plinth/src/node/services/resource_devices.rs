@@ -21,8 +21,8 @@ pub fn review(
 }
 
 fn parameter<'a>(call: &'a AgentCall, names: &[&str]) -> Option<&'a str> {
-    let given = call.parameters.iter().filter(|(name, _)| names.contains(&name.as_str()));
-    given.map(|(_, value)| value.trim()).rfind(|value| !value.is_empty())
+    let matching = call.parameters.iter().filter(|(name, _)| names.contains(&name.as_str()));
+    matching.map(|(_, value)| value.trim()).rfind(|value| !value.is_empty())
 }
 
 fn replicas(context: &NodeContext) -> Option<Vec<replicator_engine::api::ResourceStatus>> {
@@ -52,9 +52,9 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
         }
         agent if replicator_daemon::services::AGENTS.contains(&agent) => {
             let name = parameter(call, &["drbd_resource", "resource"]);
-            let own =
+            let matching =
                 replicas(context).into_iter().flatten().filter(|replica| Some(replica.name.as_str()) == name);
-            own.flat_map(|replica| replica.volumes).map(|volume| volume.device).collect()
+            matching.flat_map(|replica| replica.volumes).map(|volume| volume.device).collect()
         }
         _ => Vec::new(),
     }
@@ -65,7 +65,7 @@ fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
     // Resolving any other path could block on the file system that has stalled.
     let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
     let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
-    let name = attached.into_iter().find(|one| Some(&one.path) == path.as_ref()).map(|one| one.name);
+    let name = attached.into_iter().find(|entry| Some(&entry.path) == path.as_ref()).map(|entry| entry.name);
     let name = name.unwrap_or_else(|| attachments::registered(context, device.to_owned()));
     names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
 }
@@ -76,6 +76,6 @@ fn can_fail_over(context: &NodeContext, call: &AgentCall) -> bool {
         volume.state.role != Role::Primary || volume.state.peer_disk == DiskState::UpToDate
     };
     let is_replicated =
-        replicas(context).is_some_and(|all| all.iter().flat_map(|one| &one.volumes).all(has_current_peer));
+        replicas(context).is_some_and(|all| all.iter().flat_map(|entry| &entry.volumes).all(has_current_peer));
     is_replicated && super::runner(context).is_some_and(|runner| runner.has_failover_target(call))
 }
