@@ -19,32 +19,33 @@ const EXIT_NO_SUCH_OBJECT: i32 = 105;
 const ATTRIBUTE_USAGE: &str = "Usage: crm_attribute --promotion[=RESOURCE] [-v SCORE | -D | -G] [OPTION...]
        crm_master [-r RESOURCE] [-v SCORE | -D | -G] [OPTION...]
 
-How fit this node's instance of a promotable clone is to be promoted; for its agent. Nodes have no other attributes.
+Get or set the promotion score of this node's instance of a promotable clone. Intended for resource agents.
+No other node attributes are supported.
 
 Options:
-  -p, --promotion[=RESOURCE]  the resource; without it, OCF_RESOURCE_INSTANCE
-  -r, --resource RESOURCE     the same
-  -n, --name master-RESOURCE  the same
-  -v, --update SCORE          sets the score: a number, or INFINITY
-  -D, --delete                takes it back
-  -G, --query                 shows it
-  -d, --default VALUE         what is shown where there is none
-  -q, --quiet                 shows the value alone
-  -N, --node NODE             this node; others are refused
-  -l, --lifetime WORD         no effect: a score lasts until the node leaves
-      --json                  shows it as JSON
+  -p, --promotion[=RESOURCE]  Resource name (default: OCF_RESOURCE_INSTANCE)
+  -r, --resource RESOURCE     Another way to name the resource
+  -n, --name master-RESOURCE  Another way to name the resource
+  -v, --update SCORE          Set the score to a number or INFINITY
+  -D, --delete                Delete the score
+  -G, --query                 Print the score
+  -d, --default VALUE         Value to print if no score is set
+  -q, --quiet                 Print only the value
+  -N, --node NODE             Node name; must be the local node
+  -l, --lifetime WORD         Ignored; a score lasts until the node leaves
+      --json                  Print JSON
 ";
 
 const NODE_USAGE: &str = "Usage: crm_node -n | -i | -l | -p | -q | -N ID
 
 Options:
-  -n, --name            this node's name
-  -i, --cluster-id      its id
-  -N, --name-for-id ID  the name of a node
-  -l, --list            all nodes: id, name, member or lost
-  -p, --partition       the names of the members
-  -q, --quorum          1 where they have quorum, otherwise 0
-      --json            the answer as JSON
+  -n, --name            Print this node's name
+  -i, --cluster-id      Print this node's ID
+  -N, --name-for-id ID  Print the name of the node with this ID
+  -l, --list            List all nodes: ID, name, and member or lost
+  -p, --partition       Print the names of the members
+  -q, --quorum          Print 1 if the partition has quorum, otherwise 0
+      --json            Print JSON
 ";
 
 const ATTRIBUTE_GRAMMAR: OptionSpec = OptionSpec {
@@ -89,7 +90,7 @@ type AgentCommandFn = fn(&ParsedArgs, &mut Terminal<'_>) -> Result<(), ExitError
 fn run(
     args: &[String],
     (grammar, usage): (&OptionSpec, &str),
-    work: AgentCommandFn,
+    handler: AgentCommandFn,
     t: &mut Terminal<'_>,
 ) -> i32 {
     let Some(given) = ParsedArgs::read(args, grammar, t) else { return EXIT_USAGE };
@@ -97,7 +98,7 @@ fn run(
         t.print(usage);
         return 0;
     }
-    let done = work(&given, t);
+    let done = handler(&given, t);
     t.end(&args[0], done.map(|()| 0))
 }
 
@@ -134,13 +135,13 @@ fn resource(given: &ParsedArgs, t: &Terminal<'_>) -> Result<String, ExitError> {
         let name = given.option('n').unwrap_or("this");
         return Err(ExitError::new(
             EXIT_UNIMPLEMENTED,
-            format!("nodes have no attributes such as {name}; there is only --promotion"),
+            format!("node attribute {name} is not supported; only --promotion is"),
         ));
     }
     let all = [named, given.option('r'), given.option('p'), t.variable("OCF_RESOURCE_INSTANCE")];
     let name = all.into_iter().flatten().find(|name| !name.is_empty());
     let name = name.ok_or_else(|| {
-        ExitError::new(EXIT_USAGE, "no resource is named, and this is no call of its agent")
+        ExitError::new(EXIT_USAGE, "no resource specified, and OCF_RESOURCE_INSTANCE is not set")
     })?;
     Ok(name
         .rsplit_once(':')
@@ -155,22 +156,24 @@ fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> 
         ([], _) => resource(given, t)?,
         ([name], Some("")) => name.clone(),
         ([word, ..], _) => {
-            return Err(ExitError::new(EXIT_USAGE, format!("'{word}' is no option; see --help")));
+            return Err(ExitError::new(EXIT_USAGE, format!("unexpected argument '{word}'; see --help")));
         }
     };
     if let Some(wanted) = given.option('N').or(given.option('U')) {
         let cluster = daemon_client::cluster(&t.root).map_err(|e| failed(&e))?;
-        let own = &own(&cluster)?.name;
-        if !base::text::same_name(own, wanted) {
+        let local_name = &own(&cluster)?.name;
+        if !base::text::same_name(local_name, wanted) {
             return Err(ExitError::new(
                 EXIT_UNIMPLEMENTED,
-                format!("this is {own}; the score of {wanted} is that node's to set and show"),
+                format!(
+                    "cannot access the score of {wanted} from {local_name}; run the command on that node"
+                ),
             ));
         }
     }
     let read = |word| {
         Score::parse(word).ok_or_else(|| {
-            ExitError::new(EXIT_USAGE, format!("the score is '{word}'; a number or INFINITY is right"))
+            ExitError::new(EXIT_USAGE, format!("invalid score '{word}': expected a number or INFINITY"))
         })
     };
     let score = if given.has('D') { Some(Score::NEVER) } else { given.option('v').map(read).transpose()? };
@@ -194,10 +197,11 @@ fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> 
 }
 
 fn node(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let asked =
+    let query =
         given.options.iter().rfind(|(letter, _)| *letter != JSON).filter(|_| given.operands.is_empty());
-    let (letter, value) =
-        asked.ok_or_else(|| ExitError::new(EXIT_USAGE, format!("one option is right\n{NODE_USAGE}")))?;
+    let (letter, value) = query.ok_or_else(|| {
+        ExitError::new(EXIT_USAGE, format!("expected one option and no other arguments\n{NODE_USAGE}"))
+    })?;
     let cluster = daemon_client::cluster(&t.root).map_err(|e| failed(&e))?;
     let is_member = |node: &NodeStatus| node.standing == NodeStanding::Member;
     let line = |node: &NodeStatus| {
@@ -213,9 +217,7 @@ fn node(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             let found = cluster.nodes.iter().find(|node| node.id.0.to_string() == *value);
             vec![
                 found
-                    .ok_or_else(|| {
-                        ExitError::new(EXIT_NO_SUCH_OBJECT, format!("no node has the id {value}"))
-                    })?
+                    .ok_or_else(|| ExitError::new(EXIT_NO_SUCH_OBJECT, format!("no node has ID {value}")))?
                     .name
                     .clone(),
             ]

@@ -112,7 +112,7 @@ eg:
  -c --configfile    Name of configuration file (/etc/cluster/cluster.conf)
  -o --outputfile    Name of output file (defaults to same as --configfile); - is standard output
 
-Nodes that have one keep it.
+Nodes that already have an ID keep it.
 ",
         run: add_node_ids,
     },
@@ -141,7 +141,7 @@ Nodes that have one keep it.
  -c --configfile    Name of configuration file (/etc/cluster/cluster.conf)
  -o --outputfile    Name of output file (defaults to same as --configfile); - is standard output
 
-A fence device that nodes still name is removed, too: `update` refuses the file until they are changed.
+The device is removed even if nodes still use it, but `update` rejects the file until you change those nodes.
 ",
         run: delete_fence,
     },
@@ -170,8 +170,8 @@ A fence device that nodes still name is removed, too: `update` refuses the file 
         short: "h",
         usage: "[<file>]
 
-Makes all members go by the file (/etc/cluster/cluster.conf); its config_version has to be greater than theirs.
-Where no cluster runs on this node, the file is checked, and takes the place of this node's own.
+Apply the file (default /etc/cluster/cluster.conf) to all members. Its config_version must be higher than theirs.
+If this node is not in a cluster, validate the file and install it on this node only.
 ",
         run: update,
     },
@@ -198,7 +198,7 @@ Options:
 
 Commands:
   help                Print this usage and exit.
-  update [<file>]     Give the configuration to all members
+  update [<file>]     Apply the configuration to all members
   addnode <node>      Add a node
   addnodeids          Assign node ID numbers to all nodes
   delnode <node>      Delete a node
@@ -235,12 +235,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.complain(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
             i32::from(!args.iter().any(|a| a == "-h" || a == "--help"))
         }
-        Err(CcsToolError::Die(why)) => {
-            t.complain(&format!("ccs_tool: {why}\n"));
+        Err(CcsToolError::Die(reason)) => {
+            t.complain(&format!("ccs_tool: {reason}\n"));
             1
         }
-        Err(CcsToolError::Say(why)) => {
-            t.complain(&format!("{why}\n"));
+        Err(CcsToolError::Say(reason)) => {
+            t.complain(&format!("{reason}\n"));
             1
         }
     }
@@ -320,7 +320,7 @@ fn remind(given: &SubcommandArgs, t: &mut Terminal<'_>) {
         && let Ok(cluster) = cluster(&t.root)
     {
         t.complain(&format!(
-            "The cluster still goes by version {}; `ccs_tool update` gives it this one.\n",
+            "The cluster is still using version {}; run `ccs_tool update` to apply this file.\n",
             cluster.config_version
         ));
     }
@@ -341,7 +341,7 @@ fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolE
     let parameters = given.parameters(1)?;
     let device = given.line.option('f').map(str::to_owned);
     if device.is_none() && !parameters.is_empty() {
-        return Err(CcsToolError::Die("options of a fence device need -f, which says which one".into()));
+        return Err(CcsToolError::Die("fence options require -f to name the fence device".into()));
     }
     let node = NewNode {
         name,
@@ -361,8 +361,8 @@ fn add_node_ids(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
         ids = given;
         Ok(after)
     })?;
-    let told = ids.iter().filter(|_| given.line.has('v'));
-    told.for_each(|(name, id)| t.complain(&format!("Node {name} now has id {id}\n")));
+    let reported = ids.iter().filter(|_| given.line.has('v'));
+    reported.for_each(|(name, id)| t.complain(&format!("Node {name} now has id {id}\n")));
     Ok(())
 }
 
@@ -388,7 +388,7 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
     if !users.is_empty() {
         let users = users.join(", ");
         t.complain(&format!(
-            "These still name {name}, and `ccs_tool update` refuses the file until they do not: {users}\n"
+            "These nodes still use {name}, and `ccs_tool update` will reject the file until you change them: {users}\n"
         ));
     }
     Ok(())
@@ -397,11 +397,11 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
 fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let installed = t.root.join(CONFIG_PATH);
     let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
-    let failed = |why: String| CcsToolError::Say(format!("{why}\n\nFailed to update config file."));
+    let failed = |reason: String| CcsToolError::Say(format!("{reason}\n\nFailed to update config file."));
     let text = read(&path).map_err(|e| failed(e.to_string()))?;
-    let examined =
+    let validated =
         validate_conf_text(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
-    examined.tell(&path, t);
+    validated.tell(&path, t);
     match tool::request::<ConfigureCluster>(
         &t.root,
         &ConfigureRequest { text: text.clone() },
@@ -434,20 +434,21 @@ fn update_locally(
     text: &str,
     t: &mut Terminal<'_>,
 ) -> Result<(), CcsToolError> {
-    let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
+    let copy_hint =
+        "this node is not in a cluster, so copy the file to the other nodes before you start them";
     create_directory(installed)?;
     let _lock = lock(installed)?;
     let same = |a: &Path, b: &Path| {
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))
     };
     if same(installed, path) {
-        t.complain(&format!("{}: it is in order; {alone}\n", path.display()));
+        t.complain(&format!("{}: valid; {copy_hint}\n", path.display()));
         return Ok(());
     }
     if !installed.exists() {
         state::write_durably(installed, text.as_bytes(), CONFIG_FILE_MODE)
             .map_err(|e| CcsToolError::Say(format!("{}: {e}", installed.display())))?;
-        t.complain(&format!("{}: it is there now; {alone}\n", installed.display()));
+        t.complain(&format!("{}: installed; {copy_hint}\n", installed.display()));
         return Ok(());
     }
     let current = read(installed).map_err(|e| CcsToolError::Say(e.to_string()))?;
@@ -456,6 +457,6 @@ fn update_locally(
     let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Say(e.to_string()))?;
     replace_with_backup(installed, text)?;
     t.print(&format!("{update}\n"));
-    t.complain(&format!("{}: {alone}\n", installed.display()));
+    t.complain(&format!("{}: {copy_hint}\n", installed.display()));
     Ok(())
 }

@@ -30,7 +30,7 @@ const USAGE: &str = "usage: clustat <options>
     -Q                 Return 0 if quorate, 1 if not (no output)
     --json             Dump information as JSON
     -l                 Use long format for services
-    -f                 Taken, and without effect
+    -f                 Accepted for compatibility; ignored
 
 ";
 
@@ -130,9 +130,9 @@ struct MemberRow<'a> {
     manager: bool,
 }
 
-fn node<'a>(c: &ClusterStatus, seen: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
+fn node<'a>(c: &ClusterStatus, snapshot: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
     let is_participating =
-        seen.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
+        snapshot.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
     let up = n.standing == NodeStanding::Member;
     MemberRow {
         name: &n.name,
@@ -141,7 +141,7 @@ fn node<'a>(c: &ClusterStatus, seen: &ServiceSnapshot, n: &'a NodeStatus) -> Mem
         local: n.id == c.me,
         estranged: !n.configured,
         disk: false,
-        manager: up && is_participating && !seen.status.services.is_empty(),
+        manager: up && is_participating && !snapshot.status.services.is_empty(),
     }
 }
 
@@ -157,8 +157,8 @@ fn disk(d: &QuorumDeviceStatus) -> MemberRow<'_> {
     }
 }
 
-fn rows<'a>(c: &'a ClusterStatus, seen: &ServiceSnapshot) -> Vec<MemberRow<'a>> {
-    let all = c.nodes.iter().map(|n| node(c, seen, n)).chain(c.disk.iter().map(disk));
+fn rows<'a>(c: &'a ClusterStatus, snapshot: &ServiceSnapshot) -> Vec<MemberRow<'a>> {
+    let all = c.nodes.iter().map(|n| node(c, snapshot, n)).chain(c.disk.iter().map(disk));
     // Omit nodes that are both offline and absent from cluster.conf.
     all.filter(|row| row.up || !row.estranged).collect()
 }
@@ -174,44 +174,46 @@ fn services(t: &mut Terminal<'_>) -> ServiceSnapshot {
 }
 
 fn show(options: &ClustatOptions, cluster: &ClusterStatus, t: &mut Terminal<'_>) -> i32 {
-    let (member, service, seen) = (options.member.as_deref(), options.service.as_deref(), services(t));
-    let whole = member.is_none() && service.is_none();
-    let mut rows = rows(cluster, &seen);
-    rows.retain(|row| whole || member == Some(row.name));
-    let told = if whole {
-        seen.status.services.iter().collect()
+    let (member, service, snapshot) = (options.member.as_deref(), options.service.as_deref(), services(t));
+    let show_all = member.is_none() && service.is_none();
+    let mut rows = rows(cluster, &snapshot);
+    rows.retain(|row| show_all || member == Some(row.name));
+    let services = if show_all {
+        snapshot.status.services.iter().collect()
     } else {
-        Vec::from_iter(service.and_then(|name| seen.service(name)))
+        Vec::from_iter(service.and_then(|name| snapshot.service(name)))
     };
     // Without a coordinator, a node knows only about the services that it runs itself.
-    let is_known = |told: &&ServiceStatus| seen.status.coordinator.is_some() || !told.owners.is_empty();
-    let told: Vec<&ServiceStatus> = told.into_iter().filter(is_known).collect();
-    let groups: Vec<ClustatServiceRow> = told.iter().map(|told| ClustatServiceRow::of(&seen, told)).collect();
+    let is_known =
+        |status: &&ServiceStatus| snapshot.status.coordinator.is_some() || !status.owners.is_empty();
+    let services: Vec<&ServiceStatus> = services.into_iter().filter(is_known).collect();
+    let groups: Vec<ClustatServiceRow> =
+        services.iter().map(|status| ClustatServiceRow::of(&snapshot, status)).collect();
     if let Some(name) = service.filter(|_| groups.is_empty()) {
-        t.complain(&match seen.service(name) {
-            Some(_) => format!("Service states unavailable: {}\n", seen.notices().join("; ")),
-            None => format!("clustat: there is no service {name:?}\n"),
+        t.complain(&match snapshot.service(name) {
+            Some(_) => format!("Service states unavailable: {}\n", snapshot.notices().join("; ")),
+            None => format!("clustat: unknown service {name:?}\n"),
         });
     }
     let of_member = member.map(|_| rows.first().map_or(EXIT_UNKNOWN_NAME, |row| i32::from(!row.up)));
     let of_service = service.map(|_| groups.first().map_or(EXIT_UNKNOWN_NAME, ClustatServiceRow::exit_code));
     let code = of_member.filter(|code| *code != 0).or(of_service).unwrap_or(0);
     if options.json {
-        if seen.status.services.is_empty() {
+        if snapshot.status.services.is_empty() {
             return t.json(cluster).map_or(1, |()| code);
         }
         let mut all = serde_json::json!(cluster);
-        all["services"] = serde_json::json!(told);
-        all["notices"] = seen.notices().into();
+        all["services"] = serde_json::json!(services);
+        all["notices"] = snapshot.notices().into();
         return t.json(&all).map_or(1, |()| code);
     }
     if options.xml {
-        t.print(&xml(cluster, (whole || member.is_some()).then_some(&rows), &groups, whole));
+        t.print(&xml(cluster, (show_all || member.is_some()).then_some(&rows), &groups, show_all));
         return code;
     }
-    if whole {
+    if show_all {
         // Notices go to stderr, because scripts search stdout for service names.
-        seen.notices().iter().for_each(|notice| t.complain(&format!("Notice: {notice}\n")));
+        snapshot.notices().iter().for_each(|notice| t.complain(&format!("Notice: {notice}\n")));
         let now = time::ctime(time::now());
         t.print(&format!("Cluster Status for {} @ {now}\n", cluster.name));
         let state = if cluster.quorum.quorate { "Quorate" } else { "Inquorate" };
@@ -242,15 +244,20 @@ fn list(rows: &[MemberRow]) -> String {
             (row.manager, ", rgmanager"),
             (row.disk, ", Quorum Disk"),
         ];
-        text.extend(notes.iter().filter(|(so, _)| *so).map(|(_, note)| *note));
+        text.extend(notes.iter().filter(|(is_set, _)| *is_set).map(|(_, note)| *note));
         text.push('\n');
     }
     text
 }
 
-fn xml(c: &ClusterStatus, rows: Option<&[MemberRow]>, groups: &[ClustatServiceRow], whole: bool) -> String {
+fn xml(
+    c: &ClusterStatus,
+    rows: Option<&[MemberRow]>,
+    groups: &[ClustatServiceRow],
+    show_all: bool,
+) -> String {
     let mut text = String::from("<?xml version=\"1.0\"?>\n<clustat version=\"4.1.1\">\n");
-    if whole {
+    if show_all {
         let name = escape(&c.name);
         let quorate = u8::from(c.quorum.quorate && c.way == MembershipState::Member);
         let member = quorate & u8::from(rows.into_iter().flatten().any(|row| row.local && row.manager));

@@ -35,9 +35,9 @@ pub struct ClustatServiceRow<'a> {
 }
 
 impl<'a> ClustatServiceRow<'a> {
-    pub fn of(seen: &ServiceSnapshot, told: &'a ServiceStatus) -> ClustatServiceRow<'a> {
+    pub fn of(snapshot: &ServiceSnapshot, told: &'a ServiceStatus) -> ClustatServiceRow<'a> {
         let frozen = told.frozen.then_some((1, 'Z', "frozen"));
-        let partial = seen.is_partial(told).then_some((2, 'P', "partial"));
+        let partial = snapshot.is_partial(told).then_some((2, 'P', "partial"));
         ClustatServiceRow { told, flags: frozen.into_iter().chain(partial).collect() }
     }
 
@@ -62,16 +62,17 @@ impl<'a> ClustatServiceRow<'a> {
 
     fn last_owner(&self) -> String {
         // An idle service that still has owners failed on those nodes, or was lost with them.
-        let left = (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
-        shown(left.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
+        let stale_owners =
+            (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
+        shown(stale_owners.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
     }
 
     fn bits(&self) -> u8 {
         self.flags.iter().map(|flag| flag.0).sum()
     }
 
-    fn words(&self, between: &str) -> String {
-        self.flags.iter().map(|flag| flag.2).collect::<Vec<_>>().join(between)
+    fn words(&self, separator: &str) -> String {
+        self.flags.iter().map(|flag| flag.2).collect::<Vec<_>>().join(separator)
     }
 
     fn cells(&self) -> [String; 3] {

@@ -22,11 +22,11 @@ const EXIT_NO_CLUSTER: i32 = 20;
 /// The token timeout of a new cluster, after which a silent node is declared dead. RHCS files without `token` use 10 s.
 const INITIAL_TOKEN_MS: u32 = 500;
 
-/// Makes a cluster, shows it, and says why it is as it is.
+/// Create a cluster, or show and explain its state
 #[derive(Debug, Parser)]
 #[command(name = "plinth cluster", version)]
 struct ClusterArgs {
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -35,27 +35,27 @@ struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// writes a first /etc/cluster/cluster.conf and the key, where there is none
+    /// Create an initial /etc/cluster/cluster.conf, and the cluster key if there is none
     Init {
-        /// the cluster's name, at most 15 letters
+        /// Cluster name (at most 15 characters)
         name: String,
-        /// its nodes: names that resolve, or addresses, in the order of their ids
+        /// Resolvable host names or addresses of the nodes, in node ID order
         #[arg(required = true, num_args = 1..)]
         nodes: Vec<String>,
-        /// a machine outside of the cluster that decides who goes on, where nodes lose each other: HOST or HOST:PORT
+        /// Host outside the cluster that breaks the tie if the nodes lose contact: HOST or HOST:PORT
         #[arg(long, value_name = "HOST")]
         witness: Option<String>,
     },
-    /// checks a cluster.conf, and asks the fence agents of this machine about it. Exit code 3: something can never fence
+    /// Validate a cluster.conf, and check it against this host's fence agents. Exit code 3: a fencing setting can never work
     Check {
-        /// /etc/cluster/cluster.conf where none is given
+        /// File to check (default: /etc/cluster/cluster.conf)
         file: Option<PathBuf>,
     },
-    /// members, votes, fencing. Exit code 3: something is not as it should be
+    /// Show members, votes and fencing. Exit code 3: the cluster has a problem
     Status,
-    /// why there is quorum or not, why a node was fenced or not
+    /// Explain why the cluster has or lacks quorum, and why a node was or was not fenced
     Explain {
-        /// the node that the question is about
+        /// Node to explain
         node: Option<String>,
     },
 }
@@ -81,7 +81,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 pub fn failed(e: &CallError) -> ExitError {
     match e {
         CallError::Refused(_) if is_not_in_cluster(e) => {
-            ExitError::new(EXIT_NO_CLUSTER, "this node is in no cluster; `cman_tool join` starts it")
+            ExitError::new(EXIT_NO_CLUSTER, "this node is not in a cluster; run `cman_tool join` to join")
         }
         CallError::NoDaemon { .. } => ExitError::new(EXIT_NO_CLUSTER, e.to_string()),
         other => ExitError::new(1, other.to_string()),
@@ -121,8 +121,8 @@ fn init(
 ) -> Result<(), ExitError> {
     let advice = witness.as_ref().map(|witness| {
         format!(
-            "\nCopy the key to {witness}, too, as /etc/cluster/keys/{name}, and run plinthd there: without it, the cluster has a \
-             vote less.\n"
+            "\nAlso copy the key to {witness} as /etc/cluster/keys/{name}, and run plinthd there. Without the witness, the cluster has \
+             one vote fewer.\n"
         )
     });
     let text = initial_conf(name, nodes, witness).map_err(|e| ExitError::new(1, format!("{e:#}")))?;
@@ -136,72 +136,75 @@ fn init(
     if as_json {
         return Ok(t.json(&serde_json::json!({ "configuration": path, "key": key }))?);
     }
-    let made = [Some(path), key];
-    made.iter().flatten().for_each(|path| t.print(&format!("{}\n", path.display())));
+    let created = [Some(path), key];
+    created.iter().flatten().for_each(|path| t.print(&format!("{}\n", path.display())));
     t.print(
-        "\nCopy both files to the same place on every node. No node can be fenced yet: `ccs_tool addfence` names a device, and\n\
-         each node needs a method that uses it. A node that is silent for half a second is lost: machines that stand still for longer,\n\
-         as for a snapshot, need more (`token` in the file, milliseconds).\n",
+        "\nCopy both files to the same paths on every node. Fencing is not configured yet: add a device with `ccs_tool addfence`, and\n\
+         give each node a method that uses it. A node that is silent for half a second is declared dead. If your hosts can pause for\n\
+         longer, for example during a snapshot, increase `token` (in milliseconds) in cluster.conf.\n",
     );
     t.print(&advice.unwrap_or_default());
     Ok(())
 }
 
 fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    let now = cluster(&t.root).map_err(|e| failed(&e))?;
+    let cluster_status = cluster(&t.root).map_err(|e| failed(&e))?;
     let domain = fencing(&t.root).map_err(|e| failed(&e))?;
     if as_json {
-        let all = serde_json::json!({ "cluster": now, "fencing": domain });
+        let all = serde_json::json!({ "cluster": cluster_status, "fencing": domain });
         t.json(&all)?;
     } else {
-        t.print(&status_text(&now, &domain));
+        t.print(&status_text(&cluster_status, &domain));
     }
-    let whole = now.quorum.quorate
+    let is_healthy = cluster_status.quorum.quorate
         && domain.victims.is_empty()
-        && now.problems.is_empty()
-        && now.disk.as_ref().is_none_or(|d| d.online)
-        && now.nodes.iter().all(|n| n.standing == NodeStanding::Member && n.paths.iter().all(|p| p.works));
-    Ok(if whole { 0 } else { EXIT_DEGRADED })
+        && cluster_status.problems.is_empty()
+        && cluster_status.disk.as_ref().is_none_or(|d| d.online)
+        && cluster_status
+            .nodes
+            .iter()
+            .all(|n| n.standing == NodeStanding::Member && n.paths.iter().all(|p| p.works));
+    Ok(if is_healthy { 0 } else { EXIT_DEGRADED })
 }
 
 fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
-    let way = match c.way {
+    let transition = match c.way {
         MembershipState::Joining => ", this node is joining",
         MembershipState::Member => "",
         MembershipState::Leaving => ", this node is leaving",
     };
     let quorate = if c.quorum.quorate { "quorate" } else { "NOT quorate" };
-    let b = c.budget;
+    let budget = c.budget;
     let mut text = format!(
-        "Cluster {}, configuration {}, epoch {}{way}\n{quorate}: {}\na dead node is out of the view within {} ms, and fencing \
-         begins {} ms later\n\nNodes\n",
+        "Cluster {}, configuration {}, epoch {}{transition}\n{quorate}: {}\na failed node is removed from the membership within {} ms, and \
+         fencing starts {} ms later\n\nNodes\n",
         c.name,
         c.config_version,
         c.generation,
         c.quorum.why,
-        b.detection_ms.saturating_add(b.agreement_ms),
-        b.post_fail_delay_ms
+        budget.detection_ms.saturating_add(budget.agreement_ms),
+        budget.post_fail_delay_ms
     );
     let width = c.nodes.iter().map(|n| n.name.chars().count()).max().unwrap_or(0);
     for n in &c.nodes {
         let state = match n.standing {
-            NodeStanding::Member if !n.usable => "member, not let in yet".into(),
+            NodeStanding::Member if !n.usable => "member, not admitted yet".into(),
             NodeStanding::Member => {
                 n.joined_unix.map_or_else(|| "member".into(), |s| format!("member since {}", time::iso(s)))
             }
-            NodeStanding::Stale => "has old state to give up".into(),
+            NodeStanding::Stale => "must discard stale state".into(),
             NodeStanding::Away => "away".to_owned(),
         };
-        let here = if n.id == c.me { ", this node" } else { "" };
-        let _ = writeln!(text, "  {:>2} {:width$}  votes {}, {state}{here}", n.id, n.name, n.votes);
-        let lost = n.paths.iter().filter(|p| !p.works && n.standing != NodeStanding::Away);
-        lost.for_each(|p| text.push_str(&format!("       no way to {}\n", p.address)));
+        let local_marker = if n.id == c.me { ", this node" } else { "" };
+        let _ = writeln!(text, "  {:>2} {:width$}  votes {}, {state}{local_marker}", n.id, n.name, n.votes);
+        let failed_paths = n.paths.iter().filter(|p| !p.works && n.standing != NodeStanding::Away);
+        failed_paths.for_each(|p| text.push_str(&format!("       cannot reach {}\n", p.address)));
     }
     if let Some(disk) = &c.disk {
         let _ = writeln!(text, "\nQuorum disk\n  {}: {}", disk.device, disk.state);
     }
     if !domain.victims.is_empty() {
-        text.push_str("\nTo be fenced\n");
+        text.push_str("\nPending fencing\n");
     }
     for victim in &domain.victims {
         let name = c.nodes.iter().find(|n| n.id == victim.node).map_or("?", |n| &n.name);

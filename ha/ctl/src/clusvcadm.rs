@@ -21,24 +21,24 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const USAGE: &str = "usage: clusvcadm [command]
 
 Services:
-  -e <service>           Enable it, on this node if that can take it
-  -e <service> -F        Enable it where its failover domain wants it
-  -e <service> -m <node> Enable it on <node>
-  -d <service>           Disable it: it stays stopped until it is enabled
-  -s <service>           Stop it until it is enabled, or a node comes or goes
-  -r <service>           Relocate it to another node; with -m <node>, to that one
-  -R <service>           Restart it in its place
-  -Z <service>           Freeze it: it is neither touched nor taken over
-  -U <service>           Unfreeze it
-  -c <service>           Convalesce: forget its failures, and start what it lacks
+  -e <service>           Enable the service, on this node if possible
+  -e <service> -F        Enable the service according to its failover domain
+  -e <service> -m <node> Enable the service on <node>
+  -d <service>           Disable the service; it stays stopped until it is enabled
+  -s <service>           Stop the service until it is enabled, or a node joins or leaves
+  -r <service>           Relocate the service to another node; -m <node> selects the node
+  -R <service>           Restart the service on its current node
+  -Z <service>           Freeze the service; the cluster neither manages it nor fails it over
+  -U <service>           Unfreeze the service
+  -c <service>           Convalesce: clear the service's failures, and start its missing resources
 
 All services:
-  -l                     Lock: nothing starts on any node
-  -u                     Unlock
-  -S                     Show whether they are locked
+  -l                     Lock services, so that none starts on any node
+  -u                     Unlock services
+  -S                     Show whether services are locked
 
 Options:
-  -q                     Print nothing but errors
+  -q                     Print only errors
   --json                 Print JSON
   -v                     Show the version
 ";
@@ -112,21 +112,25 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         given.options.iter().filter(|(letter, _)| "edsrMRZUcluS".contains(*letter)).cloned().collect();
     let ([(letter, name)], []) = (&commands[..], &given.operands[..]) else {
         match given.operands.first() {
-            Some(operand) => t.complain(&format!("clusvcadm: {operand:?} is too much; a node follows -m\n")),
-            None if commands.len() > 1 => t.complain("clusvcadm: one command at a time\n"),
+            Some(operand) => {
+                t.complain(&format!(
+                    "clusvcadm: unexpected argument {operand:?}; use -m to specify a node\n"
+                ));
+            }
+            None if commands.len() > 1 => t.complain("clusvcadm: specify only one command\n"),
             None => {}
         }
         t.print(USAGE);
         return 1;
     };
     let mut call = ClusvcadmInvocation { given, t };
-    let seen = match ServiceSnapshot::call(&call.t.root) {
-        Ok(seen) => seen,
+    let snapshot = match ServiceSnapshot::call(&call.t.root) {
+        Ok(snapshot) => snapshot,
         Err(e) => return call.gives_up("Could not connect to cluster service", &e.to_string()),
     };
-    match ACTIONS.iter().find(|(known, _)| known == letter) {
-        Some(&action) => call.service(seen, action, name),
-        None => call.lock(seen.status, *letter),
+    match ACTIONS.iter().find(|(option, _)| option == letter) {
+        Some(&action) => call.service(snapshot, action, name),
+        None => call.lock(snapshot.status, *letter),
     }
 }
 
@@ -153,13 +157,13 @@ impl ClusvcadmInvocation<'_, '_> {
         code
     }
 
-    fn gives_up(&mut self, words: &'static str, reason: &str) -> i32 {
-        self.say(&format!("{words}\n"));
-        self.finish(RgmanagerResult(1, words), &[reason.to_owned()], json!({}))
+    fn gives_up(&mut self, message: &'static str, reason: &str) -> i32 {
+        self.say(&format!("{message}\n"));
+        self.finish(RgmanagerResult(1, message), &[reason.to_owned()], json!({}))
     }
 
-    fn wish(&self, wish: &AdminRequest) -> Result<ManagerStatus, CallError> {
-        tool::request::<Administer>(&self.t.root, wish, PROGRESS_TIMEOUT)
+    fn wish(&self, request: &AdminRequest) -> Result<ManagerStatus, CallError> {
+        tool::request::<Administer>(&self.t.root, request, PROGRESS_TIMEOUT)
     }
 
     fn lock(&mut self, before: ManagerStatus, letter: char) -> i32 {
@@ -173,25 +177,25 @@ impl ClusvcadmInvocation<'_, '_> {
                 self.say(if locked { "Resource groups locked\n" } else { "Resource groups unlocked\n" });
                 self.finish(SUCCESS, &[], json!({ "locked": locked }))
             }
-            Ok(_) => self.gives_up(failed, "somebody has asked for the opposite at the same time"),
+            Ok(_) => self.gives_up(failed, "a concurrent request reversed the change"),
             Err(e) => self.gives_up(failed, &e.to_string()),
         }
     }
 
     /// Resolves `-m` to a node. It accepts the full name, a prefix, or the name with a domain that cluster.conf omits.
-    fn member(&mut self, seen: &ServiceSnapshot) -> Result<Option<String>, i32> {
+    fn member(&mut self, snapshot: &ServiceSnapshot) -> Result<Option<String>, i32> {
         let Some(name) = self.given.option('m').or(self.given.option('n')).map(str::to_owned) else {
             return Ok(None);
         };
-        let all: Vec<&str> = seen.status.nodes.iter().map(|node| node.name.as_str()).collect();
+        let all: Vec<&str> = snapshot.status.nodes.iter().map(|node| node.name.as_str()).collect();
         if let Some(found) = all.iter().find(|other| same_name(other, &name)) {
             return Ok(Some((*found).to_owned()));
         }
         self.say(&format!("'{}' not in membership list\n", shown(&name)));
-        let is_near = |other: &&&str| {
+        let is_close_match = |other: &&&str| {
             (!name.is_empty() && other.starts_with(&name)) || name.split('.').next() == Some(other)
         };
-        let words = match all.iter().filter(is_near).collect::<Vec<_>>()[..] {
+        let message = match all.iter().filter(is_close_match).collect::<Vec<_>>()[..] {
             [found] => {
                 self.say(&format!("Closest match: '{}'\n", shown(found)));
                 return Ok(Some((*found).to_owned()));
@@ -199,64 +203,65 @@ impl ClusvcadmInvocation<'_, '_> {
             [] => "No matches",
             _ => "More than one possible match",
         };
-        self.say(&format!("{words} for '{}' found\n", shown(&name)));
+        self.say(&format!("{message} for '{}' found\n", shown(&name)));
         Err(self.finish(
             RgmanagerResult(1, NO_NODE.1),
-            &[format!("the nodes are {}", all.join(", "))],
+            &[format!("known nodes: {}", all.join(", "))],
             json!({}),
         ))
     }
 
-    fn service(&mut self, mut seen: ServiceSnapshot, (letter, doing): (char, &str), given: &str) -> i32 {
-        let node = match self.member(&seen) {
+    fn service(&mut self, mut snapshot: ServiceSnapshot, (letter, verb): (char, &str), given: &str) -> i32 {
+        let node = match self.member(&snapshot) {
             Ok(node) => node,
             Err(code) => return code,
         };
-        let name = match seen.service(given) {
+        let name = match snapshot.service(given) {
             // Restarting a member of a group restarts only that member.
-            Some(_) if letter == 'R' && seen.rm.names.contains_key(given) => given.to_owned(),
+            Some(_) if letter == 'R' && snapshot.rm.names.contains_key(given) => given.to_owned(),
             Some(service) => service.name.clone(),
             None if given.contains(':') => given.to_owned(),
             None => format!("service:{given}"),
         };
-        let begin = match (letter, &node) {
-            ('r' | 'M', None) => format!("Trying to {doing} {name}"),
-            ('r' | 'M', Some(node)) => format!("Trying to {doing} {name} to {node}"),
-            (_, None) => format!("Local machine {doing} {name}"),
-            (_, Some(node)) => format!("Member {node} {doing} {name}"),
+        let progress = match (letter, &node) {
+            ('r' | 'M', None) => format!("Trying to {verb} {name}"),
+            ('r' | 'M', Some(node)) => format!("Trying to {verb} {name} to {node}"),
+            (_, None) => format!("Local machine {verb} {name}"),
+            (_, Some(node)) => format!("Member {node} {verb} {name}"),
         };
-        self.say(&format!("{}...", shown(&begin)));
-        let (before, known) = (places(&seen, &name), seen.status.failures.clone());
-        let (end, reasons) = match self.carry_out(&seen, letter, &name, node.clone()) {
+        self.say(&format!("{}...", shown(&progress)));
+        let (before, previous) = (places(&snapshot, &name), snapshot.status.failures.clone());
+        let (outcome, reasons) = match self.carry_out(&snapshot, letter, &name, node.clone()) {
             Ok(status) => {
-                seen.status = status;
-                let end = judge(&seen, letter, &name, &before);
-                let is_detour = node.as_ref().is_some_and(|node| !places(&seen, &name).contains(node));
-                seen.status.failures.retain(|one| end != SUCCESS || !known.contains(one));
-                let explained = end != SUCCESS || (is_detour && "er".contains(letter));
-                (end, if explained { reasons(&seen, &name) } else { Vec::new() })
+                snapshot.status = status;
+                let outcome = judge(&snapshot, letter, &name, &before);
+                let is_on_other_node =
+                    node.as_ref().is_some_and(|node| !places(&snapshot, &name).contains(node));
+                snapshot.status.failures.retain(|one| outcome != SUCCESS || !previous.contains(one));
+                let explained = outcome != SUCCESS || (is_on_other_node && "er".contains(letter));
+                (outcome, if explained { reasons(&snapshot, &name) } else { Vec::new() })
             }
             Err(refused) => refused,
         };
-        self.say(&format!("{}\n", end.1));
-        if end == SUCCESS && "er".contains(letter) {
-            let now = places(&seen, &name);
+        self.say(&format!("{}\n", outcome.1));
+        if outcome == SUCCESS && "er".contains(letter) {
+            let now = places(&snapshot, &name);
             let warning = if node.is_some_and(|node| !now.contains(&node)) { "Warning: " } else { "" };
             self.say(&format!("{warning}{} is now running on {}\n", shown(&name), shown(&now.join(", "))));
         }
-        self.finish(end, &reasons, json!({ "service": seen.service(&name) }))
+        self.finish(outcome, &reasons, json!({ "service": snapshot.service(&name) }))
     }
 
     fn carry_out(
         &self,
-        seen: &ServiceSnapshot,
+        snapshot: &ServiceSnapshot,
         letter: char,
         name: &str,
         node: Option<String>,
     ) -> Result<ManagerStatus, (RgmanagerResult, Vec<String>)> {
         let service = name.to_owned();
-        let answer = match letter {
-            'e' if node.is_none() && !self.given.has('F') => self.enable_preferring_local(seen, service),
+        let reply = match letter {
+            'e' if node.is_none() && !self.given.has('F') => self.enable_preferring_local(snapshot, service),
             'e' => self.wish(&AdminRequest::Enable { service, node }),
             'd' => self.wish(&AdminRequest::Disable { service }),
             's' => self.wish(&AdminRequest::Stop { service }),
@@ -268,20 +273,20 @@ impl ClusvcadmInvocation<'_, '_> {
             _ => {
                 return Err((
                     INVALID_OPERATION,
-                    vec!["nothing is moved while it runs; -r stops it, and starts it there".into()],
+                    vec!["live migration is not supported; use -r to stop the service and start it on another node".into()],
                 ));
             }
         };
-        match answer {
+        match reply {
             Ok(status) => Ok(status),
             Err(CallError::Refused(failure))
                 if letter == 's' && failure.kind == failure_kind(AdminRefusal::NotRunning) =>
             {
-                Ok(seen.status.clone())
+                Ok(snapshot.status.clone())
             }
             Err(e) => {
-                let end = end_of(&e);
-                Err((end, if end == ALREADY_RUNNING { Vec::new() } else { vec![e.to_string()] }))
+                let outcome = end_of(&e);
+                Err((outcome, if outcome == ALREADY_RUNNING { Vec::new() } else { vec![e.to_string()] }))
             }
         }
     }
@@ -289,17 +294,17 @@ impl ClusvcadmInvocation<'_, '_> {
     /// Enables a service. An rgmanager service starts on the local node if it can run there.
     fn enable_preferring_local(
         &self,
-        seen: &ServiceSnapshot,
+        snapshot: &ServiceSnapshot,
         service: String,
     ) -> Result<ManagerStatus, CallError> {
-        if seen.rm.named(&service).is_some_and(|all| seen.rm.service_of(all.start).tree.is_some())
-            && seen.service(&service).is_some_and(|told| told.owners.is_empty())
+        if snapshot.rm.named(&service).is_some_and(|all| snapshot.rm.service_of(all.start).tree.is_some())
+            && snapshot.service(&service).is_some_and(|status| status.owners.is_empty())
         {
             let me = daemon_client::cluster(&self.t.root)?.me;
-            let node = seen.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
+            let node = snapshot.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
             match self.wish(&AdminRequest::Enable { service: service.clone(), node }) {
                 Err(e) if matches!(end_of(&e), NOT_RUNNABLE | NO_NODE) => {}
-                answer => return answer,
+                reply => return reply,
             }
         }
         self.wish(&AdminRequest::Enable { service, node: None })
@@ -311,14 +316,14 @@ fn end_of(e: &CallError) -> RgmanagerResult {
     REFUSALS
         .iter()
         .find(|(refusal, _)| refusal.kind() == failure.kind.name())
-        .map_or(FAILURE, |(_, end)| *end)
+        .map_or(FAILURE, |(_, outcome)| *outcome)
 }
 
 /// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
-fn places(seen: &ServiceSnapshot, name: &str) -> Vec<String> {
-    let Some(service) = seen.service(name) else { return Vec::new() };
-    let first = seen.rm.named(&service.name).map(|all| &seen.rm.resources[all.start].name);
-    let promoted = seen
+fn places(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
+    let Some(service) = snapshot.service(name) else { return Vec::new() };
+    let first = snapshot.rm.named(&service.name).map(|all| &snapshot.rm.resources[all.start].name);
+    let promoted = snapshot
         .status
         .instances
         .iter()
@@ -328,19 +333,21 @@ fn places(seen: &ServiceSnapshot, name: &str) -> Vec<String> {
 }
 
 /// Derives the result from whether the service has reached the requested state.
-fn judge(seen: &ServiceSnapshot, letter: char, name: &str, before: &[String]) -> RgmanagerResult {
-    let Some(service @ ServiceStatus { state, frozen, .. }) = seen.service(name) else { return NO_SERVICE };
+fn judge(snapshot: &ServiceSnapshot, letter: char, name: &str, before: &[String]) -> RgmanagerResult {
+    let Some(service @ ServiceStatus { state, frozen, .. }) = snapshot.service(name) else {
+        return NO_SERVICE;
+    };
     let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
-    let is_so = match letter {
-        'r' if is_up && places(seen, name) == before => return RELOCATE_FAILED,
+    let is_reached = match letter {
+        'r' if is_up && places(snapshot, name) == before => return RELOCATE_FAILED,
         'Z' => *frozen,
         'U' => !frozen,
         'd' => is_down && *state == ServiceState::Disabled,
         's' => is_down && matches!(state, ServiceState::Stopped | ServiceState::Disabled),
-        'c' => is_up && !seen.is_partial(service),
+        'c' => is_up && !snapshot.is_partial(service),
         _ => is_up,
     };
-    match (is_so, state) {
+    match (is_reached, state) {
         (true, _) => SUCCESS,
         (false, ServiceState::Failed) => ABORTED,
         (false, _) => FAILURE,
@@ -348,11 +355,11 @@ fn judge(seen: &ServiceSnapshot, letter: char, name: &str, before: &[String]) ->
 }
 
 /// Collects the known reasons why the service is not in the requested state.
-fn reasons(seen: &ServiceSnapshot, name: &str) -> Vec<String> {
-    let Some(service) = seen.service(name) else { return Vec::new() };
-    let own = seen.rm.named(&service.name).map_or(&[][..], |all| &seen.rm.resources[all]);
-    let failures = seen.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
+fn reasons(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
+    let Some(service) = snapshot.service(name) else { return Vec::new() };
+    let own = snapshot.rm.named(&service.name).map_or(&[][..], |all| &snapshot.rm.resources[all]);
+    let failures = snapshot.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
     let (name, state) = (&service.name, service.state.word());
-    let last = format!("{name} is {state}; `plinth service explain {name}` says why");
-    failures.map(mon::failure).chain(seen.notices()).chain([last]).collect()
+    let last = format!("{name} is {state}; run `plinth service explain {name}` for the reason");
+    failures.map(mon::failure).chain(snapshot.notices()).chain([last]).collect()
 }

@@ -48,26 +48,26 @@ impl ValidatedConfig {
 pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let path = file.unwrap_or_else(|| t.root.join(CONFIG_PATH));
     let text = read(&path)?;
-    let examined = validate_conf_text(&text);
-    let code = match &examined {
+    let validated = validate_conf_text(&text);
+    let code = match &validated {
         Err(_) => 1,
         Ok(e) if e.warnings.is_empty() => 0,
         Ok(_) => EXIT_DEGRADED,
     };
     if as_json {
-        let all = match &examined {
+        let all = match &validated {
             Err(problems) => json!({ "problems": problems, "notes": [], "warnings": [] }),
             Ok(e) => json!({ "problems": [], "notes": e.notes, "warnings": e.warnings }),
         };
         return Ok(t.json(&all).map(|()| code)?);
     }
-    match examined {
+    match validated {
         Err(problems) => {
             problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
         }
-        Ok(examined) => {
-            examined.tell(&path, t);
-            t.print(&summary(&path, &examined.conf));
+        Ok(validated) => {
+            validated.tell(&path, t);
+            t.print(&summary(&path, &validated.conf));
         }
     }
     Ok(code)
@@ -75,14 +75,14 @@ pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result
 
 fn summary(path: &Path, conf: &ClusterConf) -> String {
     let seconds = |time: Duration| format!("{} s", time.as_secs_f64());
-    let (nodes, silence) = (conf.nodes.len(), Timing::of(conf).timers.deadtime);
+    let (nodes, token_timeout) = (conf.nodes.len(), Timing::of(conf).timers.deadtime);
     let s = if nodes == 1 { "" } else { "s" };
     format!(
-        "{}: cluster {}, version {}, {nodes} node{s}; one that is silent for {} (token) is lost, and fenced\n",
+        "{}: cluster {}, version {}, {nodes} node{s}; a node that is silent for {} (token) is declared dead and fenced\n",
         path.display(),
         conf.name,
         conf.version,
-        seconds(silence)
+        seconds(token_timeout)
     )
 }
 
@@ -98,7 +98,7 @@ Options:
 
 Validating XML configuraton files:
   -f configfile    Validate an alternate config file
-  -l configfile    The same
+  -l configfile    Same as -f
   -R version       Ensure that the config is newer than the specified version
 ";
 /// xmllint's exit code for an invalid file.
@@ -127,8 +127,8 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
         given.option('f').or(given.option('l')).map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
     let text = match read(&path) {
         Ok(text) => text,
-        Err(why) => {
-            t.complain(&format!("{why}\nUnable to get the configuration\n"));
+        Err(error) => {
+            t.complain(&format!("{error}\nUnable to get the configuration\n"));
             return EXIT_UNUSABLE;
         }
     };
@@ -138,14 +138,14 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print("Configuration fails to validate\n");
             EXIT_INVALID
         }
-        Ok(examined) => {
+        Ok(validated) => {
             let old = given.option('R').and_then(|v| v.parse::<u64>().ok()).unwrap_or(0);
-            if old > 0 && examined.conf.version <= old {
+            if old > 0 && validated.conf.version <= old {
                 t.complain("Error: Configuration version is older than running config!\n");
                 return EXIT_OLD_VERSION;
             }
             if !quiet {
-                examined.tell(&path, t);
+                validated.tell(&path, t);
                 t.print("Configuration validates\n");
             }
             0

@@ -16,20 +16,20 @@ const OPT_UNSUPPORTED: char = '\u{3}';
 
 const USAGE: &str = "Usage: crm_mon [OPTION...]
 
-Shows the nodes and the resources of the cluster, again and again unless -1 or a format is given.
+Show the cluster's nodes and resources. The display refreshes continuously unless you specify -1 or a format.
 
 Options:
-  -1, --one-shot              Show them once
-  -i, --interval=TIME         Between two times: seconds, or a number with ms, s, min or h (1s)
-  -r, --inactive              Also resources that do not run
-  -f, --failcounts            How often each has failed on each node
-  -n, --group-by-node         Resources below their nodes
-      --output-as=FORMAT      console, text or xml
-  -X, --as-xml                The XML with its older root, crm_mon
-      --json                  JSON
-  -A, -c, -N, -Q, -V          Taken, and without effect
+  -1, --one-shot              Show the status once and exit
+  -i, --interval=TIME         Refresh interval: seconds, or a number with ms, s, min or h (default: 1s)
+  -r, --inactive              Also show inactive resources
+  -f, --failcounts            Show each resource's fail count per node
+  -n, --group-by-node         Group resources by node
+      --output-as=FORMAT      Output format: console, text or xml
+  -X, --as-xml                Print legacy XML, with the root element crm_mon
+      --json                  Print JSON
+  -A, -c, -N, -Q, -V          Accepted for compatibility; ignored
   -$, --version               Show the version
-  -?, --help                  Show this
+  -?, --help                  Show this help
 ";
 
 const GRAMMAR: OptionSpec = OptionSpec {
@@ -67,7 +67,7 @@ enum CrmMonFormat {
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
-        t.complain("crm_mon --help lists the options that there are\n");
+        t.complain("Run crm_mon --help for a list of options\n");
         return EXIT_USAGE;
     };
     let done = monitor(&given, &args.join(" "), t);
@@ -86,50 +86,50 @@ fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<()
     if given.has(OPT_UNSUPPORTED) {
         return Err(ExitError::new(
             EXIT_USAGE,
-            "it does not run in the background; plinthd has metrics and a log",
+            "running in the background is not supported; use the metrics and the log of plinthd instead",
         ));
     }
     if let Some(operand) = given.operands.first() {
         return Err(ExitError::new(
             EXIT_USAGE,
-            format!("{operand:?} is no option; crm_mon --help lists them"),
+            format!("unexpected argument {operand:?}; see crm_mon --help"),
         ));
     }
-    let show =
+    let layout =
         MonitorLayout { inactive: given.has('r'), failcounts: given.has('f'), by_node: given.has('n') };
-    let (format, pause) = (format(given)?, interval(given.option('i').unwrap_or("1"))?);
+    let (format, refresh_interval) = (format(given)?, interval(given.option('i').unwrap_or("1"))?);
     if format == CrmMonFormat::Console && !given.has('1') {
-        watch(show, pause, t);
+        watch(layout, refresh_interval, t);
         return Ok(());
     }
-    let seen = match ServiceSnapshot::ask(&t.root) {
-        Err(stop) if format == CrmMonFormat::Xml => {
-            t.print(&mon::failed_xml(&stop, request));
-            return Err(ExitError::said(stop.code));
+    let snapshot = match ServiceSnapshot::ask(&t.root) {
+        Err(error) if format == CrmMonFormat::Xml => {
+            t.print(&mon::failed_xml(&error, request));
+            return Err(ExitError::said(error.code));
         }
-        seen => seen?,
+        snapshot => snapshot?,
     };
     match format {
-        CrmMonFormat::Console | CrmMonFormat::Text => t.print(&mon::text(&seen, show)),
-        CrmMonFormat::Xml => t.print(&mon::result_xml(&seen, show, request)),
-        CrmMonFormat::LegacyXml => t.print(&mon::legacy_xml(&seen, show)),
-        CrmMonFormat::Json => t.json(&mon::json(&seen))?,
+        CrmMonFormat::Console | CrmMonFormat::Text => t.print(&mon::text(&snapshot, layout)),
+        CrmMonFormat::Xml => t.print(&mon::result_xml(&snapshot, layout, request)),
+        CrmMonFormat::LegacyXml => t.print(&mon::legacy_xml(&snapshot, layout)),
+        CrmMonFormat::Json => t.json(&mon::json(&snapshot))?,
     }
     Ok(())
 }
 
 /// Refreshes the display until the output is closed. It keeps running if the daemon stops.
-fn watch(show: MonitorLayout, pause: Duration, t: &mut Terminal<'_>) {
+fn watch(layout: MonitorLayout, refresh_interval: Duration, t: &mut Terminal<'_>) {
     loop {
         let text = match ServiceSnapshot::ask(&t.root) {
-            Ok(seen) => mon::text(&seen, show),
-            Err(stop) => format!("{stop}\nWaiting until the cluster is available on this node ...\n"),
+            Ok(snapshot) => mon::text(&snapshot, layout),
+            Err(error) => format!("{error}\nWaiting until the cluster is available on this node ...\n"),
         };
         // Move the cursor to the top left and clear the screen.
         if write!(t.out, "\x1b[H\x1b[J{text}").and_then(|()| t.out.flush()).is_err() {
             return;
         }
-        std::thread::sleep(pause);
+        std::thread::sleep(refresh_interval);
     }
 }
 
@@ -141,7 +141,7 @@ fn format(given: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
         Some(other) => {
             return Err(ExitError::new(
                 EXIT_USAGE,
-                format!("there is no format {other:?}; there are console, text and xml"),
+                format!("unknown format {other:?}: expected console, text or xml"),
             ));
         }
     };
@@ -154,18 +154,19 @@ fn format(given: &ParsedArgs) -> Result<CrmMonFormat, ExitError> {
 
 fn interval(text: &str) -> Result<Duration, ExitError> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let each = match unit {
+    let unit_ms = match unit {
         "ms" | "msec" => Some(1),
         "" | "s" | "sec" => Some(1000),
         "m" | "min" => Some(60_000),
         "h" | "hr" => Some(3_600_000),
         _ => None,
     };
-    let ms = number.parse::<u64>().ok().zip(each).and_then(|(number, each)| number.checked_mul(each));
+    let ms =
+        number.parse::<u64>().ok().zip(unit_ms).and_then(|(number, unit_ms)| number.checked_mul(unit_ms));
     ms.filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(|| {
         ExitError::new(
             EXIT_USAGE,
-            format!("the interval is {text:?}; seconds above 0, or a number with ms, s, min or h is right"),
+            format!("invalid interval {text:?}: expected a positive number of seconds, or a number followed by ms, s, min or h"),
         )
     })
 }

@@ -8,14 +8,16 @@ use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::cluster::failed;
 
-const NO_LOCKSPACE: &str = "This node is in no lockspace. The first lock makes one: `plinth lock --help`.\n";
-const NO_LOCKSPACE_ON_ANY_NODE: &str = "No node that answers is in a lockspace: nobody waits for anything.\n";
+const NO_LOCKSPACE: &str =
+    "This node has not joined any lockspace. The first lock creates one; see `plinth lock --help`.\n";
+const NO_LOCKSPACE_ON_ANY_NODE: &str =
+    "No reachable node has joined a lockspace, so no requests are waiting.\n";
 
-/// Who has a lock of the cluster, and who waits for it.
+/// Show the holders and waiters of cluster locks
 #[derive(Debug, Parser)]
 #[command(name = "plinth dlm", version)]
 struct DlmArgs {
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -24,20 +26,20 @@ struct DlmArgs {
 
 #[derive(Debug, Subcommand)]
 enum DlmCommand {
-    /// lockspaces of this node, and how many locks they have
+    /// List this node's lockspaces and their lock counts
     Status,
-    /// who has a resource, who waits for it, and what nothing is granted for
+    /// Show who holds a resource, who is waiting for it, and what is blocking grants
     Why {
-        /// the resource
+        /// Resource name
         #[arg(value_parser = crate::lock::name)]
         name: String,
-        /// where
+        /// Lockspace that contains the resource
         #[arg(short, long, default_value = "plinth")]
         lockspace: String,
     },
-    /// all that is waited for, on any node: locks, recoveries, fencings; and the last deadlocks
+    /// Show all pending locks, recoveries and fencing on all nodes, and the most recent deadlocks
     Explain {
-        /// only there
+        /// Show only this lockspace
         #[arg(short, long)]
         lockspace: Option<String>,
     },
@@ -69,7 +71,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     for space in all {
         let members: Vec<String> = space.members.iter().map(u32::to_string).collect();
         let mut line = format!(
-            "{}: nodes {}; {} locks on {} resources are known here, {} of them this node's",
+            "{}: nodes {}; {} locks on {} resources known to this node, {} of them its own",
             space.name,
             members.join(", "),
             space.locks,
@@ -77,11 +79,11 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             space.own_locks
         );
         if !space.is_joined {
-            line += "; it cannot be used yet: the others have not said what they have";
+            line += "; not usable yet: the other nodes have not reported their locks";
         }
         if !space.fencing.is_empty() {
-            let lost: Vec<String> = space.fencing.iter().map(u32::to_string).collect();
-            let _ = write!(line, "; locks of node {} stay until it is fenced", lost.join(", "));
+            let unfenced: Vec<String> = space.fencing.iter().map(u32::to_string).collect();
+            let _ = write!(line, "; locks of node {} are retained until it is fenced", unfenced.join(", "));
         }
         t.print(&format!("{line}\n"));
     }
@@ -89,14 +91,14 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let about = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
-    let why: ResourceContention =
-        tool::request::<api::ExplainContention>(&t.root, &about, LONG_REQUEST_TIMEOUT)
+    let query = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
+    let contention: ResourceContention =
+        tool::request::<api::ExplainContention>(&t.root, &query, LONG_REQUEST_TIMEOUT)
             .map_err(|e| failed(&e))?;
     if as_json {
-        return Ok(t.json(&why)?);
+        return Ok(t.json(&contention)?);
     }
-    t.print(&text(name, &why));
+    t.print(&text(name, &contention));
     Ok(())
 }
 
@@ -106,7 +108,7 @@ fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Resu
     if let Some(name) = lockspace {
         all.retain(|space| space.lockspace == name);
         if all.is_empty() {
-            return Err(format!("no node that answers is in lockspace {name}").into());
+            return Err(format!("no reachable node has joined lockspace {name}").into());
         }
     }
     if as_json {
@@ -121,25 +123,22 @@ fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Resu
 
 fn explained(space: &LockspaceWaits, now: u64) -> String {
     let mut lines: Vec<String> =
-        space.waits_for.iter().map(|what| format!("Recovery waits for {what}.")).collect();
-    lines.extend(
-        space
-            .silent
-            .iter()
-            .map(|node| format!("Node {node} does not answer: what it decides on is missing here.")),
-    );
-    for (name, why) in &space.contended {
+        space.waits_for.iter().map(|blocker| format!("Recovery is waiting for {blocker}.")).collect();
+    lines.extend(space.silent.iter().map(|node| {
+        format!("Node {node} is not responding, so the resources that it masters are not shown.")
+    }));
+    for (name, contention) in &space.contended {
         lines.push(format!("{}:", plain(name)));
-        lines.extend(text(name, why).lines().map(|line| format!("  {line}")));
+        lines.extend(text(name, contention).lines().map(|line| format!("  {line}")));
     }
     if space.more > 0 {
-        lines.push(format!("{} more resources are waited for.", space.more));
+        lines.push(format!("{} more resources have waiters.", space.more));
     }
     if lines.is_empty() {
-        lines.push("Nobody waits for anything.".into());
+        lines.push("No requests are waiting.".into());
     }
     for line in &space.deadlocks {
-        lines.push(format!("{} ago, a {}.", age(now.saturating_sub(line.unix) as f64), plain(&line.text)));
+        lines.push(format!("{} ago: {}.", age(now.saturating_sub(line.unix) as f64), plain(&line.text)));
     }
     let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
     format!("Lockspace {}:\n{lines}", plain(&space.lockspace))
@@ -152,9 +151,9 @@ fn plain(name: &str) -> String {
 
 fn who(party: &LockParty) -> String {
     let command = if party.command.is_empty() { String::new() } else { format!(" ({})", party.command) };
-    let lost = if party.is_lost { ", which is lost and not fenced yet" } else { "" };
-    let orphan = if party.is_orphan { "; that process is gone, and left it behind" } else { "" };
-    format!("process {}{command} on node {}{lost}{orphan}", party.pid, party.node)
+    let unfenced = if party.is_lost { ", which has failed and is not fenced yet" } else { "" };
+    let orphan = if party.is_orphan { " (orphaned: the process has exited)" } else { "" };
+    format!("process {}{command} on node {}{unfenced}{orphan}", party.pid, party.node)
 }
 
 /// Formats a duration, such as `3.5 s`, `12 min` or `5 h`.
@@ -167,36 +166,37 @@ fn age(seconds: f64) -> String {
 }
 
 /// Describes a resource's holders and waiters in sentences.
-fn text(name: &str, why: &ResourceContention) -> String {
+fn text(name: &str, contention: &ResourceContention) -> String {
     let mut text = String::new();
     let name = plain(name);
     let age = |party: &LockParty| age(party.seconds);
-    for party in &why.holders {
+    for party in &contention.holders {
         let mode = party.mode.map_or("", |mode| mode.name());
         let _ = writeln!(text, "{name} is held as {mode} by {}, for {}.", who(party), age(party));
     }
-    for party in &why.waiters {
+    for party in &contention.waiters {
         let mode = party.wanted.map_or("", |mode| mode.name());
-        let _ = writeln!(text, "{name} is waited for as {mode} by {}, for {}.", who(party), age(party));
+        let _ =
+            writeln!(text, "{name} is requested as {mode} by {}, waiting for {}.", who(party), age(party));
     }
-    if why.more > 0 {
-        let _ = writeln!(text, "{} more have it, or wait for it.", why.more);
+    if contention.more > 0 {
+        let _ = writeln!(text, "{} more holders or waiters are not shown.", contention.more);
     }
-    for what in &why.waits_for {
-        let _ = writeln!(text, "Nothing is granted before: {what}.");
+    for blocker in &contention.waits_for {
+        let _ = writeln!(text, "Grants are blocked pending {blocker}.");
     }
-    if why.is_partial {
+    if contention.is_partial {
         let _ = writeln!(
             text,
-            "Node {} decides on it, and does not answer: locks of other nodes are missing here.",
-            why.master
+            "Its master, node {}, is not responding, so the locks of other nodes are not shown.",
+            contention.master
         );
         return text;
     }
     if text.is_empty() {
-        let _ = writeln!(text, "Nobody has {name}, and nobody waits for it.");
+        let _ = writeln!(text, "{name} has no holders or waiters.");
     }
-    let _ = writeln!(text, "Node {} decides on it.", why.master);
+    let _ = writeln!(text, "Its master is node {}.", contention.master);
     text
 }
 
@@ -219,7 +219,7 @@ mod tests {
             is_lost: node == 2,
             is_orphan: false,
         };
-        let mut why = ResourceContention {
+        let mut contention = ResourceContention {
             master: 1,
             holders: vec![party(2, Some(Mode::Ex), None)],
             waiters: vec![party(3, None, Some(Mode::Pr))],
@@ -227,34 +227,34 @@ mod tests {
             is_partial: false,
             more: 0,
         };
-        let said = text("vg0", &why);
+        let output = text("vg0", &contention);
         for part in [
             "vg0 is held as EX by process 7 (backup) on node 2, which is lost and not fenced yet, for ",
             "vg0 is waited for as PR by process 7 (backup) on node 3, for ",
             "before: the fencing of node 2.",
             "Node 1 decides",
         ] {
-            assert!(said.contains(part), "{said}");
+            assert!(output.contains(part), "{output}");
         }
         let mut space = LockspaceWaits { lockspace: "clvmd".into(), ..LockspaceWaits::default() };
         assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  Nobody waits for anything.\n");
-        space.waits_for.clone_from(&why.waits_for);
-        (space.contended, space.silent) = (vec![("vg0".into(), why.clone())], vec![4]);
+        space.waits_for.clone_from(&contention.waits_for);
+        (space.contended, space.silent) = (vec![("vg0".into(), contention.clone())], vec![4]);
         space.deadlocks =
             vec![api::EventLogEntry { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
-        let said = explained(&space, 100);
+        let output = explained(&space, 100);
         for part in [
             "\n  Recovery waits for the fencing of node 2.\n  Node 4 does not answer",
             "\n  vg0:\n    vg0 is held as EX by process 7",
             "\n  3.0 s ago, a deadlock: a?b.\n",
         ] {
-            assert!(said.contains(part), "{said}");
+            assert!(output.contains(part), "{output}");
         }
-        why.holders.clear();
-        assert!(text("vg0", &why).starts_with("vg0 is waited for as PR by process 7"));
-        why = ResourceContention { waiters: Vec::new(), waits_for: Vec::new(), ..why };
-        assert!(text("vg0", &why).starts_with("Nobody has vg0"));
-        let unsure = text("vg0", &ResourceContention { is_partial: true, ..why });
-        assert!(unsure.starts_with("Node 1 decides on it, and does not answer"), "{unsure}");
+        contention.holders.clear();
+        assert!(text("vg0", &contention).starts_with("vg0 is waited for as PR by process 7"));
+        contention = ResourceContention { waiters: Vec::new(), waits_for: Vec::new(), ..contention };
+        assert!(text("vg0", &contention).starts_with("Nobody has vg0"));
+        let partial = text("vg0", &ResourceContention { is_partial: true, ..contention });
+        assert!(partial.starts_with("Node 1 decides on it, and does not answer"), "{partial}");
     }
 }

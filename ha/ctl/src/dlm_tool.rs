@@ -17,25 +17,25 @@ dlm_tool [command] [options] [name]
 Commands:
 ls, status, dump, lockdump, lockdebug, join, leave
 
-  ls [NAME]        Show lockspaces of this node
-  status           Show members of the cluster, and lockspaces that wait for a fencing
-  dump             Show what the lock manager did last
-  lockdump NAME    Show the locks that this node has in a lockspace
-  lockdebug NAME   Show all locks that it knows of there, by resources
-  join NAME        Come to a lockspace
+  ls [NAME]        Show this node's lockspaces
+  status           Show cluster members, and lockspaces that are waiting for fencing
+  dump             Show the lock manager's recent events
+  lockdump NAME    Show this node's locks in a lockspace
+  lockdebug NAME   Show all locks in a lockspace that this node knows of, by resource
+  join NAME        Join a lockspace
   leave NAME       Leave a lockspace
 
 Options:
   -n               Show all node information in ls
-  -M               Show the locks of other nodes in lockdump, too
+  -M               Also show the locks of other nodes in lockdump
   -m <mode>, -e <0|1>, -f <0|1>
-                   Accepted by join, and without meaning here
+                   Accepted by join for compatibility; ignored
   -v               Show processes in lockdebug
   --json           Print JSON
   -h               Print this help, then exit
   -V               Print program version information, then exit
 
-For fence_ack there is fence_ack_manual.
+Use fence_ack_manual instead of fence_ack.
 ";
 
 const NO_NAME: &str = "lockspace name required";
@@ -55,8 +55,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(if given.has('h') { USAGE } else { &version });
         return 0;
     }
-    let mut words = given.operands.iter().map(String::as_str);
-    let (command, name) = (words.next(), words.next());
+    let mut operands = given.operands.iter().map(String::as_str);
+    let (command, name) = (operands.next(), operands.next());
     let named = || name.ok_or_else(|| ExitError::from(NO_NAME));
     let result = match command {
         None => {
@@ -73,7 +73,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("join") => named().and_then(|name| come(name, t)),
         Some("leave") => named().and_then(|name| go(name, t)),
         Some("dump") => diary(t),
-        Some("fence_ack") => Err("`fence_ack_manual NAME` says that a node is off".into()),
+        Some("fence_ack") => Err(
+            "fence_ack is not supported; run `fence_ack_manual NAME` to confirm that a node is powered off"
+                .into(),
+        ),
         Some(word) => Err(format!("unknown command {word}").into()),
     };
     t.end("dlm_tool", result.map(|()| 0))
@@ -111,7 +114,7 @@ fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, 
     if let Some(name) = name {
         all.retain(|space| space.name == name);
         if all.is_empty() {
-            return Err(format!("this node is not in lockspace {name}").into());
+            return Err(format!("this node has not joined lockspace {name}").into());
         }
     }
     Ok(all)
@@ -165,9 +168,11 @@ fn nodes(s: &LockspaceStatus) -> String {
     all.extend(s.fencing.iter().filter(|id| !s.members.contains(id)).map(|id| (*id, false)));
     all.sort_unstable();
     let line = |(id, is_member): (u32, bool)| {
-        let (here, lost) = (u8::from(is_member), u8::from(!is_member));
+        let (member, failed) = (u8::from(is_member), u8::from(!is_member));
         let check = if s.fencing.contains(&id) { "fence 0" } else { "none" };
-        format!("nodeid {id} member {here} failed {lost} start {here} seq_add 0 seq_rem 0 check {check}\n")
+        format!(
+            "nodeid {id} member {member} failed {failed} start {member} seq_add 0 seq_rem 0 check {check}\n"
+        )
     };
     format!("all nodes\n{}", all.into_iter().map(line).collect::<String>())
 }
@@ -213,13 +218,13 @@ fn diary(t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 /// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
 fn noted(line: &EventLogEntry) -> String {
-    let blank = if line.lockspace.is_empty() { "" } else { " " };
-    format!("{} {}{blank}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
+    let separator = if line.lockspace.is_empty() { "" } else { " " };
+    format!("{} {}{separator}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
 }
 
 fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
-    let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
-    tool::request::<api::DumpLocks>(&t.root, &about, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
+    let query = LockQuery { lockspace: name.to_owned(), name: String::new() };
+    tool::request::<api::DumpLocks>(&t.root, &query, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
 }
 
 fn me(t: &Terminal<'_>) -> Result<u32, ExitError> {
@@ -235,13 +240,13 @@ fn number(lock: &DumpedLock) -> u32 {
 fn line(lock: &DumpedLock, me: u32) -> String {
     let mode = |mode: Option<ha_dlm::Mode>| mode.map_or("IV", |mode| mode.name());
     let party = &lock.party;
-    let place = match (party.node == me, lock.master == me) {
+    let location = match (party.node == me, lock.master == me) {
         (true, true) => "master 0".to_owned(),
         (true, false) => format!("master {}", lock.master),
         (false, _) => format!("MSTCPY {}", party.node),
     };
     format!(
-        "id {:08x} gr {} rq {} pid {} {place} \"{}\"\n",
+        "id {:08x} gr {} rq {} pid {} {location} \"{}\"\n",
         number(lock),
         mode(party.mode),
         mode(party.wanted),
@@ -262,13 +267,13 @@ fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
     let party = &lock.party;
     let held = party.mode.map_or("--", |mode| mode.name());
     let wanted = party.wanted.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
-    let place = match (party.node == me, lock.master == me) {
+    let location = match (party.node == me, lock.master == me) {
         (true, true) => " ".repeat(20),
         (true, false) => format!("Master: {:3} {:08x}", lock.master, number(lock)),
         (false, _) => format!("Remote: {:3} {:08x}", party.node, number(lock)),
     };
     let process = if with_process { format!(" pid {}", party.pid) } else { String::new() };
-    format!("{:08x} {held} {wanted} {place}{process}\n", number(lock))
+    format!("{:08x} {held} {wanted} {location}{process}\n", number(lock))
 }
 
 fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -295,20 +300,17 @@ fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> 
 }
 
 fn order<O: Operation<Request = LockQuery>>(name: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
+    let query = LockQuery { lockspace: name.to_owned(), name: String::new() };
     // Allow time for the other nodes to report their locks.
     let limit = LONG_REQUEST_TIMEOUT + std::time::Duration::from_secs(60);
-    tool::request::<O>(&t.root, &about, limit).map(drop).map_err(|e| e.to_string().into())
+    tool::request::<O>(&t.root, &query, limit).map(drop).map_err(|e| e.to_string().into())
 }
 
 fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
     // Ignore errors here, because the join request reports them next.
     if let Some(cluster) = daemon_client::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
-        t.complain(&format!(
-            "dlm_tool: no quorum: {}; it is waited for, a minute at most\n",
-            cluster.quorum.why
-        ));
+        t.complain(&format!("dlm_tool: no quorum: {}; waiting for up to a minute\n", cluster.quorum.why));
     }
     order::<api::JoinLockspace>(name, t)?;
     t.print("done\n");
@@ -358,10 +360,10 @@ mod tests {
             entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
         );
-        let said = |lockspace: &str| {
+        let formatted = |lockspace: &str| {
             noted(&EventLogEntry { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() })
         };
-        assert_eq!([said("clvmd"), said("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
+        assert_eq!([formatted("clvmd"), formatted("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
         let forged = line(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);
         assert!(forged.lines().count() == 1 && forged.ends_with("\"a\\\"\\nid 1\\u{1b}[31m\"\n"), "{forged}");
     }
@@ -383,9 +385,9 @@ mod tests {
             own_locks: 0,
             resources: 0,
         };
-        let usual = "name          lvm_global\nid            0x12aabd2d\nflags         0x00000000 \n\
+        let expected = "name          lvm_global\nid            0x12aabd2d\nflags         0x00000000 \n\
                      change        member 2 joined 1 remove 0 failed 0 seq 1,1\nmembers       1 2 \n";
-        assert_eq!(text(&space), usual);
+        assert_eq!(text(&space), expected);
         space.fencing = vec![3];
         assert!(text(&space).contains("new status    wait fencing\n"));
         assert!(

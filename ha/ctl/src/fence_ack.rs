@@ -16,8 +16,8 @@ releases of fence_ack_manual, and is no longer required.
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let words: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
-    let node = match words.as_slice() {
+    let operands: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
+    let node = match operands.as_slice() {
         ["--help", ..] => {
             t.print(USAGE);
             return 0;
@@ -43,9 +43,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         Err(e) => {
-            let why =
-                if is_not_in_cluster(&e) { "no cluster runs on this node".into() } else { e.to_string() };
-            t.end("fence_ack_manual", Err(why.into()))
+            let reason =
+                if is_not_in_cluster(&e) { "this node is not in a cluster".into() } else { e.to_string() };
+            t.end("fence_ack_manual", Err(reason.into()))
         }
     }
 }

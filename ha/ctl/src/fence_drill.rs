@@ -14,14 +14,14 @@ use crate::daemon_client::cluster;
 /// The timeout between progress reports. plinthd sends them far more often.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Proves that nodes can be fenced, without fencing one.
+/// Test whether nodes can be fenced, without fencing any
 #[derive(Debug, Parser)]
-#[command(name = "plinth fence", version, after_help = "Exit code 3: a way to fence a node does not work.")]
+#[command(name = "plinth fence", version, after_help = "Exit code 3: a fence method does not work.")]
 struct FenceDrillArgs {
-    /// ask each fence device of each node, from this node, whether it works
+    /// Test every fence device of every node from this node
     #[arg(long)]
     drill: bool,
-    /// print JSON
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -33,7 +33,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code,
     };
     if !arguments.drill {
-        t.complain("plinth fence: say --drill to try all fence devices; `fence_node NODE` fences a node\n");
+        t.complain(
+            "plinth fence: use --drill to test all fence devices, or run `fence_node NODE` to fence a node\n",
+        );
         return 2;
     }
     let done = drill(arguments.json, t);
@@ -41,9 +43,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    let now = cluster(&t.root).map_err(|e| failed(&e))?;
-    let bar = Progress::steps("devices asked", as_json);
-    let follow = |value| {
+    let cluster_status = cluster(&t.root).map_err(|e| failed(&e))?;
+    let bar = Progress::steps("devices tested", as_json);
+    let on_progress = |value| {
         // Ignore progress reports that cannot be parsed.
         if let Ok(DrillProgress { done, total }) = serde_json::from_value(value) {
             bar.of(total as u64);
@@ -51,21 +53,22 @@ fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         }
     };
     let checks = ControlClient::connect(&t.root)
-        .and_then(|mut c| c.request_with::<RunFenceDrill>(&(), PROGRESS_TIMEOUT, follow));
+        .and_then(|mut c| c.request_with::<RunFenceDrill>(&(), PROGRESS_TIMEOUT, on_progress));
     bar.done();
     let checks = checks.map_err(|e| failed(&e))?;
     if as_json {
         t.json(&checks)?;
     } else {
-        t.print(&text(&now, &checks));
+        t.print(&text(&cluster_status, &checks));
     }
     Ok(if checks.iter().all(|c| c.problem.is_none()) { 0 } else { EXIT_DEGRADED })
 }
 
 /// Formats one line per device, and a summary of which nodes can be fenced.
-fn text(now: &ClusterStatus, checks: &[DrillCheck]) -> String {
+fn text(cluster_status: &ClusterStatus, checks: &[DrillCheck]) -> String {
     let name = |c: &DrillCheck| {
-        now.nodes
+        cluster_status
+            .nodes
             .iter()
             .find(|n| n.id == c.node)
             .map_or_else(|| format!("node {}", c.node), |n| n.name.clone())
@@ -73,7 +76,8 @@ fn text(now: &ClusterStatus, checks: &[DrillCheck]) -> String {
     let or_none = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let mut table = Table::new(["NODE", "METHOD", "DEVICE", "TOOK", "RESULT"]);
     table.extend(checks.iter().map(|c| {
-        let result = c.problem.as_ref().map_or_else(|| "works".to_owned(), |why| format!("FAILED: {why}"));
+        let result =
+            c.problem.as_ref().map_or_else(|| "works".to_owned(), |reason| format!("FAILED: {reason}"));
         [name(c), or_none(&c.method), or_none(&c.device), format!("{} ms", c.took_ms), result]
     }));
     let mut text = table.to_string();
@@ -84,14 +88,14 @@ fn text(now: &ClusterStatus, checks: &[DrillCheck]) -> String {
     };
     let mut nodes: Vec<_> = checks.iter().map(|c| c.node).collect();
     nodes.dedup();
-    let lost: Vec<String> = nodes
+    let unfenceable: Vec<String> = nodes
         .iter()
         .filter(|&&node| !checks.iter().filter(|c| c.node == node).any(|c| works(&c)))
         .filter_map(|&node| checks.iter().find(|c| c.node == node).map(name))
         .collect();
-    text.push_str(&match lost.as_slice() {
-        [] => "\nEach node can be fenced from here.\n".to_owned(),
-        lost => format!("\nNot to be fenced from here: {}.\n", lost.join(", ")),
+    text.push_str(&match unfenceable.as_slice() {
+        [] => "\nAll nodes can be fenced from this node.\n".to_owned(),
+        unfenceable => format!("\nCannot be fenced from this node: {}.\n", unfenceable.join(", ")),
     });
     text
 }

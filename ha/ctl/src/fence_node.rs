@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use base::NodeId;
 use control::CallError;
 use ha_engine::operations::FenceNode;
-use ha_node::api::{ClusterStatus, FenceDomain, FenceRecord, NodeRequest, NodeStatus};
+use ha_node::api::{ClusterStatus, FenceDomain, FenceProof, FenceRecord, NodeRequest, NodeStatus};
 use tool::getopt::OptionSpec;
 use tool::{POLL_INTERVAL, ParsedArgs, Terminal};
 
@@ -64,8 +64,8 @@ fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus> 
 }
 
 fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32> {
-    let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
-    let node = find(&now, name)?;
+    let cluster_status = cluster(&t.root).map_err(|e| unreachable(&e))?;
+    let node = find(&cluster_status, name)?;
     let (action, defined) =
         if unfence { ("unfence", node.unfence) } else { ("fence", !node.methods.is_empty()) };
     if !defined {
@@ -81,8 +81,8 @@ fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) 
 fn wait_until_unfenced(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool> {
     let begin = Instant::now();
     loop {
-        let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
-        if find(&now, Some(&node.name))?.usable {
+        let cluster_status = cluster(&t.root).map_err(|e| unreachable(&e))?;
+        if find(&cluster_status, Some(&node.name))?.usable {
             return Ok(true);
         }
         if begin.elapsed() >= FENCE_TIMEOUT {
@@ -105,7 +105,9 @@ fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool>
     loop {
         let after = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
         if let Some(record) = after.filter(|r| Some(r) != before.as_ref()) {
-            if verbose {
+            if verbose && record.proof == FenceProof::Returned {
+                t.complain(&format!("fence {} averted because {}\n", node.name, record.by));
+            } else if verbose {
                 let result = record.why.as_deref().unwrap_or("success");
                 t.complain(&format!("fence {} by {} result: {result}\n", node.name, record.by));
             }

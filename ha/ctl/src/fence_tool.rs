@@ -16,14 +16,14 @@ fence_tool <ls|dump|join|leave> [options]
 
 Actions:
   ls               List nodes status
-  dump             Dump what fencing logged last, with the time in seconds since 1970
-  join             Succeed on a node that cman_tool join brought into the cluster
-  leave            The same; cman_tool leave takes it out
+  dump             Dump the recent fencing log, with Unix timestamps
+  join             No effect; succeeds if the node has joined with cman_tool join
+  leave            No effect; the node leaves the domain with cman_tool leave
 
 Options:
   -n               Show all node information in ls
   -w               Wait until the node is in the fence domain
-  -t <seconds>     Maximum time to wait for that
+  -t <seconds>     Maximum time to wait with -w
   -V               Print program version information, then exit
   -h               Print this help, then exit
   --json           Print JSON
@@ -52,7 +52,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("dump") => dump(given.has(JSON), t),
         Some("join") => join(given.has('w'), given.option('t'), t),
         Some("leave") => member("leave", t).map(|_| {
-            t.print("this node is in the fence domain until cman_tool leave\n");
+            t.print("this node remains in the fence domain until you run cman_tool leave\n");
         }),
         Some(word) => Err(format!("unknown option {word}\n").into()),
         None => Err("no operation specified\n".into()),
@@ -63,7 +63,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 /// Whether this node is in the fence domain. Fails if it is not in a cluster.
 fn member(word: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
     let failed = |e| match daemon_client::is_not_in_cluster(&e) {
-        true => format!("{word}: can't communicate with fenced; cman_tool join comes first"),
+        true => format!("{word}: can't communicate with fenced; run cman_tool join first"),
         false => e.to_string(),
     };
     let me = daemon_client::cluster(&t.root).map_err(failed)?.me;
@@ -71,12 +71,12 @@ fn member(word: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
 }
 
 /// Exists for RHCS 2 init scripts, and only waits if `-w` is given. `cman_tool join` is what adds a node to the fence domain.
-fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
+fn join(should_wait: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), ExitError> {
     let limit = seconds.map(|s| s.parse().map(Duration::from_secs)).transpose();
-    let limit = limit.map_err(|_| "join: -t takes seconds")?;
-    let begun = Instant::now();
-    while !member("join", t)? && waits {
-        if limit.is_some_and(|limit| begun.elapsed() >= limit) {
+    let limit = limit.map_err(|_| "join: -t requires a number of seconds")?;
+    let started = Instant::now();
+    while !member("join", t)? && should_wait {
+        if limit.is_some_and(|limit| started.elapsed() >= limit) {
             return Err("join: this node is not in the fence domain yet".into());
         }
         std::thread::sleep(POLL_INTERVAL);

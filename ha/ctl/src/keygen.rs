@@ -15,9 +15,9 @@ const KEY_BYTES: usize = 32;
 
 const USAGE: &str = "Usage: plinth keygen [--force] [--json]
 
-Makes the cluster's key: 32 random bytes at /etc/cluster/key, which only root may read. All nodes need the same one: copy it
-over a way that nobody else can read, such as scp. A key that is there stays, but with --force (-f); nodes with different keys
-do not talk to each other.
+Generate the cluster key: 32 random bytes in /etc/cluster/key, readable only by root. All nodes need the same key, so copy it
+over a secure channel such as scp. An existing key is replaced only with --force (-f). Nodes with different keys cannot
+communicate.
 ";
 
 /// Runs the command and returns its exit code.
@@ -43,8 +43,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(&format!("{}\n", path.display()));
             if given.has('f') && crate::daemon_client::cluster(&t.root).is_ok() {
                 t.complain(
-                    "plinth keygen: this node's cluster goes on with the key that was there. Stop plinthd on all nodes before one of them \
-                     starts with the new one: they would not hear each other, and one side would fence the other.\n",
+                    "plinth keygen: the running cluster still uses the old key. Stop plinthd on all nodes before you start any node \
+                     with the new key. Otherwise the nodes cannot communicate, and one side will fence the other.\n",
                 );
             }
             0
@@ -52,7 +52,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             let path = t.root.join(KEY_PATH);
             t.complain(&format!(
-                "plinth keygen: {} is there already; --force replaces it, and the other nodes then need the new one\n",
+                "plinth keygen: {} already exists; use --force to replace it, and then copy the new key to the other nodes\n",
                 path.display()
             ));
             1
@@ -79,13 +79,14 @@ pub fn make(root: &Root, replace: bool) -> io::Result<PathBuf> {
     let new = dir.join(format!("key.{}.new", std::process::id()));
     // Remove any leftover from an earlier process with the same PID.
     let _ = std::fs::remove_file(&new);
-    let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new).and_then(|mut file| {
-        file.write_all(&key)?;
-        file.sync_all()?;
-        std::fs::hard_link(&new, &path)
-    });
+    let created =
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new).and_then(|mut file| {
+            file.write_all(&key)?;
+            file.sync_all()?;
+            std::fs::hard_link(&new, &path)
+        });
     let _ = std::fs::remove_file(&new);
-    made?;
+    created?;
     std::fs::File::open(dir)?.sync_all()?;
     Ok(path)
 }

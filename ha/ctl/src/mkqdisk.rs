@@ -25,9 +25,9 @@ const USAGE: &str =
     "usage: mkqdisk -L [-d] [device...] | -f <label> [-d] [device...] | -c <device> -l <label>
     -L                 Show all quorum disks
     -f <label>         Show the quorum disk with that label
-    -d                 Show what the nodes wrote as well
-    -c <device>        Make a quorum disk of a device or file; all of its data is lost
-    -l <label>         By which cluster.conf finds it
+    -d                 Also show the nodes' status blocks
+    -c <device>        Create a quorum disk on a device or file, destroying all of its data
+    -l <label>         Label by which cluster.conf refers to the new disk
     --json             Print JSON
 ";
 
@@ -58,8 +58,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(USAGE);
             1
         }
-        (Some(device), Some(label)) => make(Path::new(device), label, t).unwrap_or_else(|why| {
-            t.complain(&format!("mkqdisk: {why:#}\n"));
+        (Some(device), Some(label)) => make(Path::new(device), label, t).unwrap_or_else(|error| {
+            t.complain(&format!("mkqdisk: {error:#}\n"));
             EXIT_FAILED
         }),
         _ => {
@@ -89,16 +89,17 @@ impl OpenQuorumDisk {
 
     /// Returns a node that is currently using the disk, if there is one.
     fn user(&self) -> Option<NodeId> {
-        let runs = |s: &StatusBlock| {
+        let is_running = |s: &StatusBlock| {
             matches!(s.state, SlotState::Initializing | SlotState::Running | SlotState::Master)
         };
         let before = self.slots();
         let now = time::now();
-        let fresh = |s: &&StatusBlock| runs(s) && now.abs_diff(s.written_s) <= IN_USE_SLOT_AGE_MAX.as_secs();
+        let fresh =
+            |s: &&StatusBlock| is_running(s) && now.abs_diff(s.written_s) <= IN_USE_SLOT_AGE_MAX.as_secs();
         if let Some(status) = before.iter().flatten().find(fresh) {
             return Some(status.node);
         }
-        if !before.iter().flatten().any(runs) {
+        if !before.iter().flatten().any(is_running) {
             return None;
         }
         let begin = Instant::now();
@@ -123,17 +124,20 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     let shown = path.display();
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
-        bail!("a label has 1 to {LABEL_BYTES_MAX} bytes, and no control characters");
+        bail!("invalid label: expected 1 to {LABEL_BYTES_MAX} bytes and no control characters");
     }
     let disk = OpenQuorumDisk::open(path, true)?;
     let size = disk.0.blocks.geometry().size_bytes;
     if size < disk.0.layout.bytes() {
-        bail!("{shown} has {size} bytes; a quorum disk needs {}", disk.0.layout.bytes());
+        bail!("{shown} is too small: it has {size} bytes, but a quorum disk needs {}", disk.0.layout.bytes());
     }
     if let Ok(header) = disk.0.header()
         && let Some(node) = disk.user()
     {
-        bail!("{shown} is the quorum disk '{}' of a running cluster: node {node} writes to it", header.label);
+        bail!(
+            "{shown} is in use as quorum disk '{}' of a running cluster: node {node} is writing to it",
+            header.label
+        );
     }
     let answer = t.answer(&format!(
         "Writing new quorum disk label '{label}' to {shown}.\n\
@@ -148,7 +152,11 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     disk.0.write(disk.0.layout.header(), &vec![0; disk.0.layout.sector()])?;
     for node in nodes() {
         t.print(&format!("Initializing status block for node {node}...\n"));
-        let offset = disk.0.layout.slot(node).with_context(|| format!("node {node} has no place"))?;
+        let offset = disk
+            .0
+            .layout
+            .slot(node)
+            .with_context(|| format!("node {node} has no slot on the quorum disk"))?;
         disk.0.write(offset, &StatusBlock::unused(node, created_s).encode(disk.0.layout))?;
     }
     let header = Header { label: label.to_owned(), host, created_s, sector: Some(disk.0.sector) };
@@ -178,16 +186,16 @@ struct QuorumDiskUser {
 }
 
 fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t: &mut Terminal<'_>) -> i32 {
-    let asked: Vec<PathBuf> = operands.iter().map(PathBuf::from).collect();
-    let paths = if asked.is_empty() { block_devices(&t.root) } else { asked };
-    let (mut found, looked_at) = (Vec::new(), paths.len());
+    let requested: Vec<PathBuf> = operands.iter().map(PathBuf::from).collect();
+    let paths = if requested.is_empty() { block_devices(&t.root) } else { requested };
+    let (mut found, scanned) = (Vec::new(), paths.len());
     for path in paths {
         let disk = match OpenQuorumDisk::open(&path, false) {
             Ok(disk) => disk,
-            Err(why) => {
+            Err(error) => {
                 // When scanning all devices, stay quiet: every host has some that cannot be opened.
                 if nodes || !operands.is_empty() {
-                    t.complain(&format!("mkqdisk: {why:#}\n"));
+                    t.complain(&format!("mkqdisk: {error:#}\n"));
                 }
                 continue;
             }
@@ -210,7 +218,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
     let code = if found.is_empty() { EXIT_FAILED } else { 0 };
     if found.is_empty() {
         let label = label.map_or(String::new(), |label| format!(" with the label '{label}'"));
-        t.complain(&format!("mkqdisk: there is no quorum disk{label} (devices looked at: {looked_at})\n"));
+        t.complain(&format!("mkqdisk: no quorum disk{label} found (devices scanned: {scanned})\n"));
     }
     if as_json { t.json(&found).map_or(1, |()| code) } else { code }
 }

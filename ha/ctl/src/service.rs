@@ -16,49 +16,50 @@ use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal, arg
 
 use crate::conf_file::read;
 
-/// Services of the cluster. `clusvcadm`, `pcs` and `crm` change them; `clustat` and `crm_mon` show them.
+/// Explain and maintain cluster services. Use `clusvcadm`, `pcs` or `crm` to change them, and `clustat` or `crm_mon` to show them
 #[derive(Debug, Parser)]
 #[command(name = "plinth service", version)]
 struct ServiceArgs {
     #[command(subcommand)]
     command: ServiceCommand,
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum ServiceCommand {
-    /// where a service runs, why there, why not elsewhere, and where it would go if its node died
+    /// Explain where a service runs, why it runs there and not elsewhere, and where it would move if its node failed
     Explain {
-        /// a service, group, clone or primitive
+        /// Service, group, clone or primitive
         name: String,
-        /// not in the running cluster, but in one of this cluster.conf that has all of its nodes and runs nothing yet
+        /// Simulate a cluster with this cluster.conf, all nodes online and nothing running yet, instead of querying the running
+        /// cluster
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// what would happen if this node died then, and the others kept quorum; may be given several times
+        /// Simulate the failure of this node, with the other nodes keeping quorum; can be repeated
         #[arg(long, value_name = "NODE")]
         without: Vec<String>,
     },
-    /// the steps that would follow if the running cluster went by another cluster.conf; nothing is changed
+    /// Show the steps that the running cluster would take with another cluster.conf, without changing anything
     Plan {
-        /// that cluster.conf; without it, the steps that are left to do now
+        /// The cluster.conf to preview (default: show the steps that are pending now)
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
     },
-    /// when this node's daemon ends next, its services go on running, and nobody takes them over: for a restart or an upgrade
+    /// Keep this node's services running, without failover, the next time its daemon stops for a restart or an upgrade
     Detach {
-        /// take that back
+        /// Cancel an earlier detach
         #[arg(long)]
         cancel: bool,
     },
-    /// all services stop in their order, and none starts on a node until it joins anew: before the whole cluster is stopped
+    /// Stop all services in order before a cluster shutdown; a node starts none until it rejoins
     Halt,
-    /// take that back
+    /// Allow services to start again after a halt
     Resume,
-    /// a node that has left with services running is switched off, or they are stopped: they may be taken over
+    /// Confirm that a detached node is powered off or its services are stopped, so that other nodes can take them over
     Release {
-        /// its name
+        /// Name of the detached node
         node: String,
     },
 }
@@ -79,19 +80,21 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ServiceCommand::Plan { config } => preview(config.as_deref(), json, t),
         ServiceCommand::Detach { cancel } => detach(!cancel, json, t),
         ServiceCommand::Halt => halt(json, t),
-        ServiceCommand::Resume => wish(&AdminRequest::Resume, "Services may run.\n", json, t).map(drop),
+        ServiceCommand::Resume => {
+            wish(&AdminRequest::Resume, "Services can start again.\n", json, t).map(drop)
+        }
         ServiceCommand::Release { node } => {
-            let line = format!("Nothing runs on {node} any more, by your word.\n");
+            let line = format!("Confirmed that no services are running on {node}.\n");
             wish(&AdminRequest::Release { node }, &line, json, t).map(drop)
         }
     };
     t.end("plinth service", done.map(|()| 0))
 }
 
-fn ask(about: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let explained = tool::request::<Explain>(&t.root, about, SHORT_REQUEST_TIMEOUT).map_err(|e| {
+fn ask(request: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let explained = tool::request::<Explain>(&t.root, request, SHORT_REQUEST_TIMEOUT).map_err(|e| {
         let hint = if crate::daemon_client::is_not_in_cluster(&e) {
-            "; `--config FILE` needs no cluster"
+            "; `--config FILE` works without a cluster"
         } else {
             ""
         };
@@ -107,7 +110,7 @@ fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(
         return Ok(t.json(&json!({ "steps": steps }))?);
     }
     if steps.is_empty() {
-        t.print("There is nothing to do.\n");
+        t.print("Nothing to do.\n");
     }
     steps.iter().zip(1..).for_each(|(wave, number)| t.print(&format!("{number:3}. {}\n", wave.join(", "))));
     Ok(())
@@ -118,12 +121,12 @@ fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitE
     if as_json {
         return Ok(t.json(&DetachRequest { wanted })?);
     }
-    let fate = if wanted {
-        "go on running; nobody watches them until the next one starts"
+    let effect = if wanted {
+        "will keep running, unmonitored until the daemon starts again"
     } else {
-        "move to other nodes"
+        "will move to other nodes"
     };
-    t.print(&format!("When this node's daemon ends, its services {fate}.\n"));
+    t.print(&format!("When the node daemon stops, this node's services {effect}.\n"));
     Ok(())
 }
 
@@ -143,13 +146,22 @@ fn wish(
 }
 
 fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let status = wish(&AdminRequest::Halt, "No service starts until `plinth service resume`.\n", as_json, t)?;
-    let left = status.services.iter().filter(|service| !service.owners.is_empty());
-    let left: Vec<&str> = left.map(|service| service.name.as_str()).collect();
-    if left.is_empty() {
+    let status = wish(
+        &AdminRequest::Halt,
+        "No service will start until you run `plinth service resume`.\n",
+        as_json,
+        t,
+    )?;
+    let running = status.services.iter().filter(|service| !service.owners.is_empty());
+    let running: Vec<&str> = running.map(|service| service.name.as_str()).collect();
+    if running.is_empty() {
         return Ok(());
     }
-    Err(format!("these are not stopped: {}; `plinth service explain NAME` says why", left.join(", ")).into())
+    Err(format!(
+        "these services did not stop: {}; run `plinth service explain NAME` for the reason",
+        running.join(", ")
+    )
+    .into())
 }
 
 fn tell(
@@ -166,7 +178,7 @@ fn tell(
         state = simulate_node_failure(&rm, &state, without)?;
     }
     let explanation = explain(&rm, &state, service);
-    let mut nodes: Vec<&String> = explanation.planned.iter().map(|spot| &spot.node).collect();
+    let mut nodes: Vec<&String> = explanation.planned.iter().map(|location| &location.node).collect();
     nodes.dedup();
     let mut deaths = Vec::new();
     for node in nodes {
@@ -194,7 +206,7 @@ fn show(
     }
     t.print(&explanation.to_string());
     if !deaths.is_empty() {
-        t.print("\nIf a node died then, and the others kept quorum:\n");
+        t.print("\nIf a node then failed and the others kept quorum:\n");
     }
     deaths.iter().for_each(|(node, then)| {
         t.print(&format!("  without {node} it would run {}\n", then.location_text()));
@@ -202,13 +214,17 @@ fn show(
     if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
         let sum = steps.into_iter().fold(0, u64::saturating_add);
-        let delay = if delay_ms == 0 { String::new() } else { format!(", post_fail_delay {delay_ms}") };
+        let delay =
+            if delay_ms == 0 { String::new() } else { format!(", plus {delay_ms} ms of post_fail_delay") };
         let (more, fence) = match fence_ms {
-            Some(ms) => ("", format!("fence {ms} and start {start_ms} the last time")),
-            None => (" and a fence", format!("start {start_ms} the last time; nobody was fenced yet")),
+            Some(ms) => ("", format!("last time, fencing took {ms} ms and starting took {start_ms} ms")),
+            None => (
+                " plus fencing",
+                format!("last time, starting took {start_ms} ms; no node has been fenced yet"),
+            ),
         };
         t.print(&format!(
-            "That takes {sum} ms{more}: detect {detect_ms} and agree {agree_ms} at most{delay}; {fence}.\n"
+            "Failover takes {sum} ms{more}: at most {detect_ms} ms to detect and {agree_ms} ms to agree{delay}; {fence}.\n"
         ));
     }
     Ok(())

@@ -39,10 +39,12 @@ pub fn parameter_errors(
         match agent.parameters.iter().find(|parameter| parameter.name == *name) {
             None => found.unknown.push(name.clone()),
             Some(parameter) if parameter.unique => {
-                let twins = others.iter().filter(|(_, theirs)| value_of(theirs, name) == Some(value));
-                let twins: Vec<String> = twins.map(|(id, _)| (*id).to_owned()).collect();
-                if !twins.is_empty() {
-                    found.not_unique.push((name.clone(), value.clone(), twins));
+                let duplicates = others
+                    .iter()
+                    .filter(|(_, other_parameters)| value_of(other_parameters, name) == Some(value));
+                let duplicates: Vec<String> = duplicates.map(|(id, _)| (*id).to_owned()).collect();
+                if !duplicates.is_empty() {
+                    found.not_unique.push((name.clone(), value.clone(), duplicates));
                 }
             }
             Some(_) => {}

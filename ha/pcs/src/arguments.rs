@@ -52,11 +52,11 @@ pub fn assign_meta(resource: &mut Element, pairs: &NameValuePairs) -> Result {
     assign(resource, pairs, &["id", "agent"])
 }
 
-/// The attributes of `element`, except those in `but`.
-pub fn attributes(element: &Element, but: &[&str]) -> NameValuePairs {
+/// The attributes of `element`, except those in `excluded`.
+pub fn attributes(element: &Element, excluded: &[&str]) -> NameValuePairs {
     element
         .attributes()
-        .filter(|(name, _)| !but.contains(name))
+        .filter(|(name, _)| !excluded.contains(name))
         .map(|(name, value)| (name.into(), value.into()))
         .collect()
 }
@@ -103,11 +103,11 @@ pub fn strs(words: &[String]) -> Vec<&str> {
 
 /// Checks that `id` is a valid name for a `what`.
 pub fn check_id(id: &str, what: &str) -> Result {
-    let begins = |c: char| c.is_ascii_alphabetic() || c == '_';
-    let goes_on = |c: &char| begins(*c) || c.is_ascii_digit() || "-.".contains(*c);
-    match (id.chars().next(), id.chars().find(|c| !goes_on(c))) {
+    let is_valid_first = |c: char| c.is_ascii_alphabetic() || c == '_';
+    let is_valid_char = |c: &char| is_valid_first(*c) || c.is_ascii_digit() || "-.".contains(*c);
+    match (id.chars().next(), id.chars().find(|c| !is_valid_char(c))) {
         (None, _) => refuse(format!("{what} cannot be empty")),
-        (Some(c), _) if !begins(c) => {
+        (Some(c), _) if !is_valid_first(c) => {
             refuse(format!("invalid {what} '{id}', '{c}' is not a valid first character for a {what}"))
         }
         (_, Some(c)) => refuse(format!("invalid {what} '{id}', '{c}' is not a valid character for a {what}")),
@@ -150,9 +150,9 @@ pub fn lifetime(word: &str) -> Result<u64> {
             .map(|(days, time)| days + time),
         None => ha_conf::rm::duration_ms(word).map(|ms| ms.div_ceil(1000)),
     };
-    let wrong =
-        || format!("'{word}' is not a valid lifetime; a duration such as PT30M, P1D or 90s is right").into();
-    seconds.filter(|seconds| *seconds > 0).ok_or_else(wrong)
+    let invalid =
+        || format!("'{word}' is not a valid lifetime; expected a duration such as PT30M, P1D or 90s").into();
+    seconds.filter(|seconds| *seconds > 0).ok_or_else(invalid)
 }
 
 /// Strips blanks after a line-continuation `\`. Text copied from a web page often has them.
@@ -166,19 +166,19 @@ pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
     let (mut all, mut words, mut word) = (Vec::new(), Vec::new(), None::<String>);
     let (mut quote, mut line, mut first) = (None, 1, 1);
     let lines = text.split('\n').flat_map(|line| line.strip_suffix('\r').unwrap_or(line).split('\r'));
-    let mut letters = lines.flat_map(|line| without_padding(line).chars().chain(['\n'])).peekable();
-    while let Some(c) = letters.next() {
+    let mut chars = lines.flat_map(|line| without_padding(line).chars().chain(['\n'])).peekable();
+    while let Some(c) = chars.next() {
         match (quote, c) {
-            (None | Some('"'), '\\') if letters.next_if_eq(&'\n').is_some() => line += 1,
-            (None, '\\') => word.get_or_insert_default().extend(letters.next()),
+            (None | Some('"'), '\\') if chars.next_if_eq(&'\n').is_some() => line += 1,
+            (None, '\\') => word.get_or_insert_default().extend(chars.next()),
             (Some('"'), '\\') => {
-                word.get_or_insert_default().push(letters.next_if(|c| "\"\\".contains(*c)).unwrap_or(c));
+                word.get_or_insert_default().push(chars.next_if(|c| "\"\\".contains(*c)).unwrap_or(c));
             }
-            (Some(_), '\n') => return refuse(format!("line {line}: a quotation is not closed")),
+            (Some(_), '\n') => return refuse(format!("line {line}: unterminated quote")),
             (Some(open), _) if c == open => quote = None,
             (None, '"' | '\'') => (quote, word) = (Some(c), word.or(Some(String::new()))),
             (None, '#') if words.is_empty() && word.is_none() => {
-                while letters.next_if(|c| *c != '\n').is_some() {}
+                while chars.next_if(|c| *c != '\n').is_some() {}
             }
             (None, ' ' | '\t' | '\u{a0}') => words.extend(word.take()),
             (None, '\n') => {
@@ -193,7 +193,7 @@ pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
         }
     }
     if quote.is_some() || word.is_some() || !words.is_empty() {
-        return refuse(format!("line {first} is continued, and nothing follows"));
+        return refuse(format!("line {first}: unexpected end of input after a line continuation"));
     }
     Ok(all)
 }

@@ -91,7 +91,7 @@ impl CommandAttempt<'_> {
     pub fn attempt(
         text: &str,
         taken: u64,
-        around: &dyn HostInfo,
+        host: &dyn HostInfo,
         force: bool,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
     ) -> AttemptResult {
@@ -102,17 +102,23 @@ impl CommandAttempt<'_> {
                 return AttemptResult { report: CommandReport::default(), expected: Vec::new(), next };
             }
         };
-        let mut work =
-            CommandAttempt { conf, around, force, report: CommandReport::default(), expected: Vec::new() };
-        let next = command(&mut work).and_then(|()| work.conclude(text, taken));
+        let mut attempt = CommandAttempt {
+            conf,
+            around: host,
+            force,
+            report: CommandReport::default(),
+            expected: Vec::new(),
+        };
+        let next = command(&mut attempt).and_then(|()| attempt.conclude(text, taken));
         if next.is_err() {
             // The command failed, so its messages about completed steps are no longer true.
-            work.report
+            attempt
+                .report
                 .remarks
                 .retain(|remark| matches!(remark, MessageLevel::Warning(_) | MessageLevel::Omitted(_)));
-            work.report.json.clear();
+            attempt.report.json.clear();
         }
-        AttemptResult { report: work.report, expected: work.expected, next }
+        AttemptResult { report: attempt.report, expected: attempt.expected, next }
     }
 
     fn conclude(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
@@ -126,15 +132,15 @@ impl CommandAttempt<'_> {
         let found = found.map_err(|problems| {
             self.report.remarks.clear();
             let old = findings(before).err().unwrap_or_default();
-            let said = |problem: Diagnostic| match old.iter().find(|old| old.message == problem.message) {
-                Some(old) => format!("cluster.conf has this mistake already: {old}"),
+            let describe = |problem: Diagnostic| match old.iter().find(|old| old.message == problem.message) {
+                Some(old) => format!("cluster.conf already has this error: {old}"),
                 None => problem.message,
             };
-            Error::refused(problems.into_iter().map(said).collect())
+            Error::refused(problems.into_iter().map(describe).collect())
         })?;
         if found.len() >= PROBLEMS_MAX {
             self.report.warn(
-                "so many settings have no effect that not all are told: `rg_test test` lists the first",
+                "too many settings have no effect to report them all; `rg_test test` lists the first ones",
             );
         }
         for message in found {
@@ -157,7 +163,7 @@ impl CommandAttempt<'_> {
     /// Notes that a resource listing omits rgmanager-style services, if there are any.
     pub fn note_rgmanager_services(&mut self) {
         if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
-            self.report.say("Services in rgmanager's words are not shown: `rg_test test` lists them.");
+            self.report.say("rgmanager-style services are not shown; run `rg_test test` to list them.");
         }
     }
 
@@ -166,7 +172,7 @@ impl CommandAttempt<'_> {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {
             self.report.warn_omitted(format!(
-                "{what} of '{id}' has no effect, and is left out: any node may use a fence device"
+                "ignoring {what} of '{id}': it has no effect because any node can use a fence device"
             ));
         }
         is_device
@@ -186,7 +192,7 @@ impl CommandAttempt<'_> {
         match self.conf.resource(id) {
             Some(resource) => Ok(resource),
             None if self.conf.has_rgmanager_service(id) => refuse(format!(
-                "'{id}' is a service in rgmanager's words: clusvcadm enables and disables it, and it is changed in cluster.conf"
+                "'{id}' is an rgmanager-style service: use clusvcadm to enable or disable it, and edit cluster.conf to change it"
             )),
             None => refuse(missing),
         }

@@ -10,7 +10,7 @@ pub const NOT_RUNNING: &str = "cluster is not currently running on this node";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The arguments do not match the command's syntax.
-    #[error("there is no such command here")]
+    #[error("unknown command or invalid arguments")]
     Usage,
     /// The command was refused.
     #[error("{}", self.messages().join("; "))]
@@ -59,8 +59,8 @@ impl Error {
 
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
-pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
-    Err(Error::refused(vec![why.into()]))
+pub fn refuse<T>(reason: impl Into<String>) -> Result<T> {
+    Err(Error::refused(vec![reason.into()]))
 }
 
 /// Fails with all messages in `all`, or succeeds if there are none.
@@ -69,8 +69,8 @@ pub fn refuse_all(all: Vec<String>) -> Result {
 }
 
 impl From<String> for Error {
-    fn from(why: String) -> Error {
-        Error::refused(vec![why])
+    fn from(reason: String) -> Error {
+        Error::refused(vec![reason])
     }
 }
 

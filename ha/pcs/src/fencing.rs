@@ -69,7 +69,9 @@ fn seconds(time: &str) -> Result<String> {
     match ha_conf::rm::duration_ms(time) {
         _ if time.is_empty() => Ok(String::new()),
         Some(ms) => Ok(ms.div_ceil(1000).to_string()),
-        None => refuse(format!("'{time}' in {PCMK_DELAY_BASE} is no time; 5s, or NODE:5s;NODE:0 is right")),
+        None => refuse(format!(
+            "invalid duration '{time}' in {PCMK_DELAY_BASE}: expected a value such as 5s or NODE:5s;NODE:0"
+        )),
     }
 }
 
@@ -87,17 +89,17 @@ impl CommandAttempt<'_> {
             None | Some("") => false,
             Some("unfencing") => true,
             Some(other) => {
-                return refuse(format!("invalid value '{other}' of provides: expected 'unfencing'"));
+                return refuse(format!("invalid value '{other}' for provides: expected 'unfencing'"));
             }
         };
         if let Some((name, _)) = meta.first() {
             return refuse(format!(
-                "a fence device is no resource that runs somewhere: it has no meta attribute {name}"
+                "meta attribute {name} is not supported: a fence device does not run as a resource"
             ));
         }
         if has_ops {
             self.report
-                .warn_omitted("op has no effect, and is left out: `plinth fence --drill` tries the devices");
+                .warn_omitted("ignoring op: it has no effect on a fence device; use `plinth fence --drill` to test the devices");
         }
         self.set_device(name, agent, given, unfences)
     }
@@ -107,22 +109,22 @@ impl CommandAttempt<'_> {
         let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
         let action = take(&mut given, "pcmk_reboot_action");
         given.extend(action.map(|action| ("action".into(), action)));
-        for (idle, _) in given.extract_if(.., |(name, _)| name.starts_with("pcmk_")) {
+        for (ignored, _) in given.extract_if(.., |(name, _)| name.starts_with("pcmk_")) {
             self.report.warn_omitted(format!(
-                "{idle} has no effect, and is left out: nodes are fenced as fence_daemon and the device say"
+                "ignoring {ignored}: it has no effect; fencing is controlled by fence_daemon and the device's settings"
             ));
         }
         let device = self.conf.device_mut(name);
         device.set("agent", agent);
         assign(device, &given, &["name", "agent"])?;
         let mut errors = Vec::new();
-        let told = match self.around.fence_agent(agent) {
+        let metadata = match self.around.fence_agent(agent) {
             AgentProbe::Told(metadata) => Some(metadata),
             AgentProbe::Silent => None,
-            AgentProbe::Missing(why) => {
+            AgentProbe::Missing(reason) => {
                 self.doubt(
                     format!(
-                        "Agent 'stonith:{agent}' is not installed or does not provide valid metadata: {why}"
+                        "Agent 'stonith:{agent}' is not installed or does not provide valid metadata: {reason}"
                     ),
                     &mut errors,
                 );
@@ -131,18 +133,20 @@ impl CommandAttempt<'_> {
         };
         let unfences = unfences
             || self.conf.unfences(name)
-            || told.as_ref().is_some_and(|told| told.actions.iter().any(|a| a.name == "on" && a.automatic));
+            || metadata
+                .as_ref()
+                .is_some_and(|metadata| metadata.actions.iter().any(|a| a.name == "on" && a.automatic));
         // As in Pacemaker, an agent that needs a plug is given the node's name.
         let shared =
             self.conf.device(name).is_some_and(|device| device.get("port").or(device.get("plug")).is_some());
         let wants_port = !shared
-            && told.as_ref().is_some_and(|told| {
-                told.parameters.iter().any(|p| p.name == "plug" || (p.name == "port" && p.required))
+            && metadata.as_ref().is_some_and(|metadata| {
+                metadata.parameters.iter().any(|p| p.name == "plug" || (p.name == "port" && p.required))
             });
         self.set_fenced_hosts(name, &hosts, wants_port, unfences)?;
         delays.map_or(Ok(()), |delays| self.set_fence_delays(name, &delays))?;
-        if let Some(told) = told {
-            self.check_device(name, &told, &given, &mut errors);
+        if let Some(metadata) = metadata {
+            self.check_device(name, &metadata, &given, &mut errors);
         }
         if errors.is_empty() {
             self.check_requests(name, &mut errors)?;
@@ -173,7 +177,7 @@ impl CommandAttempt<'_> {
                 _ if is_same && !begins_unfencing => continue,
                 2.. => {
                     return refuse(format!(
-                        "{node} has the ports {} of '{name}', each in a line of its own: they are changed in cluster.conf",
+                        "{node} uses several ports ({}) of '{name}', each in a separate entry; edit cluster.conf to change them",
                         now.join(", ")
                     ));
                 }
@@ -248,7 +252,7 @@ impl CommandAttempt<'_> {
         for entry in map.unwrap_or_default().split([';', ' ', '\t']).filter(|entry| !entry.is_empty()) {
             let Some((node, port)) = entry.split_once([':', '=']) else {
                 return refuse(format!(
-                    "'{entry}' in pcmk_host_map has no port; NODE:PORT;NODE:PORT is right"
+                    "'{entry}' in pcmk_host_map has no port: expected NODE:PORT;NODE:PORT"
                 ));
             };
             hosts.push((self.node(node)?, port.into()));
@@ -269,8 +273,9 @@ impl CommandAttempt<'_> {
     fn check_requests(&mut self, name: &str, errors: &mut Vec<String>) -> Result {
         let Ok(conf) = ha_conf::parse(&self.conf.text()?) else { return Ok(()) };
         let uses = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
-        if let Some(why) = uses.filter(|used| used.name == name).find_map(|used| conf.request(used).err()) {
-            self.doubt(format!("'{name}' would never fence: {why}"), errors);
+        if let Some(reason) = uses.filter(|used| used.name == name).find_map(|used| conf.request(used).err())
+        {
+            self.doubt(format!("'{name}' would never be able to fence: {reason}"), errors);
         }
         Ok(())
     }
@@ -282,13 +287,13 @@ impl CommandAttempt<'_> {
         given: &NameValuePairs,
         errors: &mut Vec<String>,
     ) {
-        let knows = |name: &str| {
+        let is_known = |name: &str| {
             DAEMON_PARAMETERS.contains(&name)
                 || agent.parameters.iter().any(|p| p.name.replace('-', "_") == name.replace('-', "_"))
         };
         let unknown: Vec<&str> = given
             .iter()
-            .filter(|(name, value)| !value.is_empty() && !knows(name))
+            .filter(|(name, value)| !value.is_empty() && !is_known(name))
             .map(|(name, _)| name.as_str())
             .collect();
         if !unknown.is_empty() {
@@ -320,7 +325,7 @@ impl Session<'_, '_> {
         let node = cluster.nodes.iter().find(|node| base::text::same_name(&node.name, name));
         let node = node.ok_or_else(|| format!("node '{name}' does not exist"))?;
         if node.methods.is_empty() {
-            return refuse(format!("unable to fence '{name}': no device fences it"));
+            return refuse(format!("unable to fence '{name}': no device is configured to fence it"));
         }
         let last = |session: &Self| -> Result<_> {
             let domain: FenceDomain =
@@ -346,15 +351,15 @@ impl Session<'_, '_> {
             }
         }
         refuse(format!(
-            "unable to fence '{name}': nothing has come of it; `fence_tool ls` shows what it waits for"
+            "unable to fence '{name}': timed out waiting for a result; run `fence_tool ls` to see what fencing is waiting for"
         ))
     }
 
     /// Asks the user for confirmation, unless the command is forced.
-    pub fn confirm_unless_forced(&mut self, question: &str) -> Result {
+    pub fn confirm_unless_forced(&mut self, prompt: &str) -> Result {
         self.require_live_cluster()?;
         let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
-        if self.mode.force || self.t.answer(&format!("{question} [y/N] ")).is_some_and(is_yes) {
+        if self.mode.force || self.t.answer(&format!("{prompt} [y/N] ")).is_some_and(is_yes) {
             Ok(())
         } else {
             refuse("Canceled")
@@ -364,7 +369,7 @@ impl Session<'_, '_> {
     /// Confirms manually that a node is off.
     pub fn confirm(&mut self, name: &str) -> Result {
         self.confirm_unless_forced(&format!(
-            "Where {name} still runs and reaches its disks, this destroys data. Is it off?"
+            "If {name} is still running and can access its disks, confirming will destroy data. Is it powered off?"
         ))?;
         tool::request::<AcknowledgeFence>(
             &self.t.root,

@@ -21,7 +21,7 @@ pub enum AgentMetadataError {
     /// The reason that the agent catalog gave. It is text so that it can be cached.
     #[error("{0}")]
     Unavailable(String),
-    #[error("it is not asked")]
+    #[error("the agent was not queried")]
     NotQueried,
 }
 
@@ -59,8 +59,8 @@ impl LocalHost {
 
 impl HostInfo for LocalHost {
     fn agent(&self, name: &str) -> Result<OcfMetadata, AgentMetadataError> {
-        let mut known = self.agents.borrow_mut();
-        known
+        let mut cache = self.agents.borrow_mut();
+        cache
             .entry(name.into())
             .or_insert_with(|| {
                 ha_agents::describe(&self.root, name)
@@ -86,7 +86,7 @@ impl HostInfo for LocalHost {
         // Without this check, the query would run an arbitrary program.
         match name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_")) {
             true => ha_engine::describe_agent(name),
-            false => AgentProbe::Missing("the names of fence agents begin with fence_".into()),
+            false => AgentProbe::Missing("fence agent names must start with fence_".into()),
         }
     }
 
@@ -108,9 +108,9 @@ impl HostInfo for LocalHost {
     }
 
     fn read(&self, path: &str) -> Result<String> {
-        let mut known = self.files.borrow_mut();
+        let mut cache = self.files.borrow_mut();
         let file = if path == "-" { "/dev/stdin" } else { path };
-        known
+        cache
             .entry(path.into())
             .or_insert_with(|| {
                 ha_ctl::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
@@ -185,7 +185,7 @@ impl HostInfo for FenceAgentsOnly<'_> {
     }
 
     fn read(&self, path: &str) -> Result<String> {
-        refuse(format!("{path} is not read"))
+        refuse(format!("cannot read {path}: files are not available in this mode"))
     }
 
     fn now(&self) -> u64 {

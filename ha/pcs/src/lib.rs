@@ -1,6 +1,6 @@
 //! `pcs` and `crm`: manage services with Pacemaker's commands. docs/reference/pcs.md lists the differences.
 //!
-//! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`work`). `session`
+//! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`attempt`). `session`
 //! fetches that text, submits the result to the cluster, and reruns the function if another change was committed first.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -46,16 +46,16 @@ pub fn crm(args: &[OsString]) -> i32 {
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
-    let tried = CommandAttempt::attempt(text, 0, &host_info::MockHost { file }, true, &|work| {
-        dry_run_command_line(work, &words)
+    let result = CommandAttempt::attempt(text, 0, &host_info::MockHost { file }, true, &|attempt| {
+        dry_run_command_line(attempt, &words)
     });
-    Some((tried.next.ok()?.map_or_else(|| text.to_owned(), |(next, _)| next), tried.report.out))
+    Some((result.next.ok()?.map_or_else(|| text.to_owned(), |(next, _)| next), result.report.out))
 }
 
-fn dry_run_command_line(work: &mut CommandAttempt, words: &[String]) -> error::Result {
+fn dry_run_command_line(attempt: &mut CommandAttempt, words: &[String]) -> error::Result {
     match words.split_first() {
-        Some((tool, rest)) if tool == "pcs" => pcs::rehearse(work, rest),
-        Some((tool, rest)) if tool == "crm" => crm::rehearse(work, rest),
+        Some((tool, rest)) if tool == "pcs" => pcs::rehearse(attempt, rest),
+        Some((tool, rest)) if tool == "crm" => crm::rehearse(attempt, rest),
         _ => Err(error::Error::Usage),
     }
 }
@@ -69,12 +69,12 @@ pub fn apply(
     text: &str,
     fence_agent: &dyn Fn(&str) -> ha_conf::AgentProbe,
 ) -> Result<(String, Vec<String>), CommandError> {
-    let tried = CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| {
-        dry_run_command_line(work, words)
+    let result = CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|attempt| {
+        dry_run_command_line(attempt, words)
     });
-    let next = tried.next?.map_or_else(|| text.to_owned(), |(next, _)| next);
+    let next = result.next?.map_or_else(|| text.to_owned(), |(next, _)| next);
     let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
-    Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))
+    Ok((next, result.report.remarks.into_iter().filter_map(warning).collect()))
 }
 
 /// Splits a script into commands, each with its line number.

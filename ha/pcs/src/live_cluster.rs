@@ -32,11 +32,11 @@ pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a In
 fn places<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
     let own = &rm.resources[rm.named(id).unwrap_or_default()];
     let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
-    let whole = status
+    let running = status
         .instances
         .iter()
         .filter(|i| last.is_some_and(|last| last.name == i.resource) && i.failed.is_none());
-    whole.filter_map(|instance| Some((instance.node.as_str(), instance.role?))).collect()
+    running.filter_map(|instance| Some((instance.node.as_str(), instance.role?))).collect()
 }
 
 /// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
@@ -47,7 +47,7 @@ fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
         if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
     let on = |(role, word): (Role, &str)| {
         let nodes: BTreeSet<&str> =
-            places.iter().filter(|place| place.1 == role).map(|place| place.0).collect();
+            places.iter().filter(|location| location.1 == role).map(|location| location.0).collect();
         (!nodes.is_empty()).then(|| format!("{word} on node{} {}", plural(nodes.len()), quoted(nodes)))
     };
     let all: Vec<String> =
@@ -81,9 +81,9 @@ impl Session<'_, '_> {
         if !is_running {
             return refuse(NOT_RUNNING);
         }
-        ServiceSnapshot::ask(&self.t.root).map_err(|stop| match stop.code {
-            ha_ctl::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", stop.message).into(),
-            _ => stop.message.into(),
+        ServiceSnapshot::ask(&self.t.root).map_err(|error| match error.code {
+            ha_ctl::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", error.message).into(),
+            _ => error.message.into(),
         })
     }
 
@@ -115,24 +115,25 @@ impl Session<'_, '_> {
 
     /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
     pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
-        let (_, mut seen) = self.snapshot_or_idle()?;
+        let (_, mut snapshot) = self.snapshot_or_idle()?;
         let own = id
-            .map(|id| seen.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
+            .map(|id| snapshot.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
             .transpose()?;
-        let only = own.as_ref().map(|own| seen.rm.resources[own.start].service);
-        self.report.line(match ha_ctl::mon::resources(&seen, inactive, own).trim_end() {
-            "" if seen.rm.services.is_empty() => "NO resources configured",
+        let only = own.as_ref().map(|own| snapshot.rm.resources[own.start].service);
+        self.report.line(match ha_ctl::mon::resources(&snapshot, inactive, own).trim_end() {
+            "" if snapshot.rm.services.is_empty() => "NO resources configured",
             "" => "No active resources",
             lines => lines,
         });
-        if let Some(service) = only.map(|only| &seen.rm.services[only]) {
-            let is_own =
-                |name: &String| seen.rm.resources[service.resources.clone()].iter().any(|r| r.name == *name);
-            seen.status.services.retain(|own| own.name == service.name);
-            seen.status.instances.retain(|instance| is_own(&instance.resource));
-            seen.status.failures.retain(|failure| is_own(&failure.resource));
+        if let Some(service) = only.map(|only| &snapshot.rm.services[only]) {
+            let is_own = |name: &String| {
+                snapshot.rm.resources[service.resources.clone()].iter().any(|r| r.name == *name)
+            };
+            snapshot.status.services.retain(|own| own.name == service.name);
+            snapshot.status.instances.retain(|instance| is_own(&instance.resource));
+            snapshot.status.failures.retain(|failure| is_own(&failure.resource));
         }
-        self.report.tell("status", ha_ctl::mon::json(&seen));
+        self.report.tell("status", ha_ctl::mon::json(&snapshot));
         Ok(())
     }
 
@@ -168,7 +169,7 @@ impl Session<'_, '_> {
             if begin.elapsed() + POLL_INTERVAL >= limit {
                 let busy = status.instances.iter().filter_map(|instance| {
                     Some(format!(
-                        "{} of {} on {} is under way",
+                        "{} of {} on {} is in progress",
                         instance.under_way?.word(),
                         instance.resource,
                         instance.node
@@ -200,7 +201,7 @@ impl Session<'_, '_> {
         for (id, expected) in expected {
             let places = places(rm, status, id);
             let is_on = |node: &str| places.iter().any(|(own, _)| base::text::same_name(own, node));
-            let is_so = match expected {
+            let is_expected = match expected {
                 ExpectedState::Running => !places.is_empty(),
                 ExpectedState::Stopped => instances(rm, status, id).is_empty(),
                 ExpectedState::On(node) => is_on(node),
@@ -208,7 +209,7 @@ impl Session<'_, '_> {
                 ExpectedState::Promoted(node) => places.contains(&(node, Role::Promoted)),
                 ExpectedState::Anything => true,
             };
-            if is_so {
+            if is_expected {
                 self.report.say(location_text(rm, status, id));
             } else {
                 errors.push(location_text(rm, status, id) + &self.reasons(rm, status, id));
@@ -224,9 +225,9 @@ impl Session<'_, '_> {
         let mut lines = Vec::new();
         for failure in status.failures.iter().filter(|failure| own.iter().any(|r| r.name == failure.resource))
         {
-            let why = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
+            let reason = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
             let (what, resource, node) = (failure.operation.word(), &failure.resource, &failure.node);
-            lines.push(format!("{what} of {resource} has failed on {node}: {}", base::text::shown(why)));
+            lines.push(format!("{what} of {resource} failed on {node}: {}", base::text::shown(reason)));
         }
         lines.extend(status.notices.iter().cloned());
         match tool::request::<Explain>(
@@ -235,7 +236,7 @@ impl Session<'_, '_> {
             SHORT_REQUEST_TIMEOUT,
         ) {
             Ok(explained) => lines.extend(explained.explanation.to_string().lines().map(Into::into)),
-            Err(e) => lines.push(format!("the cluster does not say why: {e}")),
+            Err(e) => lines.push(format!("unable to get an explanation from the cluster: {e}")),
         }
         lines.iter().filter(|line| !line.is_empty()).map(|line| format!("\n  {line}")).collect()
     }
@@ -249,7 +250,9 @@ impl Session<'_, '_> {
         match tool::request::<Administer>(&self.t.root, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT))
         {
             Ok(status) => Ok(Some(status)),
-            Err(CallError::TimedOut { .. }) => refuse("waiting timeout; the cluster goes on with it"),
+            Err(CallError::TimedOut { .. }) => {
+                refuse("waiting timeout; the cluster is still processing the request")
+            }
             Err(CallError::Refused(failure)) if failure.kind == failure_kind(AdminRefusal::NotRunning) => {
                 refuse(format!("the resource is not currently running: {}", failure.message))
             }
@@ -263,13 +266,13 @@ impl Session<'_, '_> {
         id: Option<&str>,
         node: Option<&str>,
     ) -> Result<(ServiceSnapshot, Option<String>)> {
-        let seen = self.seen()?;
-        if let Some(id) = id.filter(|id| seen.rm.named(id).is_none()) {
+        let snapshot = self.seen()?;
+        if let Some(id) = id.filter(|id| snapshot.rm.named(id).is_none()) {
             return refuse(format!("resource '{id}' does not exist"));
         }
-        let host = |name| seen.rm.host(name).ok_or_else(|| format!("node '{name}' does not exist"));
-        let node = node.map(host).transpose()?.map(|host| seen.rm.hosts[host].name.clone());
-        Ok((seen, node))
+        let host = |name| snapshot.rm.host(name).ok_or_else(|| format!("node '{name}' does not exist"));
+        let node = node.map(host).transpose()?.map(|host| snapshot.rm.hosts[host].name.clone());
+        Ok((snapshot, node))
     }
 
     /// Moves a resource, or the promoted role of a clone, without leaving a constraint.
@@ -279,7 +282,9 @@ impl Session<'_, '_> {
         let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
         let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
         if promoted != promotes {
-            return refuse("--promoted is for a promotable clone, and such a one is moved with it");
+            return refuse(
+                "--promoted is required for a promotable clone, and is not allowed for other resources",
+            );
         }
         let Some(status) = self.wish(AdminRequest::Move { service: id.into(), node: node.clone() })? else {
             return Ok(());
@@ -290,9 +295,9 @@ impl Session<'_, '_> {
             Some(node) => ExpectedState::On(node),
             None => ExpectedState::Running,
         };
-        let why = "it has not moved, or has gone back by its scores; move-with-constraint outweighs these";
-        self.judge(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(why))?;
-        if stayed { refuse(why) } else { Ok(()) }
+        let reason = "the resource did not move, or moved back because of its scores; use move-with-constraint to override them";
+        self.judge(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(reason))?;
+        if stayed { refuse(reason) } else { Ok(()) }
     }
 
     pub fn restart(&mut self, id: &str) -> Result {
@@ -320,14 +325,14 @@ impl Session<'_, '_> {
         let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
         for id in id.map_or_else(|| failed.collect(), |id| vec![id]) {
             let stuck = instances(&rm, &status, id).iter().any(|i| i.failed == Some(Operation::Stop));
-            let why = if stuck || places(&rm, &status, id).is_empty() {
+            let reason = if stuck || places(&rm, &status, id).is_empty() {
                 self.reasons(&rm, &status, id)
             } else {
                 String::new()
             };
-            let said = location_text(&rm, &status, id) + &why;
-            self.report.line(&said);
-            self.report.json.entry("resources").or_insert(json!({}))[id] = json!(said);
+            let summary = location_text(&rm, &status, id) + &reason;
+            self.report.line(&summary);
+            self.report.json.entry("resources").or_insert(json!({}))[id] = json!(summary);
         }
         self.report.tell("status", json!(status));
         Ok(())

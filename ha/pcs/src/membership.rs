@@ -29,11 +29,11 @@ fn others<'a>(
     if let Some(name) = named.iter().find(|name| !cluster.nodes.iter().any(|node| is(name, node))) {
         return refuse(format!("node '{name}' does not exist"));
     }
-    let meant = cluster
+    let selected = cluster
         .nodes
         .iter()
         .filter(|node| node.id != cluster.me && (all || named.iter().any(|name| is(name, node))));
-    Ok(meant
+    Ok(selected
         .filter(|node| (node.standing == NodeStanding::Member) == are_members)
         .map(|node| node.name.as_str())
         .collect())
@@ -45,8 +45,8 @@ impl Session<'_, '_> {
         self.require_live_cluster()?;
         if !all && !named.is_empty() && self.cluster()?.is_none() && self.excludes_local_node(named)? {
             let wait = self.mode.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
-            let words: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
-            return refuse_all(self.run_on_nodes(&strs(named), &words));
+            let args: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
+            return refuse_all(self.run_on_nodes(&strs(named), &args));
         }
         match tool::request::<JoinCluster>(&self.t.root, &(), LONG_REQUEST_TIMEOUT) {
             Err(CallError::Refused(failure)) if failure.kind == JOINED => {}
@@ -57,20 +57,21 @@ impl Session<'_, '_> {
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
         for failed in self.run_on_nodes(&others(&cluster, named, all, false)?, &START_COMMAND) {
-            self.report
-                .warn(format!("{failed}; that node starts by itself, or by `pcs cluster start` on it"));
+            self.report.warn(format!(
+                "{failed}; wait for that node to start automatically, or run `pcs cluster start` on it"
+            ));
         }
         if self.mode.wait.is_none() {
             return Ok(());
         }
         loop {
             let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
-            let lacking = others(&cluster, named, all, false)?;
-            let advice = format!("{} not in the cluster", quoted(lacking.clone()));
+            let missing = others(&cluster, named, all, false)?;
+            let advice = format!("{} not in the cluster", quoted(missing.clone()));
             // The service manager starts after the node has joined.
-            let is_there = cluster.way == MembershipState::Member
+            let is_ready = cluster.way == MembershipState::Member
                 && tool::request::<GetStatus>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT).is_ok();
-            if is_there && lacking.is_empty() {
+            if is_ready && missing.is_empty() {
                 if cluster.quorum.quorate {
                     self.settle(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
                 }
@@ -80,7 +81,7 @@ impl Session<'_, '_> {
             if begin.elapsed() >= limit {
                 return refuse(format!(
                     "waiting timeout: {}",
-                    if lacking.is_empty() { &cluster.quorum.why } else { &advice }
+                    if missing.is_empty() { &cluster.quorum.why } else { &advice }
                 ));
             }
             self.flush();
@@ -114,11 +115,13 @@ impl Session<'_, '_> {
         let Some(own) = cluster.nodes.iter().find(|node| node.id == cluster.me) else {
             return refuse(NOT_RUNNING);
         };
-        let goes = all || named.is_empty() || named.iter().any(|name| base::text::same_name(name, &own.name));
+        let is_leaving =
+            all || named.is_empty() || named.iter().any(|name| base::text::same_name(name, &own.name));
         let members = cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
-        let (going, staying): (Vec<_>, Vec<_>) = members
-            .partition(|node| if node.id == own.id { goes } else { others.contains(&node.name.as_str()) });
-        let (quorum, votes) = (&cluster.quorum, going.iter().map(|node| node.votes).sum());
+        let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|node| {
+            if node.id == own.id { is_leaving } else { others.contains(&node.name.as_str()) }
+        });
+        let (quorum, votes) = (&cluster.quorum, leaving.iter().map(|node| node.votes).sum());
         if !self.mode.force
             && !cluster.two_node
             && quorum.quorate
@@ -128,27 +131,32 @@ impl Session<'_, '_> {
             return refuse("Stopping the node will cause a loss of the quorum, use --force to override");
         }
         refuse_all(self.run_on_nodes(&others, &["--version"])).map_err(|error| {
-            error.and("nothing was stopped: other nodes are reached by root's ssh; without it, `plinth service halt` and then `pcs cluster stop --force` on each do the same")
+            error.and("nothing was stopped: stopping other nodes requires ssh access as root; without it, run `plinth service halt`, and \
+                     then `pcs cluster stop --force` on each node")
         })?;
-        if !goes && others.is_empty() {
+        if !is_leaving && others.is_empty() {
             return Ok(());
         }
         self.report.say("Stopping Cluster...");
         self.flush();
         let limit = self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
         // Halt the services first. Otherwise each would move to the last node, only to be stopped there.
-        let halts = staying.is_empty() && !others.is_empty() && quorum.quorate;
-        if halts {
+        let should_halt = staying.is_empty() && !others.is_empty() && quorum.quorate;
+        if should_halt {
             self.halt(limit)?;
         }
         let wait = format!("--wait={}", limit.as_secs().max(1));
         let failed = self.run_on_nodes(&others, &["pcs", "cluster", "stop", "--force", &wait]);
         if !failed.is_empty() {
-            let advice = if halts { "; nothing starts until `plinth service resume`" } else { "" };
+            let advice = if should_halt {
+                "; no service will start until you run `plinth service resume`"
+            } else {
+                ""
+            };
             return refuse_all(failed)
-                .map_err(|error| error.and(&format!("this node stays a member{advice}")));
+                .map_err(|error| error.and(&format!("this node remains a member{advice}")));
         }
-        if goes {
+        if is_leaving {
             tool::request::<LeaveCluster>(&self.t.root, &LeaveRequest::default(), limit)?;
         }
         Ok(())
@@ -157,11 +165,11 @@ impl Session<'_, '_> {
     fn halt(&mut self, limit: Duration) -> Result {
         let status: ManagerStatus = tool::request::<Administer>(&self.t.root, &AdminRequest::Halt, limit)
             .map_err(|e| {
-                Error::from(e).and("no node has left; `plinth service resume` starts what was stopped")
+                Error::from(e).and("no node has left the cluster; run `plinth service resume` to restart the services that were stopped")
             })?;
-        let left = status.services.iter().filter(|service| !service.owners.is_empty());
-        for service in left {
-            self.report.warn(format!("{} is not stopped on {}", service.name, service.owners.join(", ")));
+        let running = status.services.iter().filter(|service| !service.owners.is_empty());
+        for service in running {
+            self.report.warn(format!("{} did not stop on {}", service.name, service.owners.join(", ")));
         }
         Ok(())
     }

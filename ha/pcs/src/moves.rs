@@ -30,9 +30,9 @@ pub fn expiry(constraint: &Element) -> Option<u64> {
 }
 
 impl CommandAttempt<'_> {
-    /// Checks that `order` names a resource that can be placed.
-    pub fn check_order(&self, order: MoveRequest) -> Result {
-        let MoveRequest { id, promoted, .. } = order;
+    /// Checks that `request` names a resource that can be placed.
+    pub fn check_order(&self, request: MoveRequest) -> Result {
+        let MoveRequest { id, promoted, .. } = request;
         if self.conf.resource(id).is_none() && !self.conf.has_rgmanager_service(id) {
             return refuse(format!("bundle/clone/group/resource '{id}' does not exist"));
         }
@@ -47,31 +47,31 @@ impl CommandAttempt<'_> {
         }
     }
 
-    /// Returns the node that `order` names, or else the node on which the resource runs.
-    fn node_of(&self, order: MoveRequest) -> Result<String> {
-        if let Some(node) = order.node {
+    /// Returns the node that `request` names, or else the node on which the resource runs.
+    fn node_of(&self, request: MoveRequest) -> Result<String> {
+        if let Some(node) = request.node {
             return self.node(node);
         }
         let status = self.around.status()?.unwrap_or_default();
         let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
-        let all = crate::live_cluster::instances(&rm, &status, order.id);
-        let meant = all
+        let all = crate::live_cluster::instances(&rm, &status, request.id);
+        let matching = all
             .iter()
-            .filter(|instance| !order.promoted || instance.role == Some(ha_conf::rm::Role::Promoted));
+            .filter(|instance| !request.promoted || instance.role == Some(ha_conf::rm::Role::Promoted));
         let mut nodes =
-            meant.map(|instance| &instance.node).collect::<std::collections::BTreeSet<_>>().into_iter();
+            matching.map(|instance| &instance.node).collect::<std::collections::BTreeSet<_>>().into_iter();
         match (nodes.next(), nodes.next()) {
             (Some(node), None) => Ok(node.clone()),
             (None, _) => refuse("You must specify a node when moving/banning a stopped resource"),
-            _ => refuse(format!("'{}' is active on several nodes: you must specify one", order.id)),
+            _ => refuse(format!("'{}' is active on several nodes: you must specify one", request.id)),
         }
     }
 
-    fn locate(&mut self, id: &str, order: MoveRequest, node: &str, score: &str) {
-        let mut location = Element::new("location").with("id", id).with("rsc", order.id);
-        location.set("role", if order.promoted { "Promoted" } else { "Started" });
+    fn locate(&mut self, id: &str, request: MoveRequest, node: &str, score: &str) {
+        let mut location = Element::new("location").with("id", id).with("rsc", request.id);
+        location.set("role", if request.promoted { "Promoted" } else { "Started" });
         location = location.with("node", node).with("score", score);
-        if let Some(end) = order.lifetime.map(|seconds| self.around.now().saturating_add(seconds)) {
+        if let Some(end) = request.lifetime.map(|seconds| self.around.now().saturating_add(seconds)) {
             location.set("expires", &end.to_string());
             self.report.say(format!("Migration will take effect until: {}", tool::time::iso(end)));
         }
@@ -80,50 +80,50 @@ impl CommandAttempt<'_> {
     }
 
     /// Bans a resource from a node. Returns the constraint's ID and the node.
-    pub fn ban(&mut self, order: MoveRequest) -> Result<(String, String)> {
-        self.check_order(order)?;
-        let node = self.node_of(order)?;
-        let id = format!("{BAN_ID_PREFIX}{}-on-{node}", order.id);
-        self.locate(&id, order, &node, "-INFINITY");
+    pub fn ban(&mut self, request: MoveRequest) -> Result<(String, String)> {
+        self.check_order(request)?;
+        let node = self.node_of(request)?;
+        let id = format!("{BAN_ID_PREFIX}{}-on-{node}", request.id);
+        self.locate(&id, request, &node, "-INFINITY");
         self.expect(
-            order.id,
-            if order.promoted { ExpectedState::Anything } else { ExpectedState::NotOn(node.clone()) },
+            request.id,
+            if request.promoted { ExpectedState::Anything } else { ExpectedState::NotOn(node.clone()) },
         );
         Ok((id, node))
     }
 
-    /// Pins a resource to the node that `order` names.
-    pub fn prefer(&mut self, order: MoveRequest) -> Result {
-        self.check_order(order)?;
-        if let Some(clone) = self.conf.enclosing_clone(order.id).filter(|_| !order.promoted) {
+    /// Pins a resource to the node that `request` names.
+    pub fn prefer(&mut self, request: MoveRequest) -> Result {
+        self.check_order(request)?;
+        if let Some(clone) = self.conf.enclosing_clone(request.id).filter(|_| !request.promoted) {
             let advice = format!(
                 "to move promotable clone resources you must use --promoted and the promotable clone id ({})",
                 clone.id()
             );
             return refuse(if is_promotable(clone) { &advice } else { "cannot move cloned resources" });
         }
-        let node = self.node_of(order)?;
-        let ban = format!("{BAN_ID_PREFIX}{}-on-{node}", order.id);
+        let node = self.node_of(request)?;
+        let ban = format!("{BAN_ID_PREFIX}{}-on-{node}", request.id);
         self.conf.remove_constraints(|id, _| id == ban);
-        self.locate(&format!("{PREFER_ID_PREFIX}{}", order.id), order, &node, "INFINITY");
+        self.locate(&format!("{PREFER_ID_PREFIX}{}", request.id), request, &node, "INFINITY");
         self.expect(
-            order.id,
-            if order.promoted { ExpectedState::Promoted(node) } else { ExpectedState::On(node) },
+            request.id,
+            if request.promoted { ExpectedState::Promoted(node) } else { ExpectedState::On(node) },
         );
         Ok(())
     }
 
     /// Removes the constraints that moves and bans have left, and returns their IDs.
-    pub fn clear(&mut self, order: MoveRequest, only_expired: bool) -> Result<Vec<String>> {
-        self.check_order(order)?;
-        let (node, now) = (order.node.map(|node| self.node(node)).transpose()?, self.around.now());
+    pub fn clear(&mut self, request: MoveRequest, only_expired: bool) -> Result<Vec<String>> {
+        self.check_order(request)?;
+        let (node, now) = (request.node.map(|node| self.node(node)).transpose()?, self.around.now());
         let short = |name: &'_ str| name.rsplit(':').next().unwrap_or_default().to_owned();
-        self.expect(order.id, ExpectedState::Anything);
+        self.expect(request.id, ExpectedState::Anything);
         Ok(self.conf.remove_constraints(|id, location| {
             (id.starts_with(PREFER_ID_PREFIX) || id.starts_with(BAN_ID_PREFIX))
-                && short(location.text("rsc")) == short(order.id)
+                && short(location.text("rsc")) == short(request.id)
                 && node.as_ref().is_none_or(|node| base::text::same_name(node, location.text("node")))
-                && (!order.promoted || crate::arguments::role(location.text("role")) == Some("Promoted"))
+                && (!request.promoted || crate::arguments::role(location.text("role")) == Some("Promoted"))
                 && (!only_expired || expiry(location).is_some_and(|end| end <= now))
         }))
     }
@@ -131,11 +131,11 @@ impl CommandAttempt<'_> {
     /// Warns about enclosing or contained resources that keep a resource from starting or from being managed, although its own
     /// attribute allows it.
     pub fn warn_of_blocking_relatives(&mut self, id: &str, name: &str, value: &[&str]) {
-        let way = self.conf.path_to_resource(id);
-        let inner = way.last().map(|own| within(own)).unwrap_or_default();
-        let is_so =
+        let path = self.conf.path_to_resource(id);
+        let inner = path.last().map(|own| within(own)).unwrap_or_default();
+        let is_blocking =
             |other: &&Element| value.iter().any(|value| other.text(name).trim().eq_ignore_ascii_case(value));
-        let others = way.into_iter().chain(inner).filter(is_so);
+        let others = path.into_iter().chain(inner).filter(is_blocking);
         let all: Vec<String> =
             others.map(|other| format!("'{}' still has {name}={}", other.id(), other.text(name))).collect();
         all.into_iter().for_each(|warning| self.report.warn(warning));
@@ -144,9 +144,9 @@ impl CommandAttempt<'_> {
     /// Returns a resource together with the clone directly around it or, for a clone, the resource directly inside it. They are
     /// switched as one.
     pub fn with_its_clone(&self, id: &str) -> Vec<String> {
-        let around = self.conf.parent(id).filter(|parent| is_clone(parent));
+        let outer = self.conf.parent(id).filter(|parent| is_clone(parent));
         let inside =
             self.conf.resource(id).filter(|own| is_clone(own)).and_then(|clone| clone.children().next());
-        std::iter::once(id).chain(around.into_iter().chain(inside).map(Element::id)).map(Into::into).collect()
+        std::iter::once(id).chain(outer.into_iter().chain(inside).map(Element::id)).map(Into::into).collect()
     }
 }

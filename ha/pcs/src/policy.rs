@@ -21,12 +21,12 @@ impl CommandAttempt<'_> {
 
     /// The default values of the properties.
     pub fn default_properties(&self) -> NameValuePairs {
-        let told = REPORTED_PROPERTIES.into_iter().zip([
+        let reported = REPORTED_PROPERTIES.into_iter().zip([
             "plinth",
             self.conf.cluster().text("name"),
             env!("CARGO_PKG_VERSION"),
         ]);
-        let usual = [
+        let defaults = [
             ("maintenance-mode", "false"),
             ("no-quorum-policy", "stop"),
             ("start-failure-is-fatal", "true"),
@@ -34,19 +34,19 @@ impl CommandAttempt<'_> {
             ("stop-all-resources", "false"),
             ("symmetric-cluster", "true"),
         ];
-        told.chain(usual).map(|(name, value)| (name.into(), value.into())).collect()
+        reported.chain(defaults).map(|(name, value)| (name.into(), value.into())).collect()
     }
 
     pub fn set_properties(&mut self, given: &NameValuePairs) -> Result {
         for (name, value) in given {
             match name.as_str() {
                 _ if REPORTED_PROPERTIES.contains(&name.as_str()) => {
-                    self.report.warn_omitted(format!("{name} is left out: the cluster says that itself"));
+                    self.report
+                        .warn_omitted(format!("ignoring {name}: the cluster reports this property itself"));
                 }
                 "default-resource-stickiness" => {
-                    self.report.warn(format!(
-                        "{name} is the default of resource-stickiness today, and is set as that"
-                    ));
+                    self.report
+                        .warn(format!("{name} is obsolete; setting the default resource-stickiness instead"));
                     self.conf.rm_mut().assign("resource-stickiness", value);
                 }
                 _ if is_property(name) => self.conf.rm_mut().assign(name, value),
@@ -64,7 +64,7 @@ impl CommandAttempt<'_> {
     pub fn set_defaults(&mut self, given: &NameValuePairs) -> Result {
         match given.iter().find(|(name, _)| !is_default(name)) {
             Some((name, _)) => refuse(format!(
-                "'{name}' has no default; resource-stickiness, migration-threshold and failure-timeout have"
+                "cannot set a default for '{name}': only resource-stickiness, migration-threshold and failure-timeout are supported"
             )),
             None => assign(self.conf.rm_mut(), given, &[]),
         }
@@ -73,7 +73,7 @@ impl CommandAttempt<'_> {
     /// The node that the command runs on.
     pub fn own_node(&self) -> Result<String> {
         self.around.own_node().ok_or_else(|| {
-            "a node has to be named where no running cluster says which this one is".to_owned().into()
+            "specify a node: the local node's name is known only in a running cluster".to_owned().into()
         })
     }
 

@@ -110,7 +110,7 @@ impl<'a, 't> Session<'a, 't> {
     /// Rejects a file or a dry run, for commands that can only act on the live cluster.
     pub fn require_live_cluster(&self) -> Result {
         match self.mode.file.is_some() || self.mode.dry_run {
-            true => refuse("this is done to the cluster itself: it cannot be tried out"),
+            true => refuse("this command acts on the live cluster, and cannot run on a file or as a dry run"),
             false => Ok(()),
         }
     }
@@ -131,14 +131,14 @@ impl<'a, 't> Session<'a, 't> {
             // The service manager learns of a change shortly after the node does.
             let is_fresh =
                 |text: &str| ha_conf::parse(text).is_ok_and(|c| c.version >= cluster.config_version);
-            let why = match tool::request::<GetConfiguration>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
+            let reason = match tool::request::<GetConfiguration>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
                 Ok(text) if is_fresh(&text) => return Ok(Some(text)),
-                Ok(_) => format!("it does not go by version {} yet", cluster.config_version),
+                Ok(_) => format!("it has not loaded version {} yet", cluster.config_version),
                 Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => failure.message,
-                Err(e) => return refuse(format!("the node daemon does not tell its configuration: {e}")),
+                Err(e) => return refuse(format!("cannot get the configuration from the node daemon: {e}")),
             };
             if begin.elapsed() > SHORT_REQUEST_TIMEOUT {
-                return refuse(format!("the node daemon does not tell its configuration: {why}"));
+                return refuse(format!("cannot get the configuration from the node daemon: {reason}"));
             }
             pause();
         }
@@ -158,7 +158,7 @@ impl<'a, 't> Session<'a, 't> {
         if own.exists() {
             Ok(own)
         } else {
-            refuse(format!("{NOT_RUNNING}, and there is no {}", own.display()))
+            refuse(format!("{NOT_RUNNING}, and {} does not exist", own.display()))
         }
     }
 
@@ -169,7 +169,10 @@ impl<'a, 't> Session<'a, 't> {
                 return refuse("Cannot use '-f' together with '--wait'");
             }
             if !path.exists() {
-                return refuse(format!("{0} does not exist; `pcs cluster cib {0}` makes it", path.display()));
+                return refuse(format!(
+                    "{0} does not exist; create it with `pcs cluster cib {0}`",
+                    path.display()
+                ));
             }
             return self.apply_to_file(&path, command);
         }
@@ -187,27 +190,27 @@ impl<'a, 't> Session<'a, 't> {
         &self,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
     ) -> Result<CommandReport> {
-        let machine = LocalHost::new(&self.t.root, self.mode.file.is_none());
-        let tried = CommandAttempt::attempt(&self.text()?, 0, &machine, self.mode.force, command);
-        tried.next.map(|_| tried.report)
+        let host = LocalHost::new(&self.t.root, self.mode.file.is_none());
+        let result = CommandAttempt::attempt(&self.text()?, 0, &host, self.mode.force, command);
+        result.next.map(|_| result.report)
     }
 
     fn apply_to_file(&mut self, path: &Path, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
         let _lock = lock(path)?;
         let before = read(path)?;
-        let tried = CommandAttempt::attempt(
+        let result = CommandAttempt::attempt(
             &before,
             0,
             &LocalHost::new(&self.t.root, false),
             self.mode.force,
             command,
         );
-        let Ok(Some((text, version))) = tried.next else {
-            self.report.append(tried.report);
-            return tried.next.map(drop);
+        let Ok(Some((text, version))) = result.next else {
+            self.report.append(result.report);
+            return result.next.map(drop);
         };
         if self.mode.dry_run {
-            self.report.append(tried.report);
+            self.report.append(result.report);
             self.show_change(&before, &text);
             return Ok(());
         }
@@ -216,12 +219,12 @@ impl<'a, 't> Session<'a, 't> {
         } else {
             replace_with_backup(path, &text)?;
             self.report.warn(format!(
-                "no cluster runs on this node: the other nodes need {} as well. If they run, the file with the greater \
-                 config_version takes the place of the other one when this node joins",
+                "this node is not in a cluster, so the other nodes also need {}. If they are running, the file with the higher \
+                 config_version replaces the other when this node joins",
                 path.display()
             ));
         }
-        self.report.append(tried.report);
+        self.report.append(result.report);
         self.report.tell("config_version", json!(version));
         Ok(())
     }
@@ -231,11 +234,11 @@ impl<'a, 't> Session<'a, 't> {
         mut before: String,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
     ) -> Result {
-        let (machine, begin, mut taken) = (LocalHost::new(&self.t.root, true), Instant::now(), 0);
+        let (host, begin, mut taken) = (LocalHost::new(&self.t.root, true), Instant::now(), 0);
         let mut last = None;
         loop {
             let AttemptResult { report, expected, next } =
-                CommandAttempt::attempt(&before, taken, &machine, self.mode.force, command);
+                CommandAttempt::attempt(&before, taken, &host, self.mode.force, command);
             let (text, version) = match next {
                 Ok(Some(next)) => next,
                 other => {
@@ -284,15 +287,15 @@ impl<'a, 't> Session<'a, 't> {
         added.iter().for_each(|line| self.report.line(format!("+{line}")));
         self.report.tell("removed", json!(removed));
         self.report.tell("added", json!(added));
-        self.report.say("Nothing was changed: this is what would be.");
+        self.report.say("Dry run: nothing was changed.");
     }
 
     /// Prints the steps that the cluster would take.
     pub fn show_steps(&mut self, preview: &PreviewRequest) -> Result {
         let steps: Vec<Vec<String>> = tool::request::<Preview>(&self.t.root, preview, LONG_REQUEST_TIMEOUT)?;
         self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
-        for (number, at_once) in steps.iter().enumerate() {
-            at_once.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
+        for (number, concurrent) in steps.iter().enumerate() {
+            concurrent.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
         }
         self.report.tell("steps", json!(steps));
         Ok(())
@@ -346,10 +349,10 @@ fn lines_missing_from<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
         own.pop();
         others.pop();
     }
-    let mut left = std::collections::BTreeMap::<&str, usize>::new();
-    others.iter().for_each(|line| *left.entry(line.trim()).or_default() += 1);
+    let mut unmatched = std::collections::BTreeMap::<&str, usize>::new();
+    others.iter().for_each(|line| *unmatched.entry(line.trim()).or_default() += 1);
     own.retain(|line| {
-        left.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
+        unmatched.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
     });
     own
 }

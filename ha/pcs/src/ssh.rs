@@ -11,28 +11,28 @@ const ENV_SSH: &str = "PLINTH_SSH";
 const DEFAULT_SSH_COMMAND: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";
 
 impl Session<'_, '_> {
-    /// Runs `plinth` with `words` on all `nodes` concurrently. Returns an error message for each node that failed.
-    pub fn run_on_nodes(&self, nodes: &[&str], words: &[&str]) -> Vec<String> {
+    /// Runs `plinth` with `args` on all `nodes` concurrently. Returns an error message for each node that failed.
+    pub fn run_on_nodes(&self, nodes: &[&str], args: &[&str]) -> Vec<String> {
         let ssh =
             self.t.variable(ENV_SSH).filter(|ssh| !ssh.trim().is_empty()).unwrap_or(DEFAULT_SSH_COMMAND);
         let ssh: Vec<&str> = ssh.split_whitespace().collect();
-        let begin = |node: &&str| {
+        let start = |node: &&str| {
             let mut command = Command::new(ssh[0]);
-            command.args(&ssh[1..]).args([node, "plinth"]).args(words);
+            command.args(&ssh[1..]).args([node, "plinth"]).args(args);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
         };
-        let all: Vec<_> = nodes.iter().map(begin).collect();
-        let end = |(node, child): (&&str, std::io::Result<std::process::Child>)| {
-            let why = match child.and_then(std::process::Child::wait_with_output) {
+        let all: Vec<_> = nodes.iter().map(start).collect();
+        let finish = |(node, child): (&&str, std::io::Result<std::process::Child>)| {
+            let reason = match child.and_then(std::process::Child::wait_with_output) {
                 Ok(done) if done.status.success() => return None,
                 Ok(done) => {
-                    let said = String::from_utf8_lossy(&done.stderr);
-                    said.lines().next_back().map_or_else(|| done.status.to_string(), Into::into)
+                    let stderr = String::from_utf8_lossy(&done.stderr);
+                    stderr.lines().next_back().map_or_else(|| done.status.to_string(), Into::into)
                 }
                 Err(e) => e.to_string(),
             };
-            Some(format!("`{} {node} plinth {}`: {why}", ssh[0], words.join(" ")))
+            Some(format!("`{} {node} plinth {}`: {reason}", ssh[0], args.join(" ")))
         };
-        nodes.iter().zip(all).filter_map(end).collect()
+        nodes.iter().zip(all).filter_map(finish).collect()
     }
 }

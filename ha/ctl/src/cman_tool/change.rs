@@ -29,12 +29,12 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
             wait(line, t)
         }
         CmanOperation::Expected => {
-            let votes = line.expected.ok_or("can't set expected votes: -e says how many")?;
+            let votes = line.expected.ok_or("can't set expected votes: specify the number with -e")?;
             perform::<SetExpectedVotes>(&t.root, &ExpectedVotesRequest { votes })
                 .map_err(|e| failed("can't set expected votes", &e))
         }
         CmanOperation::Votes => {
-            let votes = line.votes.ok_or("can't set votes: -v says how many")?;
+            let votes = line.votes.ok_or("can't set votes: specify the number with -v")?;
             let body = NodeVotesRequest { node: line.nodes.first().cloned(), votes };
             let done = request::<SetNodeVotes>(&t.root, &body, LONG_REQUEST_TIMEOUT);
             done.map(|done| ccs_tool::tell(&done, t)).map_err(|e| failed("can't set votes", &e))
@@ -57,7 +57,7 @@ fn join(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let other = [('n', !line.nodes.is_empty()), ('v', line.votes.is_some()), ('e', line.expected.is_some())];
     let given = other.iter().filter(|(_, given)| *given).map(|(letter, _)| letter);
     if let Some(letter) = line.overrides.iter().chain(given).next() {
-        return Err(format!("-{letter}: all members go by the same cluster.conf; change it there").into());
+        return Err(format!("-{letter} is not supported because all members use the same cluster.conf; change the setting there").into());
     }
     if line.timeout.is_some() && !line.wait && !line.quorate {
         return Err("timeout is only appropriate with wait".into());
@@ -130,8 +130,8 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 /// Runs `version -r`, which distributes this node's cluster.conf to all members.
 fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let path = t.root.join(conf_file::CONFIG_PATH);
-    let refused = |why: &str| ExitError::from(format!("can't set version: {why}"));
-    let text = conf_file::read(&path).map_err(|why| refused(&why.to_string()))?;
+    let refused = |reason: &str| ExitError::from(format!("can't set version: {reason}"));
+    let text = conf_file::read(&path).map_err(|reason| refused(&reason.to_string()))?;
     let version = ha_conf::parse(&text).map(|conf| conf.version).map_err(|problems| {
         let all: Vec<String> = problems.iter().map(|p| format!("{}: {p}", path.display())).collect();
         ExitError::from(format!("Not reloading, configuration is not valid\n{}", all.join("\n")))

@@ -174,8 +174,8 @@ Options:
   -V               Print program version information, then exit
   --json           Print status, nodes, services and version as JSON
 
-join               Join the cluster of /etc/cluster/cluster.conf
-  -w               Wait until node has joined a cluster; it may have begun to already
+join               Join the cluster defined in /etc/cluster/cluster.conf
+  -w               Wait until node has joined a cluster, even if it was already joining
   -q               Wait until the cluster is quorate
   -t               Maximum time (in seconds) to wait
 
@@ -184,10 +184,10 @@ wait               Wait until the node is a member of a cluster
   -t               Maximum time (in seconds) to wait
 
 leave
-  -w               If something still uses the cluster, wait and keep trying
+  -w               If the cluster is still in use, wait and keep trying
   -t               Maximum time (in seconds) to wait
   remove           Tell other nodes to adjust quorum downwards if necessary
-  force            Leave even if something uses the cluster
+  force            Leave even if the cluster is in use
 
 kill
   -n <nodename>    The name of the node to kill (can specify multiple times)
@@ -195,9 +195,9 @@ kill
 expected
   -e <votes>       New number of expected votes for the cluster
 
-votes              Change a node's votes in the cluster.conf of all nodes
+votes              Change a node's votes in cluster.conf on all nodes
   -v <votes>       New number of votes
-  -n <nodename>    Whose; this node's by default
+  -n <nodename>    Node to change (default: this node)
 
 status             Show local record of cluster status
 
@@ -210,8 +210,8 @@ nodes              Show local record of cluster nodes
 services           Show local record of cluster services
 
 version            Show the version of the cluster's configuration
-  -r [version]       Make all nodes go by this node's /etc/cluster/cluster.conf, which has to be newer than theirs
+  -r [version]       Apply this node's /etc/cluster/cluster.conf to all nodes; it must be newer than theirs
 
-debug              Log in detail what plinthd does, on this node
-  -d 0               Log as usual again
+debug              Enable debug logging in plinthd on this node
+  -d 0               Restore normal logging
 ";

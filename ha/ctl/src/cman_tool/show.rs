@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use ha_node::api::{ClusterStatus, FenceDomain, MembershipState, NodeStanding, NodeStatus};
+use ha_node::api::{ClusterStatus, FenceDomain, FenceProof, MembershipState, NodeStanding, NodeStatus};
 use tool::{ExitError, Terminal, time};
 
 use super::{CMAN_INTERFACE_VERSION, CmanToolArgs, unreachable};
@@ -24,7 +24,7 @@ fn status_text(c: &ClusterStatus) -> String {
         MembershipState::Member => "Cluster-Member",
         MembershipState::Leaving => "Leaving",
     };
-    let here = c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
+    let member_count = c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).count();
     let me = c.nodes.iter().find(|n| n.id == c.me);
     let device = c.quorum.device.filter(|&votes| votes > 0);
     let stale: Vec<&NodeStatus> = c.nodes.iter().filter(|n| n.standing == NodeStanding::Stale).collect();
@@ -39,7 +39,7 @@ fn status_text(c: &ClusterStatus) -> String {
     let (expected, quorum) = if c.two_node { (1, 1) } else { (c.quorum.expected, c.quorum.quorum) };
     let mut text = format!(
         "Version: {CMAN_INTERFACE_VERSION}\nConfig Version: {}\nCluster Name: {}\nCluster Id: {}\nCluster Member: Yes\n\
-         Cluster Generation: {}\nMembership state: {state}\nNodes: {here}\nExpected votes: {}\n",
+         Cluster Generation: {}\nMembership state: {state}\nNodes: {member_count}\nExpected votes: {}\n",
         c.config_version, c.name, c.id, c.generation, expected
     );
     if let Some(votes) = device {
@@ -73,15 +73,15 @@ fn addresses(node: &NodeStatus, end: &str) -> String {
 
 /// Runs `cman_tool nodes`.
 pub fn nodes(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let words = line.format.iter().flat_map(|format| format.split(','));
-    if let Some(word) = words.into_iter().find(|word| !FIELDS.contains(word)) {
-        return Err(format!("-F: there is no field {word:?}; {} are", FIELDS.join(", ")).into());
+    let fields = line.format.iter().flat_map(|format| format.split(','));
+    if let Some(word) = fields.into_iter().find(|word| !FIELDS.contains(word)) {
+        return Err(format!("-F: unknown field {word:?}; valid fields: {}", FIELDS.join(", ")).into());
     }
     let cluster = daemon_client::cluster(&t.root).map_err(|e| unreachable(&e))?;
     let device = cluster.disk.iter().map(|d| &d.device);
     let names: Vec<&String> = cluster.nodes.iter().map(|n| &n.name).chain(device).collect();
     if let Some(name) = line.nodes.iter().find(|name| !names.contains(name)) {
-        return Err(format!("the cluster has no node {name}").into());
+        return Err(format!("unknown node {name}").into());
     }
     let fencing =
         line.fencing.then(|| daemon_client::fencing(&t.root)).transpose().map_err(|e| unreachable(&e))?;
@@ -143,8 +143,14 @@ fn row(id: u32, letter: char, incarnation: u64, joined: Option<u64>, name: &str)
 
 fn last_fenced(fencing: &FenceDomain, node: &NodeStatus) -> String {
     let mut text = String::new();
-    if let Some(last) = fencing.history.iter().rfind(|r| r.node == node.id && r.success) {
+    let mut successes = fencing.history.iter().filter(|r| r.node == node.id && r.success);
+    let averted = successes.clone().next_back().filter(|r| r.proof == FenceProof::Returned);
+    if let Some(last) = successes.rfind(|r| r.proof != FenceProof::Returned) {
         let _ = writeln!(text, "       Last fenced:   {:<15} by {}", time::iso(last.unix), last.by);
+    }
+    // For an averted fence, `by` holds the reason rather than a node or an operator.
+    if let Some(last) = averted {
+        let _ = writeln!(text, "       Fence averted: {:<15} because {}", time::iso(last.unix), last.by);
     }
     if fencing.victims.iter().any(|v| v.node == node.id) {
         text.push_str("       Node has not been fenced since it went down\n");

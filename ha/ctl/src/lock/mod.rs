@@ -36,53 +36,55 @@ const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const FOREVER_MS: u64 = 86_400_000;
 /// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
 const ENV_LOCK_VALUE: &str = "PLINTH_LOCK_VALUE";
-/// The environment variable that lock_ref a nested `plinth lock` the PID of the enclosing one.
+/// The environment variable that gives a nested `plinth lock` the PID of the enclosing one.
 const ENV_LOCK_PID: &str = "PLINTH_LOCK_PID";
 
-/// Runs a command while this node has a lock of the cluster, and ends with its exit code (128 and the signal's number where one ended it); with
-/// 75 where others have the lock, or where it was lost: the command is ended then.
+/// Run a command while holding a cluster lock
+///
+/// Exits with the command's exit code, or with 128 plus the signal number if a signal terminated it. Exits with 75 if others hold the
+/// lock, or if the lock is lost, in which case the command is terminated.
 #[derive(Debug, Parser)]
 #[command(name = "plinth lock", version)]
 struct LockArgs {
-    /// what is locked: 1 to 64 bytes
+    /// Name of the resource to lock (1 to 64 bytes)
     #[arg(value_parser = name)]
     name: String,
-    /// NL, CR, CW, PR (shared), PW or EX (exclusive)
+    /// Lock mode: NL, CR, CW, PR (shared), PW or EX (exclusive)
     #[arg(short, long, default_value = "EX", value_parser = mode)]
     mode: Mode,
-    /// the same as --mode PR
+    /// Same as --mode PR
     #[arg(short, long, conflicts_with = "mode")]
     shared: bool,
-    /// the same as --mode EX
+    /// Same as --mode EX
     #[arg(short = 'x', visible_short_alias = 'e', long, conflicts_with_all = ["mode", "shared"])]
     exclusive: bool,
-    /// where: locks of other lockspaces have nothing to do with it
+    /// Lockspace to use; locks in different lockspaces never conflict
     #[arg(short, long, default_value = "plinth", value_parser = lockspace)]
     lockspace: String,
-    /// how long others are waited for; 0 does not wait. Without it there is no limit
+    /// Maximum time to wait for other holders; 0 does not wait (default: no limit)
     #[arg(short, long, visible_short_alias = 'w', value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,
-    /// does not wait for others
+    /// Do not wait for other holders
     #[arg(short, long, conflicts_with = "timeout")]
     nonblock: bool,
-    /// the exit code where others have the lock
+    /// Exit code to use if others hold the lock
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = EXIT_BUSY, value_parser = clap::value_parser!(i32).range(0..=255))]
     conflict_exit_code: i32,
-    /// what PLINTH_LOCK_VALUE says to the next ones, if the command succeeds: up to 32 bytes, with a mode that may write it (PW, EX)
+    /// Value that later holders receive in PLINTH_LOCK_VALUE if the command succeeds (up to 32 bytes; requires mode PW or EX)
     #[arg(long, value_name = "TEXT")]
     set_value: Option<String>,
-    /// the command
+    /// Command to run, with its arguments
     #[arg(required = true, last = true, num_args = 1..)]
     command: Vec<String>,
 }
 
 fn mode(word: &str) -> anyhow::Result<Mode> {
-    let is_it = |mode: &Mode| mode.name().eq_ignore_ascii_case(word);
-    Mode::ALL.into_iter().find(is_it).context("NL, CR, CW, PR, PW or EX would be right")
+    let has_name = |mode: &Mode| mode.name().eq_ignore_ascii_case(word);
+    Mode::ALL.into_iter().find(has_name).context("expected NL, CR, CW, PR, PW or EX")
 }
 
-fn unavailable(why: &impl ToString) -> ExitError {
-    ExitError::new(EXIT_UNAVAILABLE, why.to_string())
+fn unavailable(reason: &impl ToString) -> ExitError {
+    ExitError::new(EXIT_UNAVAILABLE, reason.to_string())
 }
 
 pub(crate) fn name(word: &str) -> anyhow::Result<String> {
@@ -94,15 +96,19 @@ fn lockspace(word: &str) -> anyhow::Result<String> {
 }
 
 /// Validates a name. It must be UTF-8, because lossy conversion could map two different names to the same lock.
-fn text(word: &str, most: usize) -> anyhow::Result<String> {
-    ensure!(!word.contains(char::REPLACEMENT_CHARACTER), "it has to be UTF-8");
-    ensure!((1..=most).contains(&word.len()), "it has {} bytes, and 1 to {most} would be right", word.len());
+fn text(word: &str, max_bytes: usize) -> anyhow::Result<String> {
+    ensure!(!word.contains(char::REPLACEMENT_CHARACTER), "the name must be valid UTF-8");
+    ensure!(
+        (1..=max_bytes).contains(&word.len()),
+        "the name is {} bytes long; expected 1 to {max_bytes}",
+        word.len()
+    );
     Ok(word.into())
 }
 
 fn seconds(word: &str) -> anyhow::Result<Duration> {
     let number = word.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    number.context("seconds from 0 on would be right")
+    number.context("expected a non-negative number of seconds")
 }
 
 /// Runs the command and returns its exit code.
@@ -125,13 +131,13 @@ impl LockArgs {
         if value.len() > ha_dlm::VALUE_BYTES {
             return Err(ExitError::new(
                 EXIT_USAGE,
-                format!("--set-value takes up to {} bytes", ha_dlm::VALUE_BYTES),
+                format!("--set-value accepts up to {} bytes", ha_dlm::VALUE_BYTES),
             ));
         }
         if !self.mode().writes() {
             return Err(ExitError::new(
                 EXIT_USAGE,
-                format!("{} cannot --set-value: PW and EX can", self.mode().name()),
+                format!("--set-value requires mode PW or EX, not {}", self.mode().name()),
             ));
         }
         Ok(())
@@ -146,9 +152,10 @@ impl LockArgs {
 
     /// Describes what blocks all grants, such as pending fencing. Other holders do not count.
     fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
-        let about = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
-        let why = tool::request::<api::ExplainContention>(&t.root, &about, SHORT_REQUEST_TIMEOUT).ok()?;
-        Some(format!("{} is not granted before {}", self.name, why.waits_for.first()?))
+        let query = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
+        let contention =
+            tool::request::<api::ExplainContention>(&t.root, &query, SHORT_REQUEST_TIMEOUT).ok()?;
+        Some(format!("lock {} is blocked pending {}", self.name, contention.waits_for.first()?))
     }
 
     fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
@@ -160,40 +167,40 @@ impl LockArgs {
                 ExitError::new(self.conflict_exit_code, message.clone())
             }
             other => {
-                let stop = failed(other);
-                if stop.code == 1 { unavailable(&stop.message) } else { stop }
+                let error = failed(other);
+                if error.code == 1 { unavailable(&error.message) } else { error }
             }
         }
     }
 
     /// Waits for the lock and acquires it.
     fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<GrantedLock, ExitError> {
-        let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
-        let mut look = DELAY_REPORT_AFTER;
+        let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
+        let mut next_check = DELAY_REPORT_AFTER;
         let within = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
         loop {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
-            let (mode, patience_ms, pid) = (self.mode(), self.patience(began), std::process::id());
+            let (mode, patience_ms, pid) = (self.mode(), self.patience(started), std::process::id());
             let wanted = TakeLockRequest { lockspace, name, mode, patience_ms, pid };
-            let asks = PolledLockRequest { wanted, pipes, within, writes: self.set_value.is_some() };
-            let (why, limit) = match waiter.ask(&t.root, &asks).map_err(|e| self.refused(&e, t))? {
+            let request = PolledLockRequest { wanted, pipes, within, writes: self.set_value.is_some() };
+            let (reason, limit) = match waiter.ask(&t.root, &request).map_err(|e| self.refused(&e, t))? {
                 PollResult::Held(held) => return Ok(held),
-                PollResult::Waits if is_told || began.elapsed() < look => continue,
+                PollResult::Waits if is_reported || started.elapsed() < next_check => continue,
                 PollResult::Waits => {
-                    look = began.elapsed() + DELAY_POLL_INTERVAL;
-                    let Some(why) = self.obstacle(t) else { continue };
+                    next_check = started.elapsed() + DELAY_POLL_INTERVAL;
+                    let Some(reason) = self.obstacle(t) else { continue };
                     // In this case, the daemon enforces the timeout.
-                    (why, Duration::MAX)
+                    (reason, Duration::MAX)
                 }
-                PollResult::Joins(why) => (why, JOIN_TIMEOUT),
-                PollResult::Suspended(why) => (why, MEMBERSHIP_CHANGE_GRACE),
+                PollResult::Joins(reason) => (reason, JOIN_TIMEOUT),
+                PollResult::Suspended(reason) => (reason, MEMBERSHIP_CHANGE_GRACE),
             };
-            if self.patience(began) == 0 && began.elapsed() >= limit {
-                return Err(ExitError::new(EXIT_BUSY, why));
+            if self.patience(started) == 0 && started.elapsed() >= limit {
+                return Err(ExitError::new(EXIT_BUSY, reason));
             }
-            if !is_told && began.elapsed() >= DELAY_REPORT_AFTER {
-                t.complain(&format!("plinth lock: {why}; it is waited for\n"));
-                is_told = true;
+            if !is_reported && started.elapsed() >= DELAY_REPORT_AFTER {
+                t.complain(&format!("plinth lock: {reason}; still waiting\n"));
+                is_reported = true;
             }
         }
     }
@@ -214,7 +221,7 @@ fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: 
     match text {
         Some(text) if !(held.is_value_lost && text.is_empty()) => {
             if held.is_value_lost {
-                t.complain(&format!("plinth lock: {name}: {ENV_LOCK_VALUE} may be old: somebody who could write it did not end in order\n"));
+                t.complain(&format!("plinth lock: {name}: {ENV_LOCK_VALUE} may be stale: a holder that could write it did not exit cleanly\n"));
             }
             command.env(ENV_LOCK_VALUE, text);
         }
@@ -226,16 +233,16 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     a.check()?;
     // The lock is held as long as this process lives or, as with flock(1), any process that inherited the write end of the second
     // pipe.
-    let (own, heirs) =
+    let (own_pipe, inherited) =
         (std::io::pipe().map_err(|e| unavailable(&e))?, InheritedPipe::new().map_err(|e| unavailable(&e))?);
-    let held = a.take([own.0.as_raw_fd(), heirs.reads.as_raw_fd()], t)?;
-    let words = words(&a.command);
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
+    let held = a.take([own_pipe.0.as_raw_fd(), inherited.reads.as_raw_fd()], t)?;
+    let argv = words(&a.command);
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
     export_value_block(&a.name, &held, &mut command, t);
     let _ = t.out.flush();
     let lock_ref = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
-    let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, heirs) {
+    let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, inherited) {
         Ok(running) => running,
         Err(e) => {
             // Ignore errors, because the lock is released anyway when this process exits.
@@ -247,24 +254,21 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let Some(CommandExit { code, is_used }) = running.wait().map_err(|e| unavailable(&e))? else {
         return Err(ExitError::new(
             EXIT_BUSY,
-            format!("the lock {} was lost, and {} was ended", a.name, a.command[0]),
+            format!("lock {} was lost, so {} was terminated", a.name, a.command[0]),
         ));
     };
     if is_used {
         // Descendants of the command still hold the pipe, and therefore the lock.
         if a.set_value.is_some() {
             t.complain(
-                "plinth lock: what the command has started still runs and has the lock: no value is left\n",
+                "plinth lock: the value was not stored: processes that the command started are still running and hold the lock\n",
             );
         }
         return Ok(code);
     }
     let value = a.set_value.as_ref().filter(|_| code == 0).map(|value| value.clone().into_bytes());
     let lost = |e: CallError| {
-        ExitError::new(
-            EXIT_BUSY,
-            format!("the lock {} was lost before {} had ended: {e}", a.name, a.command[0]),
-        )
+        ExitError::new(EXIT_BUSY, format!("lock {} was lost before {} exited: {e}", a.name, a.command[0]))
     };
     tool::request::<api::Unlock>(&t.root, &HeldLockRef { value, ..lock_ref }, SHORT_REQUEST_TIMEOUT)
         .map_err(lost)?;

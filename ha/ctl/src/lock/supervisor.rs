@@ -83,21 +83,23 @@ impl SupervisedCommand {
         let mut child = command.spawn()?;
         drop(writes);
         let is_lost = Arc::new(AtomicBool::new(false));
-        let (root, lock_ref, told) = (root.clone(), lock_ref.clone(), Arc::clone(&is_lost));
-        let watched = || {
+        let (root, lock_ref, lost_flag) = (root.clone(), lock_ref.clone(), Arc::clone(&is_lost));
+        let start_watchers = || {
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
             task::detach("lock-signals", move || pass_on(signals, &process))?;
             task::spawn("lock-watch", move || {
                 watch(&root, &lock_ref);
-                told.store(true, Ordering::Release);
-                let left = tree.end();
-                if !left.is_empty() {
-                    eprintln!("plinth lock: some of what the command had started does not end: {left:?}");
+                lost_flag.store(true, Ordering::Release);
+                let survivors = tree.end();
+                if !survivors.is_empty() {
+                    eprintln!(
+                        "plinth lock: cannot terminate some of the processes that the command started: {survivors:?}"
+                    );
                 }
             })
         };
-        match watched() {
+        match start_watchers() {
             Ok(watch) => Ok(SupervisedCommand { child, heirs, is_lost, watch }),
             Err(e) => {
                 // Without the watcher thread, nothing would terminate the command if the lock were lost.
@@ -114,14 +116,14 @@ impl SupervisedCommand {
         if self.is_lost.load(Ordering::Acquire) {
             self.watch
                 .join()
-                .ok_or_else(|| io::Error::other("what the command had started may still run"))?;
+                .ok_or_else(|| io::Error::other("processes that the command started may still be running"))?;
             return Ok(None);
         }
         let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
         // The pipe reports a hangup once no process holds its write end.
         let mut fds = [PollFd::new(&self.heirs, PollFlags::empty())];
-        let is_over = poll(&mut fds, Some(&Timespec::default()))? > 0;
-        Ok(Some(CommandExit { code, is_used: !is_over }))
+        let is_closed = poll(&mut fds, Some(&Timespec::default()))? > 0;
+        Ok(Some(CommandExit { code, is_used: !is_closed }))
     }
 }
 
@@ -129,10 +131,12 @@ impl SupervisedCommand {
 fn watch(root: &base::Root, lock_ref: &HeldLockRef) {
     let limit = Duration::from_millis(api::LONG_POLL_MS) + SHORT_REQUEST_TIMEOUT;
     loop {
-        let asked = std::time::Instant::now();
+        let requested_at = std::time::Instant::now();
         if !matches!(tool::request::<api::WatchLock>(root, lock_ref, limit), Ok(false)) {
             return;
         }
-        std::thread::sleep(Duration::from_millis(api::POLL_INTERVAL_MS).saturating_sub(asked.elapsed()));
+        std::thread::sleep(
+            Duration::from_millis(api::POLL_INTERVAL_MS).saturating_sub(requested_at.elapsed()),
+        );
     }
 }

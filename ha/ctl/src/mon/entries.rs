@@ -85,27 +85,28 @@ impl ServiceListing<'_> {
 }
 
 /// Lists the services by priority and then in file order, with orphans last.
-pub fn entries(seen: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
+pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
     let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
-    seen.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
-    running.values_mut().for_each(|all| all.sort_by_key(|one| seen.node(&one.node).map(|node| node.id)));
-    let told: BTreeMap<&str, &ServiceStatus> = seen.status.services.iter().map(|s| (&*s.name, s)).collect();
+    snapshot.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
+    running.values_mut().for_each(|all| all.sort_by_key(|one| snapshot.node(&one.node).map(|node| node.id)));
+    let status: BTreeMap<&str, &ServiceStatus> =
+        snapshot.status.services.iter().map(|s| (&*s.name, s)).collect();
     let mut all = Vec::new();
-    for (index, service) in seen.rm.services.iter().enumerate() {
-        let resources = seen.rm.resources[service.resources.clone()].iter();
+    for (index, service) in snapshot.rm.services.iter().enumerate() {
+        let resources = snapshot.rm.resources[service.resources.clone()].iter();
         let members = resources.map(|r| (r, running.remove(&*r.name).unwrap_or_default())).collect();
-        let (told, group) = (told.get(&*service.name).copied(), group(&seen.rm, service));
-        all.push(ListingBuilder { seen, service, told, members, group }.entry(index));
+        let (status, group) = (status.get(&*service.name).copied(), group(&snapshot.rm, service));
+        all.push(ListingBuilder { seen: snapshot, service, told: status, members, group }.entry(index));
     }
-    all.sort_by_key(|entry| entry.service.map(|index| Reverse(seen.rm.services[index].priority)));
+    all.sort_by_key(|entry| entry.service.map(|index| Reverse(snapshot.rm.services[index].priority)));
     // Orphans cannot be identified without a readable configuration.
-    let orphan = !seen.rm.hosts.is_empty();
+    let orphan = !snapshot.rm.hosts.is_empty();
     for (name, instances) in running {
         let line = ResourceLine {
             id: name.into(),
             agent: "unknown".into(),
             orphan,
-            ..line(seen, &instances, false)
+            ..line(snapshot, &instances, false)
         };
         let units = vec![PrimitiveOrGroup { group: None, lines: vec![line], disabled: false }];
         all.push(ServiceListing { service: None, set: None, units, disabled: false, unmanaged: false });
@@ -114,9 +115,9 @@ pub fn entries(seen: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
 }
 
 /// Builds the parts of a line that depend only on the instances' status.
-fn line(seen: &ServiceSnapshot, instances: &[&InstanceStatus], promotable: bool) -> ResourceLine {
-    let foremost = instances.iter().max_by_key(|one| one.role);
-    let role = foremost.map_or("Stopped", |one| match (one.under_way, one.role) {
+fn line(snapshot: &ServiceSnapshot, instances: &[&InstanceStatus], promotable: bool) -> ResourceLine {
+    let highest_role = instances.iter().max_by_key(|one| one.role);
+    let role = highest_role.map_or("Stopped", |one| match (one.under_way, one.role) {
         (Some(Operation::Stop), _) => "Stopping",
         (Some(Operation::Start), _) => "Starting",
         (Some(Operation::Promote), _) => "Promoting",
@@ -126,12 +127,12 @@ fn line(seen: &ServiceSnapshot, instances: &[&InstanceStatus], promotable: bool)
         _ if promotable => "Unpromoted",
         _ => "Started",
     });
-    let is_lost = |name: &str| seen.node(name).is_some_and(|node| node.state == NodeState::Unclean);
+    let is_unclean = |name: &str| snapshot.node(name).is_some_and(|node| node.state == NodeState::Unclean);
     ResourceLine {
         nodes: instances.iter().map(|one| one.node.clone()).collect(),
         role,
         failed: instances.iter().any(|one| one.failed.is_some()),
-        unclean: matches!(instances, [one] if is_lost(&one.node)),
+        unclean: matches!(instances, [one] if is_unclean(&one.node)),
         ..ResourceLine::default()
     }
 }
@@ -142,8 +143,8 @@ fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
     if service.clone.is_none() {
         return (service.name != *first || service.resources.len() > 1).then_some(&service.name);
     }
-    let mut alike = rm.names.iter().filter(|(_, resources)| **resources == service.resources);
-    alike.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
+    let mut aliases = rm.names.iter().filter(|(_, resources)| **resources == service.resources);
+    aliases.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
 }
 
 struct ListingBuilder<'a> {
@@ -206,7 +207,7 @@ impl<'a> ListingBuilder<'a> {
         let rm = &self.seen.rm;
         let member = |(resource, all): &(&Resource, Vec<&InstanceStatus>)| {
             let own: Vec<&InstanceStatus> = all.iter().copied().filter(|one| is_in(one)).collect();
-            let is_kept =
+            let is_in_maintenance =
                 |one: &&InstanceStatus| rm.host(&one.node).is_some_and(|host| rm.hosts[host].maintenance);
             let is_blocked = |one: &&InstanceStatus| {
                 one.failed.is_some_and(|op| {
@@ -218,7 +219,7 @@ impl<'a> ListingBuilder<'a> {
                 id: number.map_or_else(|| resource.name.clone(), |n| format!("{}:{n}", resource.name)),
                 agent: resource.agent.clone(),
                 target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
-                unmanaged: self.is_unmanaged(resource) || own.iter().any(is_kept),
+                unmanaged: self.is_unmanaged(resource) || own.iter().any(is_in_maintenance),
                 blocked: own.iter().any(is_blocked),
                 ..line(self.seen, &own, promotable)
             }
@@ -230,7 +231,8 @@ impl<'a> ListingBuilder<'a> {
     /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports it as disabled if only its
     /// first member is.
     fn is_switched_off(&self) -> bool {
-        self.told.is_some_and(|told| told.state == ServiceState::Disabled) && !self.members[0].0.meta.stopped
+        self.told.is_some_and(|status| status.state == ServiceState::Disabled)
+            && !self.members[0].0.meta.stopped
     }
 
     fn is_off(&self, id: &str) -> bool {
@@ -244,7 +246,7 @@ impl<'a> ListingBuilder<'a> {
     fn is_unmanaged(&self, resource: &Resource) -> bool {
         resource.meta.unmanaged
             || self.seen.rm.policy.maintenance
-            || self.told.is_some_and(|told| told.frozen)
+            || self.told.is_some_and(|status| status.frozen)
     }
 }
 
@@ -258,11 +260,11 @@ pub fn counts(entries: &[ServiceListing]) -> (usize, usize, usize) {
 
 /// The resources that run on `node`, each with only that node listed.
 pub fn on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
-    let here = entries
+    let on_node = entries
         .iter()
         .flat_map(ServiceListing::lines)
         .filter(|line| line.nodes.iter().any(|name| name == node));
-    here.map(|line| ResourceLine { nodes: vec![node.to_owned()], ..line.clone() }).collect()
+    on_node.map(|line| ResourceLine { nodes: vec![node.to_owned()], ..line.clone() }).collect()
 }
 
 /// Whether the entry has inactive resources, which a listing by node omits.
@@ -271,7 +273,7 @@ pub fn is_lacking(entry: &ServiceListing) -> bool {
 }
 
 /// A resource's `migration-threshold`.
-pub fn threshold(seen: &ServiceSnapshot, resource: &str) -> usize {
-    let found = seen.rm.resources.iter().find(|other| other.name == resource);
+pub fn threshold(snapshot: &ServiceSnapshot, resource: &str) -> usize {
+    let found = snapshot.rm.resources.iter().find(|other| other.name == resource);
     found.and_then(|resource| resource.meta.threshold).unwrap_or(super::INFINITY)
 }

@@ -29,8 +29,8 @@ pub struct MonitorLayout {
 }
 
 /// The status as JSON, including all of [`ServiceSnapshot::notices`].
-pub fn json(seen: &ServiceSnapshot) -> serde_json::Value {
-    let mut all = serde_json::json!(seen.status);
-    all["notices"] = seen.notices().into();
+pub fn json(snapshot: &ServiceSnapshot) -> serde_json::Value {
+    let mut all = serde_json::json!(snapshot.status);
+    all["notices"] = snapshot.notices().into();
     all
 }

@@ -71,7 +71,7 @@ impl ServiceSnapshot {
             }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
-                status.notices.push(format!("The services of cluster.conf cannot be listed: {first}"));
+                status.notices.push(format!("Cannot list the services in cluster.conf: {first}"));
                 ServiceSnapshot { status, now_unix, ..ServiceSnapshot::default() }
             }
         }
@@ -79,10 +79,10 @@ impl ServiceSnapshot {
 
     /// What an administrator should read first: the daemon's notices, and constraints left by moves. Each is a single line.
     pub fn notices(&self) -> Vec<String> {
-        let is_of_a_move = |(id, location): &(&str, &Location)| {
+        let is_from_move = |(id, location): &(&str, &Location)| {
             location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
         };
-        let moves = self.locations().filter(is_of_a_move).map(|(id, location)| self.left(id, location));
+        let moves = self.locations().filter(is_from_move).map(|(id, location)| self.left(id, location));
         self.status.notices.iter().cloned().chain(moves).map(|text| shown(&text).into_owned()).collect()
     }
 
@@ -107,11 +107,15 @@ impl ServiceSnapshot {
             name.into()
         };
         let how = if location.score < Score::ZERO { "away from" } else { "on" };
-        let by = if id.is_empty() { format!("the location in line {}", location.line) } else { id.into() };
+        let by = if id.is_empty() {
+            format!("the location constraint on line {}", location.line)
+        } else {
+            id.into()
+        };
         match location.expires_unix {
             Some(end) => format!("{what} is kept {how} {node} by {by} until {}", time::ctime(end)),
             None => format!(
-                "{what} is kept {how} {node} by {by}, left by a move; `pcs resource clear {name}` ends that"
+                "{what} is kept {how} {node} by {by}, which a move created; run `pcs resource clear {name}` to remove it"
             ),
         }
     }

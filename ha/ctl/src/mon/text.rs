@@ -48,14 +48,14 @@ fn natural_sort_key(name: &str) -> Vec<(usize, Vec<u8>)> {
 }
 
 /// The complete output of `crm_mon -1`.
-pub fn text(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
-    let all = entries(seen);
+pub fn text(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
+    let all = entries(snapshot);
     let mut notices = BulletList::default();
-    seen.notices().iter().for_each(|notice| notices.item(1, notice));
+    snapshot.notices().iter().for_each(|notice| notices.item(1, notice));
     let mut text = if notices.0.is_empty() { String::new() } else { format!("Notices:\n{}\n", notices.0) };
-    text += &header(seen, &all);
-    text += &if show.by_node { by_node(seen, &all) } else { nodes(seen, &all) };
-    let section = match (show.by_node, show.inactive) {
+    text += &header(snapshot, &all);
+    text += &if layout.by_node { by_node(snapshot, &all) } else { nodes(snapshot, &all) };
+    let section = match (layout.by_node, layout.inactive) {
         (false, false) => Some(("Active Resources", "No active resources")),
         (false, true) => Some(("Full List of Resources", "No resources")),
         (true, true) => Some(("Inactive Resources", "No inactive resources")),
@@ -63,33 +63,33 @@ pub fn text(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
     };
     if let Some((heading, none)) = section {
         let mut list =
-            listed(all.iter().filter(|entry| !show.by_node || entries::is_lacking(entry)), show.inactive);
+            listed(all.iter().filter(|entry| !layout.by_node || entries::is_lacking(entry)), layout.inactive);
         if list.0.is_empty() {
             list.item(1, none);
         }
         let _ = write!(text, "\n{heading}:\n{}", list.0);
     }
-    if show.failcounts {
-        let _ = write!(text, "\nMigration Summary:\n{}", failcounts(seen).0);
+    if layout.failcounts {
+        let _ = write!(text, "\nMigration Summary:\n{}", failcounts(snapshot).0);
     }
-    if !seen.status.failures.is_empty() {
+    if !snapshot.status.failures.is_empty() {
         let mut list = BulletList::default();
-        seen.status.failures.iter().for_each(|one| list.item(1, &failure(one)));
+        snapshot.status.failures.iter().for_each(|one| list.item(1, &failure(one)));
         let _ = write!(text, "\nFailed Resource Actions:\n{}", list.0);
     }
     text
 }
 
 /// The `Cluster Summary` and `Node List` sections.
-pub fn summary(seen: &ServiceSnapshot) -> String {
-    let all = entries(seen);
-    header(seen, &all) + &nodes(seen, &all)
+pub fn summary(snapshot: &ServiceSnapshot) -> String {
+    let all = entries(snapshot);
+    header(snapshot, &all) + &nodes(snapshot, &all)
 }
 
 /// The items of the resource list. `only` restricts the list to those resources, shown within their group or clone.
-pub fn resources(seen: &ServiceSnapshot, inactive: bool, only: Option<Range<usize>>) -> String {
-    let mut all = entries(seen);
-    if let Some(own @ [first, ..]) = only.map(|only| &seen.rm.resources[only]) {
+pub fn resources(snapshot: &ServiceSnapshot, inactive: bool, only: Option<Range<usize>>) -> String {
+    let mut all = entries(snapshot);
+    if let Some(own @ [first, ..]) = only.map(|only| &snapshot.rm.resources[only]) {
         // Instances of a unique clone have their number appended to the name.
         let is_own = |line: &ResourceLine| {
             own.iter().any(|r| {
@@ -108,12 +108,12 @@ fn plural(count: usize, what: &str) -> String {
 
 /// Formats the flags that are set as ` (a, b)`.
 fn flags(all: &[(bool, &str)]) -> String {
-    let words: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
-    if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
+    let names: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
+    if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
 }
 
-fn header(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
-    let (status, mut list) = (&seen.status, BulletList::default());
+fn header(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+    let (status, mut list) = (&snapshot.status, BulletList::default());
     list.item(1, &format!("Stack: {STACK_NAME}"));
     let with = if status.quorate { "with" } else { "WITHOUT" };
     let dc = status
@@ -121,7 +121,7 @@ fn header(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
         .as_ref()
         .map(|name| format!("{name} (version {VERSION}) - partition {with} quorum"));
     list.item(1, &format!("Current DC: {}", dc.as_deref().unwrap_or("NONE")));
-    list.item(1, &format!("Last updated: {}", time::ctime(seen.now_unix)));
+    list.item(1, &format!("Last updated: {}", time::ctime(snapshot.now_unix)));
     list.item(1, &format!("Last change:  {}", time::ctime(status.configured_unix)));
     list.item(1, &format!("{} configured", plural(status.nodes.len(), "node")));
     let (instances, disabled, blocked) = entries::counts(all);
@@ -130,12 +130,12 @@ fn header(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
         (blocked > 0, &format!("{blocked} BLOCKED from further action due to failure")),
     ]);
     list.item(1, &format!("{} configured{notes}", plural(instances, "resource instance")));
-    let maintenance = if seen.rm.policy.maintenance { MAINTENANCE_BANNER } else { "" };
+    let maintenance = if snapshot.rm.policy.maintenance { MAINTENANCE_BANNER } else { "" };
     format!("Cluster Summary:\n{}{maintenance}\nNode List:\n", list.0)
 }
 
-fn condition(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) -> &'static str {
-    let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
+fn condition(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) -> &'static str {
+    let host = snapshot.rm.host(&node.name).map(|host| &snapshot.rm.hosts[host]);
     let (standby, maintenance) = host.map_or((false, false), |host| (host.standby, host.maintenance));
     match node.state {
         NodeState::Unclean => "UNCLEAN (offline)",
@@ -151,16 +151,16 @@ fn condition(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) 
     }
 }
 
-fn by_name(seen: &ServiceSnapshot) -> Vec<&NodeStatus> {
-    let mut all: Vec<&NodeStatus> = seen.status.nodes.iter().collect();
+fn by_name(snapshot: &ServiceSnapshot) -> Vec<&NodeStatus> {
+    let mut all: Vec<&NodeStatus> = snapshot.status.nodes.iter().collect();
     all.sort_by_cached_key(|node| natural_sort_key(&node.name));
     all
 }
 
-fn nodes(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+fn nodes(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let (mut list, mut online, mut offline) = (BulletList::default(), Vec::new(), Vec::new());
-    for node in by_name(seen) {
-        match condition(seen, all, node) {
+    for node in by_name(snapshot) {
+        match condition(snapshot, all, node) {
             "online" => online.push(node.name.as_str()),
             "OFFLINE" => offline.push(node.name.as_str()),
             other => list.item(1, &format!("Node {}: {other}", node.name)),
@@ -171,10 +171,10 @@ fn nodes(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     list.0
 }
 
-fn by_node(seen: &ServiceSnapshot, all: &[ServiceListing]) -> String {
+fn by_node(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let mut list = BulletList::default();
-    for node in by_name(seen) {
-        list.item(1, &format!("Node {}: {}:", node.name, condition(seen, all, node)));
+    for node in by_name(snapshot) {
+        list.item(1, &format!("Node {}: {}:", node.name, condition(snapshot, all, node)));
         list.item(2, "Resources:");
         for one in entries::on(all, &node.name) {
             line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..one });
@@ -260,11 +260,11 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
     if unique {
         return;
     }
-    let is_held_down = set.target_role == Some("Unpromoted");
+    let is_kept_unpromoted = set.target_role == Some("Unpromoted");
     for role in ["Promoted", "Unpromoted", "Started"] {
-        let alike = entry.units.iter().filter(|one| plain_role(one) == Some(role));
-        let nodes = alike.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
-        let note = flags(&[(is_held_down && role == "Unpromoted", "target-role")]);
+        let same_role = entry.units.iter().filter(|one| plain_role(one) == Some(role));
+        let nodes = same_role.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
+        let note = flags(&[(is_kept_unpromoted && role == "Unpromoted", "target-role")]);
         list.names(2, &format!("{role}{note}"), nodes);
     }
     if inactive {
@@ -276,14 +276,14 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
     }
 }
 
-fn failcounts(seen: &ServiceSnapshot) -> BulletList {
+fn failcounts(snapshot: &ServiceSnapshot) -> BulletList {
     let mut list = BulletList::default();
-    for node in by_name(seen) {
-        for (n, one) in seen.status.failures.iter().filter(|one| one.node == node.name).enumerate() {
+    for node in by_name(snapshot) {
+        for (n, one) in snapshot.status.failures.iter().filter(|one| one.node == node.name).enumerate() {
             if n == 0 {
                 list.item(1, &format!("Node: {}:", node.name));
             }
-            let (threshold, last) = (entries::threshold(seen, &one.resource), time::ctime(one.unix));
+            let (threshold, last) = (entries::threshold(snapshot, &one.resource), time::ctime(one.unix));
             let counts = format!("migration-threshold={threshold} fail-count={}", one.count);
             list.item(2, &format!("{}: {counts} last-failure='{last}'", one.resource));
         }
@@ -320,10 +320,10 @@ pub fn failure(one: &FailureStatus) -> String {
 /// Formats a duration, such as `1m30.500s`.
 fn interval(mut ms: u64) -> String {
     let mut text = String::new();
-    for (letter, each) in [('d', 86_400_000), ('h', 3_600_000), ('m', 60_000)] {
-        if ms >= each {
-            let _ = write!(text, "{}{letter}", ms / each);
-            ms %= each;
+    for (letter, unit_ms) in [('d', 86_400_000), ('h', 3_600_000), ('m', 60_000)] {
+        if ms >= unit_ms {
+            let _ = write!(text, "{}{letter}", ms / unit_ms);
+            ms %= unit_ms;
         }
     }
     match (ms / 1000, ms % 1000) {

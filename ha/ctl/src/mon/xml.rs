@@ -16,27 +16,27 @@ use crate::xml_builder::Element;
 const API_VERSION: &str = "2.25";
 
 /// The output of `crm_mon --output-as=xml`.
-pub fn xml(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
-    result_xml(seen, show, "crm_mon --output-as=xml")
+pub fn xml(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
+    result_xml(snapshot, layout, "crm_mon --output-as=xml")
 }
 
 /// The XML output, with `request` as the command line that it reports.
-pub fn result_xml(seen: &ServiceSnapshot, show: MonitorLayout, request: &str) -> String {
+pub fn result_xml(snapshot: &ServiceSnapshot, layout: MonitorLayout, request: &str) -> String {
     let status = Element::new("status").with("code", 0).with("message", "OK");
-    result(request).holding(sections(seen, show)).holding([status]).to_string()
+    result(request).holding(sections(snapshot, layout)).holding([status]).to_string()
 }
 
 /// The output of `crm_mon -X`.
-pub fn legacy_xml(seen: &ServiceSnapshot, show: MonitorLayout) -> String {
-    Element::new("crm_mon").with("version", VERSION).holding(sections(seen, show)).to_string()
+pub fn legacy_xml(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
+    Element::new("crm_mon").with("version", VERSION).holding(sections(snapshot, layout)).to_string()
 }
 
 /// The XML error output for `request` if the status is unavailable.
-pub fn failed_xml(stop: &ExitError, request: &str) -> String {
-    let message = if stop.code == EXIT_NOT_CONNECTED { "Not connected" } else { "Error occurred" };
+pub fn failed_xml(error: &ExitError, request: &str) -> String {
+    let message = if error.code == EXIT_NOT_CONNECTED { "Not connected" } else { "Error occurred" };
     let errors =
-        Element::new("errors").holding([Element::text("error", &format!("crm_mon: {}", stop.message))]);
-    let status = Element::new("status").with("code", stop.code).with("message", message);
+        Element::new("errors").holding([Element::text("error", &format!("crm_mon: {}", error.message))]);
+    let status = Element::new("status").with("code", error.code).with("message", message);
     result(request).holding([status.holding([errors])]).to_string()
 }
 
@@ -44,25 +44,25 @@ fn result(request: &str) -> Element {
     Element::new("pacemaker-result").with("api-version", API_VERSION).with("request", request)
 }
 
-fn sections(seen: &ServiceSnapshot, show: MonitorLayout) -> impl Iterator<Item = Element> {
-    let all = entries(seen);
-    let nodes = seen.status.nodes.iter().map(|one| node(seen, &all, one, show.by_node));
-    let listed = all.iter().filter(|entry| !show.by_node || entries::is_lacking(entry));
-    let histories = seen.status.nodes.iter().filter_map(|one| history(seen, &all, &one.name));
+fn sections(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> impl Iterator<Item = Element> {
+    let all = entries(snapshot);
+    let nodes = snapshot.status.nodes.iter().map(|one| node(snapshot, &all, one, layout.by_node));
+    let listed = all.iter().filter(|entry| !layout.by_node || entries::is_lacking(entry));
+    let histories = snapshot.status.nodes.iter().filter_map(|one| history(snapshot, &all, &one.name));
     let sections = [
-        Some(summary(seen, &all)),
+        Some(summary(snapshot, &all)),
         Some(Element::new("nodes").holding(nodes)),
-        Element::new("resources").holding(listed.flat_map(|one| entry(seen, one))).filled(),
+        Element::new("resources").holding(listed.flat_map(|one| entry(snapshot, one))).filled(),
         Some(Element::new("node_history").holding(histories)),
-        Element::new("failures").holding(seen.status.failures.iter().map(failure)).filled(),
-        bans(seen).filled(),
+        Element::new("failures").holding(snapshot.status.failures.iter().map(failure)).filled(),
+        bans(snapshot).filled(),
     ];
     sections.into_iter().flatten()
 }
 
-fn summary(seen: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
-    let (status, policy) = (&seen.status, seen.rm.policy);
-    let dc = match status.coordinator.as_ref().and_then(|name| seen.node(name)) {
+fn summary(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
+    let (status, policy) = (&snapshot.status, snapshot.rm.policy);
+    let dc = match status.coordinator.as_ref().and_then(|name| snapshot.node(name)) {
         None => Element::new("current_dc").with("present", false),
         Some(node) => Element::new("current_dc")
             .with("present", true)
@@ -84,7 +84,7 @@ fn summary(seen: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
     Element::new("summary").holding([
         Element::new("stack").with("type", STACK_NAME),
         dc,
-        Element::new("last_update").with("time", time::ctime(seen.now_unix)),
+        Element::new("last_update").with("time", time::ctime(snapshot.now_unix)),
         change.with("user", "").with("client", "").with("origin", ""),
         Element::new("nodes_configured").with("number", status.nodes.len()),
         Element::new("resources_configured")
@@ -96,7 +96,7 @@ fn summary(seen: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
             .with("symmetric-cluster", !policy.opt_in)
             .with("no-quorum-policy", no_quorum)
             .with("maintenance-mode", policy.maintenance)
-            .with("stop-all-resources", seen.stops_all)
+            .with("stop-all-resources", snapshot.stops_all)
             .with("stonith-timeout-ms", 60_000)
             .with("priority-fencing-delay-ms", 0),
     ])
@@ -106,9 +106,14 @@ fn is_online(node: &NodeStatus) -> bool {
     !matches!(node.state, NodeState::Offline | NodeState::Unclean)
 }
 
-fn node(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus, with_resources: bool) -> Element {
-    let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
-    let here = entries::on(all, &node.name);
+fn node(
+    snapshot: &ServiceSnapshot,
+    all: &[ServiceListing],
+    node: &NodeStatus,
+    with_resources: bool,
+) -> Element {
+    let host = snapshot.rm.host(&node.name).map(|host| &snapshot.rm.hosts[host]);
+    let on_node = entries::on(all, &node.name);
     Element::new("node")
         .with("name", &node.name)
         .with("id", node.id.0)
@@ -121,14 +126,14 @@ fn node(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus, with_
         .with("health", "green")
         .with("shutdown", node.state == NodeState::Leaving)
         .with("expected_up", !matches!(node.state, NodeState::Offline | NodeState::Pending))
-        .with("is_dc", seen.status.coordinator.as_ref() == Some(&node.name))
-        .with("resources_running", here.len())
+        .with("is_dc", snapshot.status.coordinator.as_ref() == Some(&node.name))
+        .with("resources_running", on_node.len())
         .with("type", "member")
-        .holding(here.iter().filter(|_| with_resources).map(|line| resource(seen, line)))
+        .holding(on_node.iter().filter(|_| with_resources).map(|line| resource(snapshot, line)))
 }
 
-fn entry(seen: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
-    let units = entry.units.iter().flat_map(|one| unit(seen, entry, one));
+fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
+    let units = entry.units.iter().flat_map(|one| unit(snapshot, entry, one));
     let Some(set) = &entry.set else { return units.collect() };
     let clone = Element::new("clone")
         .with("id", set.id)
@@ -142,16 +147,16 @@ fn entry(seen: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
     vec![clone.holding(units)]
 }
 
-fn unit(seen: &ServiceSnapshot, entry: &ServiceListing, unit: &PrimitiveOrGroup) -> Vec<Element> {
-    let members = unit.lines.iter().map(|line| resource(seen, line));
+fn unit(snapshot: &ServiceSnapshot, entry: &ServiceListing, unit: &PrimitiveOrGroup) -> Vec<Element> {
+    let members = unit.lines.iter().map(|line| resource(snapshot, line));
     let Some(id) = &unit.group else { return members.collect() };
     let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
     vec![group.with("managed", !entry.unmanaged).with("disabled", unit.disabled).holding(members)]
 }
 
-fn resource(seen: &ServiceSnapshot, line: &ResourceLine) -> Element {
-    let place = |name: &String| {
-        let node = seen.node(name);
+fn resource(snapshot: &ServiceSnapshot, line: &ResourceLine) -> Element {
+    let node_element = |name: &String| {
+        let node = snapshot.node(name);
         let element = Element::new("node").with("name", name).with("id", node.map_or(0, |node| node.id.0));
         element.with("cached", node.is_some_and(is_online))
     };
@@ -167,23 +172,23 @@ fn resource(seen: &ServiceSnapshot, line: &ResourceLine) -> Element {
         .with("failed", line.failed)
         .with("failure_ignored", false)
         .with("nodes_running_on", line.nodes.len())
-        .holding(line.nodes.iter().map(place))
+        .holding(line.nodes.iter().map(node_element))
 }
 
 /// The resources that run or have failed on a node, with the retained operations: the last failure, and the start or promotion.
-fn history(seen: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option<Element> {
-    let here = entries::on(all, node);
-    let running = seen.status.instances.iter().filter(|one| one.node == node);
+fn history(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option<Element> {
+    let on_node = entries::on(all, node);
+    let running = snapshot.status.instances.iter().filter(|one| one.node == node);
     let mut known: BTreeMap<&str, Option<&FailureStatus>> =
         running.clone().map(|one| (&*one.resource, None)).collect();
     known.extend(
-        seen.status.failures.iter().filter(|one| one.node == node).map(|one| (&*one.resource, Some(one))),
+        snapshot.status.failures.iter().filter(|one| one.node == node).map(|one| (&*one.resource, Some(one))),
     );
     let resources = known.into_iter().map(|(name, failed)| {
         Element::new("resource_history")
             .with("id", name)
-            .with("orphan", here.iter().any(|line| line.orphan && line.id == name))
-            .with("migration-threshold", entries::threshold(seen, name))
+            .with("orphan", on_node.iter().any(|line| line.orphan && line.id == name))
+            .with("migration-threshold", entries::threshold(snapshot, name))
             .maybe("fail-count", failed.map(|one| one.count))
             .maybe("last-failure", failed.map(|one| time::ctime(one.unix)))
             .holding(failed.map(|one| {
@@ -195,7 +200,7 @@ fn history(seen: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option
                 running
                     .clone()
                     .filter(|one| one.resource == name)
-                    .filter_map(|one| role_operation(seen, one)),
+                    .filter_map(|one| role_operation(snapshot, one)),
             )
     });
     Element::new("node").with("name", node).holding(resources).filled()
@@ -213,8 +218,8 @@ fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
 
 /// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
 /// from a demotion.
-fn role_operation(seen: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
-    let clone = seen.rm.service_of(seen.rm.named(&one.resource)?.start).clone;
+fn role_operation(snapshot: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
+    let clone = snapshot.rm.service_of(snapshot.rm.named(&one.resource)?.start).clone;
     let task = match one.role? {
         Role::Promoted => Operation::Promote,
         Role::Started if clone.is_none_or(|clone| clone.promoted_max.is_none()) => Operation::Start,
@@ -240,16 +245,17 @@ fn failure(one: &FailureStatus) -> Element {
         .with("task", task)
 }
 
-fn bans(seen: &ServiceSnapshot) -> Element {
-    let bans = seen.locations().filter(|(_, location)| location.score < Score::ZERO).map(|(id, location)| {
-        let promoted = location.role == Role::Promoted;
-        Element::new("ban")
-            .with("id", if id.is_empty() { format!("line-{}", location.line) } else { id.to_owned() })
-            .with("resource", seen.subject(location.resource))
-            .with("node", &seen.rm.hosts[location.host].name)
-            .with("weight", serde_json::json!(location.score))
-            .with("promoted-only", promoted)
-            .with("master_only", promoted)
-    });
+fn bans(snapshot: &ServiceSnapshot) -> Element {
+    let bans =
+        snapshot.locations().filter(|(_, location)| location.score < Score::ZERO).map(|(id, location)| {
+            let promoted = location.role == Role::Promoted;
+            Element::new("ban")
+                .with("id", if id.is_empty() { format!("line-{}", location.line) } else { id.to_owned() })
+                .with("resource", snapshot.subject(location.resource))
+                .with("node", &snapshot.rm.hosts[location.host].name)
+                .with("weight", serde_json::json!(location.score))
+                .with("promoted-only", promoted)
+                .with("master_only", promoted)
+        });
     Element::new("bans").holding(bans)
 }

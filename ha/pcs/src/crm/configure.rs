@@ -8,62 +8,62 @@ use crate::arguments::{check_id, role, script, strs, value_of};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse};
 
-pub fn verify(work: &mut CommandAttempt, words: &[String]) -> Result {
-    if words.is_empty() { work.verify() } else { Err(Error::Usage) }
+pub fn verify(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    if args.is_empty() { attempt.verify() } else { Err(Error::Usage) }
 }
 
-pub fn property(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let all = [work.settings(is_property), work.default_properties()].concat();
-    for name in words {
+pub fn property(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let all = [attempt.settings(is_property), attempt.default_properties()].concat();
+    for name in args {
         let value = value_of(&all, name).ok_or_else(|| format!("Property not set: {name}"))?;
-        work.report.line(value);
-        work.report.tell(name, value.into());
+        attempt.report.line(value);
+        attempt.report.tell(name, value.into());
     }
-    if words.is_empty() { Err(Error::Usage) } else { Ok(()) }
+    if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
 fn missing(id: &str) -> String {
     format!("object {id} does not exist")
 }
 
-pub fn monitor(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let [resource, times] = words else { return Err(Error::Usage) };
+pub fn monitor(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let [resource, times] = args else { return Err(Error::Usage) };
     let [(id, role), (interval, timeout)] =
         [resource, times].map(|word| word.split_once(':').unwrap_or((word, "")));
-    work.resource(id, missing(id))?;
+    attempt.resource(id, missing(id))?;
     let mut op = Element::new("op").with("name", "monitor").with("interval", interval);
     op.assign("timeout", timeout);
     op.assign("role", role);
-    work.conf.resource_mut(id)?.push(op);
+    attempt.conf.resource_mut(id)?.push(op);
     Ok(())
 }
 
-pub fn modgroup(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let (group, id, beside) = match strs(words)[..] {
+pub fn modgroup(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let (group, id, position) = match strs(args)[..] {
         [group, "add", id] => (group, id, Some(GroupPosition::End)),
         [group, "add", id, "after", other] => (group, id, Some(GroupPosition::After(other))),
         [group, "add", id, "before", other] => (group, id, Some(GroupPosition::Before(other))),
         [group, "remove", id] => (group, id, None),
         _ => return Err(Error::Usage),
     };
-    if work.conf.resource(group).is_none_or(|own| own.tag() != "group") {
+    if attempt.conf.resource(group).is_none_or(|own| own.tag() != "group") {
         return refuse(format!("group {group} does not exist"));
     }
-    let is_primitive = work.resource(id, missing(id))?.tag() == "primitive";
-    let gone = match (beside, work.conf.parent(id).map(Element::id)) {
-        (Some(beside), None) if is_primitive => work.conf.group(group, &[id], beside)?,
-        (Some(_), None) => return refuse(format!("{id} is no primitive")),
-        (Some(_), Some(parent)) => return refuse(format!("{id} is in {parent} already")),
-        (None, Some(parent)) if parent == group => work.conf.release(id)?,
+    let is_primitive = attempt.resource(id, missing(id))?.tag() == "primitive";
+    let removed = match (position, attempt.conf.parent(id).map(Element::id)) {
+        (Some(position), None) if is_primitive => attempt.conf.group(group, &[id], position)?,
+        (Some(_), None) => return refuse(format!("{id} is not a primitive")),
+        (Some(_), Some(parent)) => return refuse(format!("{id} is already in {parent}")),
+        (None, Some(parent)) if parent == group => attempt.conf.release(id)?,
         (None, _) => return refuse(format!("{id} is not member of {group}")),
     };
-    work.removed(gone);
+    attempt.removed(removed);
     Ok(())
 }
 
 /// The constraints that refer to a resource, as `kind:id`.
-fn naming(work: &CommandAttempt, resource: &str) -> Vec<String> {
-    let all = work
+fn naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
+    let all = attempt
         .conf
         .constraints()
         .into_iter()
@@ -71,50 +71,55 @@ fn naming(work: &CommandAttempt, resource: &str) -> Vec<String> {
     all.map(|(id, own)| format!("{}:{id}", own.tag())).collect()
 }
 
-fn report_retargeted(work: &mut CommandAttempt, old: &str, new: &str) {
-    naming(work, old)
+fn report_retargeted(attempt: &mut CommandAttempt, old: &str, new: &str) {
+    naming(attempt, old)
         .iter()
-        .for_each(|constraint| work.report.say(format!("modified {constraint} from {old} to {new}")));
+        .for_each(|constraint| attempt.report.say(format!("modified {constraint} from {old} to {new}")));
 }
 
 /// Refuses to change running resources from under the cluster.
-fn check_stopped(work: &CommandAttempt, ids: &[String], what: &str) -> Result {
-    if work.force || ids.is_empty() {
+fn check_stopped(attempt: &CommandAttempt, ids: &[String], what: &str) -> Result {
+    if attempt.force || ids.is_empty() {
         return Ok(());
     }
-    let status = work.around.status()?.unwrap_or_default();
+    let status = attempt.around.status()?.unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
         Some(id) => refuse(format!("resource {id} is running, can't {what} it")),
         None => Ok(()),
     }
 }
 
-pub fn rename(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let [id, new] = words else { return Err(Error::Usage) };
+pub fn rename(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let [id, new] = args else { return Err(Error::Usage) };
     check_id(new, "id")?;
-    if work.conf.is_used(new) {
+    if attempt.conf.is_used(new) {
         return refuse(format!("object {new} already exists"));
     }
-    if let Some((_, old)) = work.conf.constraints().into_iter().find(|(own, _)| own == id) {
+    if let Some((_, old)) = attempt.conf.constraints().into_iter().find(|(own, _)| own == id) {
         let renamed = old.clone().with("id", new);
-        work.conf.remove_constraints(|own, _| own == id);
-        work.conf.set_constraint(renamed);
+        attempt.conf.remove_constraints(|own, _| own == id);
+        attempt.conf.set_constraint(renamed);
         return Ok(());
     }
-    work.resource(id, missing(id))?;
-    check_stopped(work, &work.family(id), "rename")?;
-    report_retargeted(work, id, new);
-    Ok(work.conf.rename(id, new)?)
+    attempt.resource(id, missing(id))?;
+    check_stopped(attempt, &attempt.family(id), "rename")?;
+    report_retargeted(attempt, id, new);
+    Ok(attempt.conf.rename(id, new)?)
 }
 
 /// Removes a group or clone but keeps its members. The first member inherits the constraints that can apply to it.
-fn dissolve(work: &mut CommandAttempt, id: &str) -> Result {
-    if let Some(clone) = work.conf.parent(id) {
-        return refuse(format!("{id} is in {}, which is deleted first", clone.id()));
+fn dissolve(attempt: &mut CommandAttempt, id: &str) -> Result {
+    if let Some(clone) = attempt.conf.parent(id) {
+        return refuse(format!("cannot delete {id}: delete its clone {} first", clone.id()));
     }
-    let members: Vec<String> =
-        work.conf.resource(id).into_iter().flat_map(Element::children).map(|own| own.id().into()).collect();
-    let Some(first) = members.first() else { return Ok(work.conf.delete(id).map(drop)?) };
+    let members: Vec<String> = attempt
+        .conf
+        .resource(id)
+        .into_iter()
+        .flat_map(Element::children)
+        .map(|own| own.id().into())
+        .collect();
+    let Some(first) = members.first() else { return Ok(attempt.conf.delete(id).map(drop)?) };
     let sides = [
         ("rsc", "role"),
         ("rsc", "rsc-role"),
@@ -125,64 +130,68 @@ fn dissolve(work: &mut CommandAttempt, id: &str) -> Result {
     let promotes = |own: &Element, (name, how): &(&str, &str)| {
         own.text(name) == id && (own.text(how) == "promote" || role(own.text(how)) == Some("Promoted"))
     };
-    let gone = work.conf.remove_constraints(|_, own| sides.iter().any(|side| promotes(own, side)));
-    work.removed(gone);
-    report_retargeted(work, id, first);
-    work.conf.retarget(id, first);
-    members.iter().try_for_each(|member| Ok(work.conf.release(member).map(drop)?))
+    let removed = attempt.conf.remove_constraints(|_, own| sides.iter().any(|side| promotes(own, side)));
+    attempt.removed(removed);
+    report_retargeted(attempt, id, first);
+    attempt.conf.retarget(id, first);
+    members.iter().try_for_each(|member| Ok(attempt.conf.release(member).map(drop)?))
 }
 
-pub fn delete(work: &mut CommandAttempt, words: &[String]) -> Result {
-    if let Some(id) = words.iter().find(|id| kind_of(work, id).is_none()) {
+pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    if let Some(id) = args.iter().find(|id| kind_of(attempt, id).is_none()) {
         return refuse(missing(id));
     }
-    for id in words {
-        match work.conf.resource(id).map(Element::tag) {
+    for id in args {
+        match attempt.conf.resource(id).map(Element::tag) {
             Some("primitive") => {
-                check_stopped(work, &work.family(id), "delete")?;
-                let before: Vec<_> =
-                    work.conf.constraints().into_iter().map(|(id, own)| (id, own.tag().to_owned())).collect();
-                let gone = work.conf.delete(id)?;
-                let hanging = before.iter().filter(|(id, _)| gone.contains(id));
-                hanging.for_each(|(id, kind)| work.report.say(format!("hanging {kind}:{id} deleted")));
+                check_stopped(attempt, &attempt.family(id), "delete")?;
+                let before: Vec<_> = attempt
+                    .conf
+                    .constraints()
+                    .into_iter()
+                    .map(|(id, own)| (id, own.tag().to_owned()))
+                    .collect();
+                let removed = attempt.conf.delete(id)?;
+                let hanging = before.iter().filter(|(id, _)| removed.contains(id));
+                hanging.for_each(|(id, kind)| attempt.report.say(format!("hanging {kind}:{id} deleted")));
             }
-            Some(_) => dissolve(work, id)?,
-            None if work.conf.device(id).is_some() => work.conf.delete_device(id),
-            None if work.conf.has_rgmanager_service(id) => work.resource(id, "").map(drop)?,
-            None => drop(work.conf.remove_constraints(|own, _| own == id)),
+            Some(_) => dissolve(attempt, id)?,
+            None if attempt.conf.device(id).is_some() => attempt.conf.delete_device(id),
+            None if attempt.conf.has_rgmanager_service(id) => attempt.resource(id, "").map(drop)?,
+            None => drop(attempt.conf.remove_constraints(|own, _| own == id)),
         }
     }
-    if words.is_empty() { Err(Error::Usage) } else { Ok(()) }
+    if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
 /// Removes all Pacemaker-style configuration, except node modes and fence devices.
-fn wipe(work: &mut CommandAttempt) {
-    let settings = [work.settings(is_property), work.settings(is_default)].concat();
-    let rm = work.conf.rm_mut();
+fn wipe(attempt: &mut CommandAttempt) {
+    let settings = [attempt.settings(is_property), attempt.settings(is_default)].concat();
+    let rm = attempt.conf.rm_mut();
     settings.iter().for_each(|(name, _)| drop(rm.unset(name)));
     rm.take(|child| is_resource(child) || is_constraint(child) || child.tag() == "op-defaults");
 }
 
-fn all_ids(work: &CommandAttempt) -> Vec<String> {
-    ha_conf::draft::within(work.conf.rm()).iter().map(|own| own.id().into()).collect()
+fn all_ids(attempt: &CommandAttempt) -> Vec<String> {
+    ha_conf::draft::within(attempt.conf.rm()).iter().map(|own| own.id().into()).collect()
 }
 
-pub fn erase(work: &mut CommandAttempt, words: &[String]) -> Result {
-    if !words.is_empty() {
+pub fn erase(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    if !args.is_empty() {
         return Err(Error::Usage);
     }
-    check_stopped(work, &all_ids(work), "delete")?;
-    wipe(work);
+    check_stopped(attempt, &all_ids(attempt), "delete")?;
+    wipe(attempt);
     Ok(())
 }
 
-pub fn load(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let [how @ ("update" | "replace"), path] = strs(words)[..] else { return Err(Error::Usage) };
-    let (mut statements, mut before) = (Vec::new(), all_ids(work));
-    for (line, words) in script(&work.around.read(path)?)? {
-        let kind = words[0].replace("master", "ms").replace("collocation", "colocation");
+pub fn load(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let [how @ ("update" | "replace"), path] = strs(args)[..] else { return Err(Error::Usage) };
+    let (mut statements, mut before) = (Vec::new(), all_ids(attempt));
+    for (line, args) in script(&attempt.around.read(path)?)? {
+        let kind = args[0].replace("master", "ms").replace("collocation", "colocation");
         match STATEMENT_KINDS.iter().position(|own| *own == kind) {
-            Some(rank) => statements.push((rank, line, words)),
+            Some(rank) => statements.push((rank, line, args)),
             None if kind == "commit" => {}
             None => return Err(Error::from(format!("{kind}: No such command")).at(line)),
         }
@@ -190,16 +199,18 @@ pub fn load(work: &mut CommandAttempt, words: &[String]) -> Result {
     statements.sort();
     if how == "replace" {
         if statements.is_empty() {
-            return refuse(format!("{path} has no statements; `crm configure erase` takes everything away"));
+            return refuse(format!(
+                "{path} contains no statements; use `crm configure erase` to remove everything"
+            ));
         }
-        wipe(work);
+        wipe(attempt);
     }
-    for (rank, line, words) in statements {
+    for (rank, line, args) in statements {
         let command = super::find("configure", &[STATEMENT_KINDS[rank].to_owned()])?.0;
         command
-            .explained(define::set(work, STATEMENT_KINDS[rank], &words[1..]))
+            .explained(define::set(attempt, STATEMENT_KINDS[rank], &args[1..]))
             .map_err(|error| error.at(line))?;
     }
-    before.retain(|id| work.conf.resource(id).is_none());
-    check_stopped(work, &before, "delete")
+    before.retain(|id| attempt.conf.resource(id).is_none());
+    check_stopped(attempt, &before, "delete")
 }

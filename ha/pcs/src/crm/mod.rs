@@ -38,26 +38,26 @@ const LONG_OPTIONS: &[LongOption] = &[
 
 const USAGE: &str = "Usage: crm [OPTION...] [LEVEL] [COMMAND...]
 
-Configures and moves the cluster's services, which stand in cluster.conf. `crm LEVEL help` lists the commands of a level. Without
-a command, they are read from standard input; those of configure are then one change, up to commit or the end.
-CIB_file=FILE in the environment makes them work on that copy of cluster.conf.
+Configure and manage the cluster services defined in cluster.conf. `crm LEVEL help` lists the commands of a level. Without a
+command, crm reads commands from standard input, and applies configure commands as one change at commit or at the end of input.
+Set CIB_file=FILE in the environment to work on a copy of cluster.conf.
 
 Commands:
-  status     what runs where
-  configure  primitives, groups, clones, constraints and properties
-  resource   starts, stops and moves resources
-  node       standby, maintenance and fencing
-  ra         the agents of this machine
-  cluster    starts and stops this node's part
+  status     Show the status of nodes and resources
+  configure  Configure primitives, groups, clones, constraints and properties
+  resource   Start, stop and move resources
+  node       Manage standby, maintenance mode and fencing
+  ra         List and describe the agents on this host
+  cluster    Start or stop the cluster on this node
 
 Options:
-  -f, --file FILE  read the commands from FILE
-  -F, --force      do it whatever the agent says of the parameters, and also to what runs
-  -w, --wait       wait until the cluster has done what follows from a change
-  --dry-run        change nothing; show what would change, and the steps that would follow
-  --json           print JSON
-  --version        print the version
-  -h, --help       print this
+  -f, --file FILE  Read commands from FILE
+  -F, --force      Override the agent's parameter checks, and allow changes to running resources
+  -w, --wait       Wait until the cluster has finished applying a change
+  --dry-run        Show the change and the resulting steps without applying them
+  --json           Print JSON
+  --version        Print the version
+  -h, --help       Print this help
 ";
 
 /// Runs the command and returns its exit code.
@@ -87,7 +87,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             ParsedOption::Option('V', _) => words = vec!["version".into()],
             ParsedOption::Option('c', _) => {
                 read = refuse(
-                    "there are no shadow CIBs: CIB_file=FILE works on a copy that `pcs cluster cib FILE` makes",
+                    "shadow CIBs are not supported; make a copy with `pcs cluster cib FILE`, and set CIB_file=FILE to work on it",
                 );
             }
             // There are no colours to switch off.
@@ -107,11 +107,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(work: &mut CommandAttempt, words: &[String]) -> Result {
+pub fn rehearse(attempt: &mut CommandAttempt, words: &[String]) -> Result {
     let (level, words) = level_of(words).ok_or(Error::Usage)?;
     match find(level, words)? {
         (CrmCommand { run: CrmHandler::Change(change) | CrmHandler::Show(change), .. }, words) => {
-            change(work, words)
+            change(attempt, words)
         }
         _ => Err(Error::Usage),
     }
@@ -119,18 +119,18 @@ pub fn rehearse(work: &mut CommandAttempt, words: &[String]) -> Result {
 
 fn level_of(words: &[String]) -> Option<(&'static str, &[String])> {
     let (first, rest) = words.split_first()?;
-    let mut meant = LEVELS.into_iter().filter(|level| level.starts_with(first.as_str()));
-    meant.next().filter(|_| meant.next().is_none()).map(|level| (level, rest))
+    let mut candidates = LEVELS.into_iter().filter(|level| level.starts_with(first.as_str()));
+    candidates.next().filter(|_| candidates.next().is_none()).map(|level| (level, rest))
 }
 
 /// Finds a command by its name or by an unambiguous prefix.
 fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static CrmCommand, &'a [String])> {
     let (name, rest) = words.split_first().ok_or(Error::Usage)?;
     let of_level = || COMMANDS.iter().filter(|command| command.level == level);
-    let mut begun =
+    let mut by_prefix =
         of_level().filter(|command| command.names.split('|').any(|own| own.starts_with(name.as_str())));
-    let whole = of_level().find(|command| command.names.split('|').any(|own| own == name));
-    let command = whole.or_else(|| begun.next().filter(|_| begun.next().is_none()));
+    let exact = of_level().find(|command| command.names.split('|').any(|own| own == name));
+    let command = exact.or_else(|| by_prefix.next().filter(|_| by_prefix.next().is_none()));
     let dot = if level.is_empty() { "" } else { "." };
     Ok((command.ok_or_else(|| format!("{level}{dot}{name}: No such command"))?, rest))
 }
@@ -144,10 +144,10 @@ fn help(level: &str) -> String {
 /// A configuration command, with its arguments and its line number.
 type PendingCommand = (&'static CrmCommand, Vec<String>, usize);
 
-fn apply(work: &mut CommandAttempt, steps: &[PendingCommand]) -> Result {
+fn apply(attempt: &mut CommandAttempt, steps: &[PendingCommand]) -> Result {
     for (command, words, line) in steps {
         if let CrmHandler::Change(change) | CrmHandler::Show(change) = command.run {
-            command.explained(change(work, words)).map_err(|error| error.at(*line))?;
+            command.explained(change(attempt, words)).map_err(|error| error.at(*line))?;
         }
     }
     Ok(())
@@ -164,24 +164,24 @@ struct CrmShell<'s, 't> {
 
 impl CrmShell<'_, '_> {
     fn run(&mut self, words: &[String], file: Option<&str>) -> Result {
-        let reads = words.is_empty() || level_of(words).is_some_and(|(_, rest)| rest.is_empty());
+        let reads_stdin = words.is_empty() || level_of(words).is_some_and(|(_, rest)| rest.is_empty());
         self.line(words, false)?;
         match file.filter(|file| *file != "-") {
             Some(file) => {
                 self.lines(&ha_ctl::conf_file::read(file.as_ref())?, 0, false)?;
             }
-            None if reads => self.read_input()?,
+            None if reads_stdin => self.read_input()?,
             None => {}
         }
         self.commit()
     }
 
     /// Runs the lines of `text`, which follow `before` earlier lines. Returns whether to continue reading.
-    fn lines(&mut self, text: &str, before: usize, typed: bool) -> Result<bool> {
-        let begin = if before == 0 || typed { 0 } else { before + 1 };
+    fn lines(&mut self, text: &str, before: usize, is_interactive: bool) -> Result<bool> {
+        let begin = if before == 0 || is_interactive { 0 } else { before + 1 };
         for (number, words) in script(text).map_err(|error| error.at(begin))? {
-            self.number = if typed { 0 } else { before + number };
-            if !self.line(&words, typed).map_err(|error| error.at(self.number))? {
+            self.number = if is_interactive { 0 } else { before + number };
+            if !self.line(&words, is_interactive).map_err(|error| error.at(self.number))? {
                 return Ok(false);
             }
         }
@@ -189,15 +189,15 @@ impl CrmShell<'_, '_> {
     }
 
     fn read_input(&mut self) -> Result {
-        let typed = self.session.t.variable("TERM").is_some() && std::io::stdin().is_terminal();
+        let is_interactive = self.session.t.variable("TERM").is_some() && std::io::stdin().is_terminal();
         let (mut text, mut number, mut before) = (String::new(), 0, 0);
         loop {
-            if typed {
+            if is_interactive {
                 self.session.flush();
                 self.session.t.complain(&format!("crm(live){}# ", self.level));
             }
-            let room = ha_conf::BYTES_MAX.saturating_sub(text.len()) as u64;
-            let bytes = Read::take(&mut *self.session.t.input, room)
+            let remaining_bytes = ha_conf::BYTES_MAX.saturating_sub(text.len()) as u64;
+            let bytes = Read::take(&mut *self.session.t.input, remaining_bytes)
                 .read_line(&mut text)
                 .map_err(|e| format!("standard input: {e}"))?;
             number += 1;
@@ -207,13 +207,17 @@ impl CrmShell<'_, '_> {
             if bytes > 0 && text.lines().last().is_some_and(|line| without_padding(line).ends_with('\\')) {
                 continue;
             }
-            match self.lines(&std::mem::take(&mut text), std::mem::replace(&mut before, number), typed) {
-                Ok(goes_on) if goes_on && bytes > 0 => {}
-                Ok(_) if typed && !self.pending.is_empty() => {
-                    return refuse("there was no commit: nothing more was changed");
+            match self.lines(
+                &std::mem::take(&mut text),
+                std::mem::replace(&mut before, number),
+                is_interactive,
+            ) {
+                Ok(should_continue) if should_continue && bytes > 0 => {}
+                Ok(_) if is_interactive && !self.pending.is_empty() => {
+                    return refuse("exiting without a commit: the pending changes were discarded");
                 }
                 Ok(_) => return Ok(()),
-                Err(error @ Error::Refused { .. }) if typed => {
+                Err(error @ Error::Refused { .. }) if is_interactive => {
                     error.messages().iter().for_each(|one| {
                         self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
                     });
@@ -223,9 +227,8 @@ impl CrmShell<'_, '_> {
         }
     }
 
-    /// Runs one line, and returns whether to continue reading. `typed` means that the input is interactive, so mistakes are
-    /// reported immediately.
-    fn line(&mut self, words: &[String], typed: bool) -> Result<bool> {
+    /// Runs one line, and returns whether to continue reading. If the input is interactive, mistakes are reported immediately.
+    fn line(&mut self, words: &[String], is_interactive: bool) -> Result<bool> {
         let is_own = !self.level.is_empty() && find(self.level, words).is_ok();
         let (level, words) = level_of(words).filter(|_| !is_own).unwrap_or((self.level, words));
         let Some(first) = words.first() else {
@@ -235,8 +238,10 @@ impl CrmShell<'_, '_> {
         match first.as_str() {
             "quit" | "exit" | "bye" => return Ok(false),
             "end" | "up" | "cd" | "back" => {
-                if typed && !self.pending.is_empty() {
-                    return refuse("there are changes: commit makes them valid, and refresh forgets them");
+                if is_interactive && !self.pending.is_empty() {
+                    return refuse(
+                        "there are pending changes: use commit to apply them, or refresh to discard them",
+                    );
                 }
                 self.commit()?;
                 self.level = "";
@@ -253,33 +258,37 @@ impl CrmShell<'_, '_> {
                 let level = level_of(&words[1..]).map_or(level, |(level, _)| level);
                 self.session.report.out += &help(level);
             }
-            _ => self.command(find(level, words)?, typed)?,
+            _ => self.command(find(level, words)?, is_interactive)?,
         }
         Ok(true)
     }
 
-    fn command(&mut self, (command, words): (&'static CrmCommand, &[String]), typed: bool) -> Result {
+    fn command(
+        &mut self,
+        (command, words): (&'static CrmCommand, &[String]),
+        is_interactive: bool,
+    ) -> Result {
         let step = [(command, words.to_vec(), self.number)];
-        let both = |work: &mut CommandAttempt| {
-            apply(work, &self.pending)?;
-            work.report = crate::attempt::CommandReport::default();
-            apply(work, &step)
+        let both = |attempt: &mut CommandAttempt| {
+            apply(attempt, &self.pending)?;
+            attempt.report = crate::attempt::CommandReport::default();
+            apply(attempt, &step)
         };
         match command.run {
-            CrmHandler::Ask(ask) => return command.explained(ask(&mut self.session, words)),
+            CrmHandler::Ask(handler) => return command.explained(handler(&mut self.session, words)),
             CrmHandler::Show(_) => {
                 let report = self.session.run_without_commit(&both)?;
                 self.session.report.append(report);
             }
             CrmHandler::Change(_) if command.level != "configure" => {
                 self.commit()?;
-                self.session.work(&|work| apply(work, &step))?;
+                self.session.work(&|attempt| apply(attempt, &step))?;
             }
             CrmHandler::Change(_) if self.pending.len() >= PENDING_MAX => {
                 return refuse(format!("more than {PENDING_MAX} changes without a commit"));
             }
             CrmHandler::Change(_) => {
-                if typed {
+                if is_interactive {
                     self.session.run_without_commit(&both)?;
                 }
                 self.pending.extend(step);
@@ -290,7 +299,7 @@ impl CrmShell<'_, '_> {
 
     fn commit(&mut self) -> Result {
         if !self.pending.is_empty() {
-            self.session.work(&|work| apply(work, &self.pending))?;
+            self.session.work(&|attempt| apply(attempt, &self.pending))?;
             self.pending.clear();
         }
         Ok(())

@@ -11,26 +11,26 @@ use crate::moves::{MoveRequest, is_promotable};
 use crate::pcs::agent_catalog::{print_details_of, tell};
 use crate::session::Session;
 
-pub fn status(session: &mut Session, words: &[String]) -> Result {
-    let mut show = MonitorLayout { inactive: true, ..MonitorLayout::default() };
-    for word in strs(words) {
+pub fn status(session: &mut Session, args: &[String]) -> Result {
+    let mut layout = MonitorLayout { inactive: true, ..MonitorLayout::default() };
+    for word in strs(args) {
         match word {
-            "full" | "failcounts" => show.failcounts = true,
-            "bynode" => show.by_node = true,
+            "full" | "failcounts" => layout.failcounts = true,
+            "bynode" => layout.by_node = true,
             "inactive" => {}
             _ => return Err(Error::Usage),
         }
     }
-    let (_, seen) = session.snapshot_or_idle()?;
-    session.report.line(mon::text(&seen, show).trim_end());
-    session.report.tell("status", mon::json(&seen));
+    let (_, snapshot) = session.snapshot_or_idle()?;
+    session.report.line(mon::text(&snapshot, layout).trim_end());
+    session.report.tell("status", mon::json(&snapshot));
     Ok(())
 }
 
-pub fn resources(session: &mut Session, words: &[String]) -> Result {
-    match words {
+pub fn resources(session: &mut Session, args: &[String]) -> Result {
+    match args {
         [] => session.show_resources(None, true),
-        _ => words.iter().try_for_each(|id| session.locate(id)),
+        _ => args.iter().try_for_each(|id| session.locate(id)),
     }
 }
 
@@ -40,54 +40,54 @@ fn missing(id: &str) -> String {
 
 /// Sets a meta attribute on each resource, and removes it from everything inside the resource. For a resource directly inside a
 /// clone, the attribute is set on the clone.
-pub fn switch(work: &mut CommandAttempt, words: &[String], name: &str, value: &str) -> Result {
-    for id in words {
-        work.resource(id, missing(id))?;
-        let own = work
+pub fn switch(attempt: &mut CommandAttempt, args: &[String], name: &str, value: &str) -> Result {
+    for id in args {
+        attempt.resource(id, missing(id))?;
+        let own = attempt
             .conf
             .parent(id)
             .filter(|parent| ha_conf::draft::is_clone(parent))
             .map_or(id.as_str(), |clone| clone.id())
             .to_owned();
-        for inner in work.family(&own) {
-            work.conf.resource_mut(&inner)?.assign(name, if inner == own { value } else { "" });
+        for inner in attempt.family(&own) {
+            attempt.conf.resource_mut(&inner)?.assign(name, if inner == own { value } else { "" });
         }
     }
-    if words.is_empty() { Err(Error::Usage) } else { Ok(()) }
+    if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
-pub fn target(work: &mut CommandAttempt, words: &[String], role: &str) -> Result {
-    switch(work, words, "target-role", role)?;
-    for id in words {
-        if role.ends_with("romoted") && !work.conf.enclosing_clone(id).is_some_and(is_promotable) {
+pub fn target(attempt: &mut CommandAttempt, args: &[String], role: &str) -> Result {
+    switch(attempt, args, "target-role", role)?;
+    for id in args {
+        if role.ends_with("romoted") && !attempt.conf.enclosing_clone(id).is_some_and(is_promotable) {
             return refuse(format!("{id} is not a promotable resource"));
         }
         if role != "Stopped" {
-            work.warn_of_blocking_relatives(id, "target-role", &["Stopped"]);
+            attempt.warn_of_blocking_relatives(id, "target-role", &["Stopped"]);
         }
-        work.expect(id, if role == "Stopped" { ExpectedState::Stopped } else { ExpectedState::Running });
+        attempt.expect(id, if role == "Stopped" { ExpectedState::Stopped } else { ExpectedState::Running });
     }
     Ok(())
 }
 
-pub fn maintenance(work: &mut CommandAttempt, words: &[String]) -> Result {
-    match strs(words)[..] {
-        [_] | [_, "on" | "true"] => switch(work, &words[..1], "maintenance", "true"),
-        [_, "off" | "false"] => switch(work, &words[..1], "maintenance", "false"),
+pub fn maintenance(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    match strs(args)[..] {
+        [_] | [_, "on" | "true"] => switch(attempt, &args[..1], "maintenance", "true"),
+        [_, "off" | "false"] => switch(attempt, &args[..1], "maintenance", "false"),
         _ => Err(Error::Usage),
     }
 }
 
-pub fn restart(session: &mut Session, words: &[String]) -> Result {
-    if words.is_empty() { Err(Error::Usage) } else { words.iter().try_for_each(|id| session.restart(id)) }
+pub fn restart(session: &mut Session, args: &[String]) -> Result {
+    if args.is_empty() { Err(Error::Usage) } else { args.iter().try_for_each(|id| session.restart(id)) }
 }
 
-fn order<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<MoveRequest<'a>> {
-    let mut words = strs(words);
-    words.pop_if(|last| *last == "force");
-    let (id, node, time) = match words[..] {
+fn order<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<MoveRequest<'a>> {
+    let mut args = strs(args);
+    args.pop_if(|last| *last == "force");
+    let (id, node, time) = match args[..] {
         [id] => (id, None, None),
-        [id, time] if work.conf.node(time).is_none() && lifetime(time).is_ok() => (id, None, Some(time)),
+        [id, time] if attempt.conf.node(time).is_none() && lifetime(time).is_ok() => (id, None, Some(time)),
         [id, node] => (id, Some(node), None),
         [id, node, time] => (id, Some(node), Some(time)),
         _ => return Err(Error::Usage),
@@ -95,104 +95,106 @@ fn order<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<MoveRequest<'
     Ok(MoveRequest { id, node, promoted: false, lifetime: time.map(lifetime).transpose()? })
 }
 
-fn report_move_constraint(work: &mut CommandAttempt, what: &str, id: &str, node: &str) {
-    work.report.say(format!("{what} constraint created for {id} to {node}"));
-    work.report.say(format!("Use `crm resource clear {id}` to remove this constraint"));
+fn report_move_constraint(attempt: &mut CommandAttempt, what: &str, id: &str, node: &str) {
+    attempt.report.say(format!("{what} constraint created for {id} to {node}"));
+    attempt.report.say(format!("Use `crm resource clear {id}` to remove this constraint"));
 }
 
-pub fn pin(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let mut order = order(work, words)?;
-    order.promoted = work.conf.enclosing_clone(order.id).is_some_and(is_promotable);
+pub fn pin(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let mut order = order(attempt, args)?;
+    order.promoted = attempt.conf.enclosing_clone(order.id).is_some_and(is_promotable);
     match order.node {
-        Some(node) => work.prefer(order).map(|()| report_move_constraint(work, "Move", order.id, node)),
-        None => work.ban(order).map(|(_, node)| report_move_constraint(work, "Ban", order.id, &node)),
+        Some(node) => attempt.prefer(order).map(|()| report_move_constraint(attempt, "Move", order.id, node)),
+        None => attempt.ban(order).map(|(_, node)| report_move_constraint(attempt, "Ban", order.id, &node)),
     }
 }
 
-pub fn ban(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let order = order(work, words)?;
-    work.ban(order).map(|(_, node)| report_move_constraint(work, "Ban", order.id, &node))
+pub fn ban(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let order = order(attempt, args)?;
+    attempt.ban(order).map(|(_, node)| report_move_constraint(attempt, "Ban", order.id, &node))
 }
 
-pub fn clear(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let [id] = words else { return Err(Error::Usage) };
-    work.clear(MoveRequest { id, node: None, promoted: false, lifetime: None }, false)?;
-    work.report.say(format!("Removed migration constraints for {id}"));
+pub fn clear(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let [id] = args else { return Err(Error::Usage) };
+    attempt.clear(MoveRequest { id, node: None, promoted: false, lifetime: None }, false)?;
+    attempt.report.say(format!("Removed migration constraints for {id}"));
     Ok(())
 }
 
-pub fn cleanup(session: &mut Session, words: &[String]) -> Result {
-    let words = strs(words);
-    if words.len() > 2 {
+pub fn cleanup(session: &mut Session, args: &[String]) -> Result {
+    let args = strs(args);
+    if args.len() > 2 {
         Err(Error::Usage)
     } else {
-        session.cleanup(words.first().copied(), words.get(1).copied())
+        session.cleanup(args.first().copied(), args.get(1).copied())
     }
 }
 
-pub fn attribute(work: &mut CommandAttempt, words: &[String], is_meta: bool) -> Result {
-    let (id, name, value) = match strs(words)[..] {
+pub fn attribute(attempt: &mut CommandAttempt, args: &[String], is_meta: bool) -> Result {
+    let (id, name, value) = match strs(args)[..] {
         [id, "set", name, value] => (id, name, Some(value)),
         [id, "delete", name] => (id, name, Some("")),
         [id, "show", name] => (id, name, None),
         _ => return Err(Error::Usage),
     };
-    let own = work.resource(id, missing(id))?;
+    let own = attempt.resource(id, missing(id))?;
     let Some(value) = value else {
         let all = if is_meta { meta(own) } else { parameters(own) };
         let value = value_of(&all, name).ok_or_else(|| format!("Attribute '{name}' not found for '{id}'"))?;
-        work.report.line(value);
-        work.report.tell(name, value.into());
+        attempt.report.line(value);
+        attempt.report.tell(name, value.into());
         return Ok(());
     };
     let (given, agent) = (vec![(name.to_owned(), value.to_owned())], own.get("agent").map(str::to_owned));
     match agent.filter(|_| !is_meta) {
         Some(agent) => {
-            assign_parameters(work.conf.resource_mut(id)?, &given)?;
-            check(work, id, &agent, &given)
+            assign_parameters(attempt.conf.resource_mut(id)?, &given)?;
+            check(attempt, id, &agent, &given)
         }
-        None if is_meta => assign_meta(work.conf.resource_mut(id)?, &given),
-        None => refuse(format!("{id} is no primitive, and has no parameters")),
+        None if is_meta => assign_meta(attempt.conf.resource_mut(id)?, &given),
+        None => refuse(format!("{id} has no parameters because it is not a primitive")),
     }
 }
 
-pub fn node(work: &mut CommandAttempt, words: &[String], mode: &str, on: bool) -> Result {
-    let mut nodes = words.to_vec();
+pub fn node(attempt: &mut CommandAttempt, args: &[String], mode: &str, on: bool) -> Result {
+    let mut nodes = args.to_vec();
     match nodes.pop_if(|last| last == "forever" || last == "reboot") {
         Some(lifetime) if lifetime == "reboot" => {
-            return refuse("it stands in cluster.conf, and holds beyond a reboot");
+            return refuse(
+                "the lifetime reboot is not supported: node modes are stored in cluster.conf and persist across reboots",
+            );
         }
-        _ if nodes.is_empty() => nodes.push(work.own_node()?),
+        _ if nodes.is_empty() => nodes.push(attempt.own_node()?),
         _ => {}
     }
-    nodes.iter().try_for_each(|node| work.switch_node_mode(node, mode, on))
+    nodes.iter().try_for_each(|node| attempt.switch_node_mode(node, mode, on))
 }
 
-pub fn fence(session: &mut Session, words: &[String]) -> Result {
-    let [node] = words else { return Err(Error::Usage) };
+pub fn fence(session: &mut Session, args: &[String]) -> Result {
+    let [node] = args else { return Err(Error::Usage) };
     session.confirm_unless_forced(&format!(
-        "Fencing {node} shuts it down, and moves its resources. Do you want to fence it?"
+        "Fencing {node} will shut it down and move its resources. Do you want to fence it?"
     ))?;
     session.fence(node)
 }
 
-pub fn confirm(session: &mut Session, words: &[String]) -> Result {
-    let [node] = words else { return Err(Error::Usage) };
+pub fn confirm(session: &mut Session, args: &[String]) -> Result {
+    let [node] = args else { return Err(Error::Usage) };
     session.confirm(node)
 }
 
-pub fn classes(session: &mut Session, words: &[String]) -> Result {
+pub fn classes(session: &mut Session, args: &[String]) -> Result {
     let providers = ha_agents::providers(&session.t.root).join(" ");
     let line =
         |class: &&str| if *class == "ocf" { format!("ocf / {providers}") } else { (*class).to_owned() };
     let mut all: Vec<String> = ha_agents::standards().iter().chain(&["stonith"]).map(line).collect();
     all.sort();
     tell(&mut session.report, "classes", &all);
-    if words.is_empty() { Ok(()) } else { Err(Error::Usage) }
+    if args.is_empty() { Ok(()) } else { Err(Error::Usage) }
 }
 
-pub fn agents(session: &mut Session, words: &[String]) -> Result {
-    let all = match strs(words)[..] {
+pub fn agents(session: &mut Session, args: &[String]) -> Result {
+    let all = match strs(args)[..] {
         ["stonith"] => crate::pcs::agent_catalog::all_fence_agents(),
         [class, ..] if !ha_agents::standards().contains(&class) => {
             return refuse(format!("class {class} does not exist"));
@@ -205,16 +207,16 @@ pub fn agents(session: &mut Session, words: &[String]) -> Result {
     Ok(())
 }
 
-pub fn providers(session: &mut Session, words: &[String]) -> Result {
-    let ([name], root) = (words, &session.t.root) else { return Err(Error::Usage) };
+pub fn providers(session: &mut Session, args: &[String]) -> Result {
+    let ([name], root) = (args, &session.t.root) else { return Err(Error::Usage) };
     let mut all = ha_agents::providers(root);
     all.retain(|provider| ha_agents::list(root, "ocf", Some(provider)).contains(name));
     tell(&mut session.report, "providers", &all);
     Ok(())
 }
 
-pub fn describe(session: &mut Session, words: &[String]) -> Result {
-    let [name] = words else { return Err(Error::Usage) };
+pub fn describe(session: &mut Session, args: &[String]) -> Result {
+    let [name] = args else { return Err(Error::Usage) };
     match name.strip_prefix("stonith:") {
         Some(name) => crate::pcs::agent_catalog::print_fence_agent_details(session, name, false),
         None => print_details_of(session, &agent_name(&LocalHost::new(&session.t.root, false), name), false),

@@ -47,7 +47,7 @@ fn constraint(id: &str, own: &Element) -> Statement {
     let side = |name, more| {
         own.get(more).map_or_else(|| own.text(name).to_owned(), |how| format!("{}:{how}", own.text(name)))
     };
-    let (kind, said) = match own.tag() {
+    let (kind, definition) = match own.tag() {
         "location" => {
             let options = spelled(&attributes(own, &["id", "rsc", "node", "score"]));
             ("location", format!("{}{options} {score}: {}", own.text("rsc"), own.text("node")))
@@ -75,19 +75,19 @@ fn constraint(id: &str, own: &Element) -> Statement {
             )
         }
     };
-    (kind, id.into(), vec![format!("{kind} {id} {said}")])
+    (kind, id.into(), vec![format!("{kind} {id} {definition}")])
 }
 
-fn fencing(work: &CommandAttempt) -> Vec<Statement> {
+fn fencing(attempt: &CommandAttempt) -> Vec<Statement> {
     let device = |device: &Element| {
         let name = device.text("name");
         let mut lines = vec![format!("primitive {name} stonith:{}", device.text("agent"))];
-        lines.extend(part("params", &crate::fencing::parameters(&work.conf, name)));
-        lines.extend(work.conf.unfences(name).then(|| "meta provides=unfencing".into()));
+        lines.extend(part("params", &crate::fencing::parameters(&attempt.conf, name)));
+        lines.extend(attempt.conf.unfences(name).then(|| "meta provides=unfencing".into()));
         ("primitive", name.to_owned(), lines)
     };
-    let mut all: Vec<Statement> = work.conf.devices().map(device).collect();
-    let (levels, mut lines) = (work.conf.levels(), vec!["fencing_topology".to_owned()]);
+    let mut all: Vec<Statement> = attempt.conf.devices().map(device).collect();
+    let (levels, mut lines) = (attempt.conf.levels(), vec!["fencing_topology".to_owned()]);
     for of_node in levels.chunk_by(|one, other| one.0 == other.0) {
         lines.push(of_node.iter().fold(format!("{}:", of_node[0].0), |line, (.., devices)| {
             format!("{line} {}", devices.join(","))
@@ -97,11 +97,11 @@ fn fencing(work: &CommandAttempt) -> Vec<Statement> {
     all
 }
 
-fn statements(work: &CommandAttempt) -> Vec<Statement> {
+fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
     let node = |node: &Element| {
         let name = node.text("name");
         let modes =
-            ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in_mode(name, mode));
+            ["maintenance", "standby"].into_iter().filter(|mode| attempt.conf.is_node_in_mode(name, mode));
         let more = part("attributes", &modes.map(|mode| (mode.into(), "on".into())).collect());
         (
             "node",
@@ -109,14 +109,14 @@ fn statements(work: &CommandAttempt) -> Vec<Statement> {
             std::iter::once(format!("node {}: {name}", node.text("nodeid"))).chain(more).collect(),
         )
     };
-    let mut all: Vec<Statement> = work.conf.nodes().map(node).collect();
-    all.extend(within(work.conf.rm()).into_iter().map(resource));
-    all.extend(work.conf.constraints().into_iter().map(|(id, own)| constraint(&id, own)));
-    all.extend(fencing(work));
+    let mut all: Vec<Statement> = attempt.conf.nodes().map(node).collect();
+    all.extend(within(attempt.conf.rm()).into_iter().map(resource));
+    all.extend(attempt.conf.constraints().into_iter().map(|(id, own)| constraint(&id, own)));
+    all.extend(fencing(attempt));
     let sets = [
-        ("property", "cib-bootstrap-options", work.settings(is_property)),
-        ("rsc_defaults", "rsc-options", work.settings(is_default)),
-        ("op_defaults", "op-options", work.op_defaults()),
+        ("property", "cib-bootstrap-options", attempt.settings(is_property)),
+        ("rsc_defaults", "rsc-options", attempt.settings(is_default)),
+        ("op_defaults", "op-options", attempt.op_defaults()),
     ];
     for (kind, id, pairs) in sets.into_iter().filter(|(.., pairs)| !pairs.is_empty()) {
         let lines = pairs.iter().map(|(name, value)| format!("{name}={}", quote(value)));
@@ -126,26 +126,28 @@ fn statements(work: &CommandAttempt) -> Vec<Statement> {
     all
 }
 
-pub fn show(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let mut all = statements(work);
+pub fn show(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    let mut all = statements(attempt);
     let is =
         |(kind, id, _): &Statement, word: &String| id == word || word.strip_prefix("type:") == Some(kind);
-    match words.iter().find(|word| !word.starts_with("type:") && !all.iter().any(|own| is(own, word))) {
+    match args.iter().find(|word| !word.starts_with("type:") && !all.iter().any(|own| is(own, word))) {
         Some(word) if word == "xml" => {
-            return refuse("there is no CIB: `pcs cluster cib` prints cluster.conf");
+            return refuse(
+                "XML output is not supported because there is no CIB; `pcs cluster cib` prints cluster.conf",
+            );
         }
         Some(word) => return refuse(format!("object {word} does not exist")),
-        None if words.is_empty() => work.note_rgmanager_services(),
-        None => all.retain(|own| words.iter().any(|word| is(own, word))),
+        None if args.is_empty() => attempt.note_rgmanager_services(),
+        None => all.retain(|own| args.iter().any(|word| is(own, word))),
     }
-    work.report.is_exact = true;
-    all.iter().for_each(|(.., lines)| work.report.line(lines.join(" \\\n\t")));
+    attempt.report.is_exact = true;
+    all.iter().for_each(|(.., lines)| attempt.report.line(lines.join(" \\\n\t")));
     let object =
         |(kind, id, lines): &Statement| json!({ "kind": kind, "id": id, "statement": lines.join(" ") });
-    work.report.tell("objects", all.iter().map(object).collect());
+    attempt.report.tell("objects", all.iter().map(object).collect());
     Ok(())
 }
 
-pub fn nodes(work: &mut CommandAttempt, words: &[String]) -> Result {
-    if words.is_empty() { show(work, &["type:node".into()]) } else { Err(Error::Usage) }
+pub fn nodes(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+    if args.is_empty() { show(attempt, &["type:node".into()]) } else { Err(Error::Usage) }
 }

@@ -19,26 +19,25 @@ pub fn tell(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
     report.tell(name, all.iter().map(AsRef::as_ref).collect());
 }
 
-fn optional(words: &[String]) -> Result<&str> {
-    super::none(words.get(1..).unwrap_or_default()).map(|()| words.first().map_or("", String::as_str))
+fn optional(args: &[String]) -> Result<&str> {
+    super::none(args.get(1..).unwrap_or_default()).map(|()| args.first().map_or("", String::as_str))
 }
 
-pub fn standards(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words).map(|()| tell(&mut session.report, "standards", ha_agents::standards()))
+pub fn standards(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args).map(|()| tell(&mut session.report, "standards", ha_agents::standards()))
 }
 
-pub fn providers(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)
-        .map(|()| tell(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
+pub fn providers(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args).map(|()| tell(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
 }
 
-pub fn agents(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    let kind = optional(words)?;
+pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    let kind = optional(args)?;
     let (all, before) =
         (LocalHost::new(&session.t.root, false).agents(), format!("{}:", kind.trim_end_matches(':')));
-    let meant = all.iter().filter(|agent| kind.is_empty() || agent.starts_with(&before));
+    let matching = all.iter().filter(|agent| kind.is_empty() || agent.starts_with(&before));
     let mut names =
-        Vec::from_iter(meant.filter_map(|agent| agent.rsplit(':').next()).collect::<BTreeSet<_>>());
+        Vec::from_iter(matching.filter_map(|agent| agent.rsplit(':').next()).collect::<BTreeSet<_>>());
     if names.is_empty() {
         return refuse(format!("No agents found for {kind}"));
     }
@@ -59,11 +58,11 @@ fn one_line(text: &str) -> String {
 fn listed(
     report: &mut CommandReport,
     line: &PcsCommandLine,
-    words: &[String],
+    args: &[String],
     mut all: Vec<String>,
     short: impl Fn(&str) -> String,
 ) -> Result<usize> {
-    let filter = optional(words)?.to_lowercase();
+    let filter = optional(args)?.to_lowercase();
     all.retain(|name| name.to_lowercase().contains(&filter));
     all.sort_by_key(|name| name.to_lowercase());
     let is_bare = line.has("--nodesc");
@@ -74,17 +73,17 @@ fn listed(
     Ok(all.len())
 }
 
-pub fn list(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let machine = LocalHost::new(&session.t.root, false);
-    let short = |name: &str| machine.agent(name).map(|told| told.short).unwrap_or_default();
-    match listed(&mut session.report, line, words, machine.agents(), short)? {
+pub fn list(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let host = LocalHost::new(&session.t.root, false);
+    let short = |name: &str| host.agent(name).map(|metadata| metadata.short).unwrap_or_default();
+    match listed(&mut session.report, line, args, host.agents(), short)? {
         0 => refuse("No resource agents matching the filter."),
         _ => Ok(()),
     }
 }
 
-pub fn describe(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let [name] = words else { return Err(Error::Usage) };
+pub fn describe(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let [name] = args else { return Err(Error::Usage) };
     let name = agent_name(&LocalHost::new(&session.t.root, false), name, &mut session.report)?;
     print_details_of(session, &name, line.has("--full"))
 }
@@ -92,15 +91,15 @@ pub fn describe(session: &mut Session, line: &PcsCommandLine, words: &[String]) 
 /// Prints an agent's metadata. With `full`, includes its deprecated parameters.
 pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result {
     let report = &mut session.report;
-    let told =
-        ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why.to_string()))?;
-    report.line(format!("{}\n\n{}", title(name, &told.short), told.long.trim()));
-    if !told.parameters.is_empty() {
+    let metadata = ha_agents::describe(&session.t.root, name)
+        .map_err(|reason| not_installed(name, &reason.to_string()))?;
+    report.line(format!("{}\n\n{}", title(name, &metadata.short), metadata.long.trim()));
+    if !metadata.parameters.is_empty() {
         report.line("\nResource options:");
     }
-    for p in told.parameters.iter().filter(|p| !p.deprecated || full) {
+    for p in metadata.parameters.iter().filter(|p| !p.deprecated || full) {
         let marks = [(p.required, " (required)"), (p.unique, " (unique)"), (p.deprecated, " (deprecated)")];
-        let marks: String = marks.iter().filter(|(is_so, _)| *is_so).map(|(_, mark)| *mark).collect();
+        let marks: String = marks.iter().filter(|(is_set, _)| *is_set).map(|(_, mark)| *mark).collect();
         report.line(format!(
             "  {}{marks}: {}",
             p.name,
@@ -108,10 +107,10 @@ pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result
         ));
     }
     report.line("\nDefault operations:");
-    recommended_ops(&told)
+    recommended_ops(&metadata)
         .iter()
         .for_each(|op| show_pairs(report, "  ", &format!("{}:", op.text("name")), &options(op)));
-    report.tell("agent", json!(told));
+    report.tell("agent", json!(metadata));
     Ok(())
 }
 
@@ -126,31 +125,35 @@ pub fn all_fence_agents() -> Vec<String> {
     Vec::from_iter(all)
 }
 
-pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let short = |name: &str| {
-        if let AgentProbe::Told(told) = ha_engine::describe_agent(name) { told.short } else { String::new() }
+        if let AgentProbe::Told(metadata) = ha_engine::describe_agent(name) {
+            metadata.short
+        } else {
+            String::new()
+        }
     };
-    match listed(&mut session.report, line, words, all_fence_agents(), short)? {
+    match listed(&mut session.report, line, args, all_fence_agents(), short)? {
         0 => refuse("No stonith agents matching the filter."),
         _ => Ok(()),
     }
 }
 
-pub fn describe_fence_agent(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let [name] = words else { return Err(Error::Usage) };
+pub fn describe_fence_agent(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let [name] = args else { return Err(Error::Usage) };
     print_fence_agent_details(session, name, line.has("--full"))
 }
 
 pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) -> Result {
-    let told = match LocalHost::new(&session.t.root, false).fence_agent(name) {
-        AgentProbe::Told(told) => told,
-        AgentProbe::Silent => return refuse(not_installed(name, "it does not describe itself")),
-        AgentProbe::Missing(why) => return refuse(not_installed(name, &why)),
+    let metadata = match LocalHost::new(&session.t.root, false).fence_agent(name) {
+        AgentProbe::Told(metadata) => metadata,
+        AgentProbe::Silent => return refuse(not_installed(name, "it returned no metadata")),
+        AgentProbe::Missing(reason) => return refuse(not_installed(name, &reason)),
     };
     let report = &mut session.report;
-    report.line(format!("{}\n\n{}\n\nStonith options:", title(name, &told.short), told.long.trim()));
+    report.line(format!("{}\n\n{}\n\nStonith options:", title(name, &metadata.short), metadata.long.trim()));
     let mut all = Vec::new();
-    for p in told.parameters.iter().filter(|p| !p.deprecated || full) {
+    for p in metadata.parameters.iter().filter(|p| !p.deprecated || full) {
         report.line(format!(
             "  {}{}: {}",
             p.name,
@@ -159,7 +162,11 @@ pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) 
         ));
         all.push(json!({ "name": p.name, "required": p.required, "default": p.default, "short": p.short }));
     }
-    report.line("  pcmk_host_list: The nodes that it fences: n1,n2\n  pcmk_host_map: The same, each with its port: n1:1;n2:2");
-    report.tell("agent", json!({ "name": name, "short": told.short, "long": told.long, "parameters": all }));
+    report.line("  pcmk_host_list: Nodes that the device fences: n1,n2\n  pcmk_host_map: Nodes that the device fences, each with its port: \
+             n1:1;n2:2");
+    report.tell(
+        "agent",
+        json!({ "name": name, "short": metadata.short, "long": metadata.long, "parameters": all }),
+    );
     Ok(())
 }

@@ -11,27 +11,29 @@ use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::session::{Session, write};
 
-pub fn start(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    session.join(words, line.has("--all"))
+pub fn start(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    session.join(args, line.has("--all"))
 }
 
-pub fn stop(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    session.leave(words, line.has("--all"))
+pub fn stop(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    session.leave(args, line.has("--all"))
 }
 
 /// Strips the scope argument. A Pacemaker scope that covers the whole configuration means the whole file.
-fn without_scope(words: &[String]) -> Result<Vec<&str>> {
-    let mut words = strs(words);
-    words.retain(|word| *word != "scope=configuration");
-    match words.iter().find(|word| word.starts_with("scope=")) {
-        Some(scope) => refuse(format!("there is no CIB, and so no {scope}: cluster.conf is copied whole")),
-        None => Ok(words),
+fn without_scope(args: &[String]) -> Result<Vec<&str>> {
+    let mut args = strs(args);
+    args.retain(|word| *word != "scope=configuration");
+    match args.iter().find(|word| word.starts_with("scope=")) {
+        Some(scope) => refuse(format!(
+            "{scope} is not supported because there is no CIB; cluster.conf is always copied whole"
+        )),
+        None => Ok(args),
     }
 }
 
-pub fn cib(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
+pub fn cib(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     let text = session.text()?;
-    match without_scope(words)?[..] {
+    match without_scope(args)?[..] {
         [] => {
             session.report.out += &text;
             session.report.is_exact = true;
@@ -43,78 +45,78 @@ pub fn cib(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Resul
     }
 }
 
-fn open(work: &CommandAttempt, path: &str) -> Result<Draft> {
-    let copy = Draft::open(&work.around.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
-    let (name, own) = (copy.cluster().text("name"), work.conf.cluster().text("name"));
+fn open(attempt: &CommandAttempt, path: &str) -> Result<Draft> {
+    let copy = Draft::open(&attempt.around.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
+    let (name, own) = (copy.cluster().text("name"), attempt.conf.cluster().text("name"));
     match copy.cluster().tag() {
         "cluster" if name == own => Ok(copy),
-        "cluster" => refuse(format!("{path} is of the cluster '{name}', and this one is '{own}'")),
+        "cluster" => refuse(format!("{path} belongs to cluster '{name}', but this cluster is '{own}'")),
         _ => refuse(format!(
-            "{path} is no cluster.conf; there is no CIB, and `pcs cluster cib FILE` makes a copy to work on"
+            "{path} is not a cluster.conf; there is no CIB, so use `pcs cluster cib FILE` to make a working copy"
         )),
     }
 }
 
-pub fn push(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let (path, original) = match without_scope(words)?[..] {
+pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let (path, original) = match without_scope(args)?[..] {
         [path] => (path, None),
         [path, other] => (path, Some(other.strip_prefix("diff-against=").ok_or(Error::Usage)?)),
         _ => return Err(Error::Usage),
     };
-    let (new, before) = (open(work, path)?, work.conf.text()?);
+    let (new, before) = (open(attempt, path)?, attempt.conf.text()?);
     match original {
         Some(original) => {
-            let original = open(work, original)?;
-            work.conf.merge(&original, &new).map_err(|why| format!("unable to push cib: {why}"))?;
+            let original = open(attempt, original)?;
+            attempt.conf.merge(&original, &new).map_err(|error| format!("unable to push cib: {error}"))?;
         }
         None => {
-            let resources = within(work.conf.rm()).into_iter().map(|own| own.id().to_owned());
-            let constraints = work.conf.constraints().into_iter().map(|(id, _)| id);
-            let mut gone: Vec<String> = resources
+            let resources = within(attempt.conf.rm()).into_iter().map(|own| own.id().to_owned());
+            let constraints = attempt.conf.constraints().into_iter().map(|(id, _)| id);
+            let mut removed: Vec<String> = resources
                 .chain(constraints)
-                .chain(work.conf.devices().map(|own| own.text("name").into()))
+                .chain(attempt.conf.devices().map(|own| own.text("name").into()))
                 .collect();
-            gone.retain(|id| !new.is_used(id));
-            if !gone.is_empty() {
-                work.report.warn(format!(
-                    "the copy does not have {}, and neither has the cluster after it; diff-against=ORIGINAL keeps what others have added",
-                    quoted(gone.iter().map(String::as_str))
+            removed.retain(|id| !new.is_used(id));
+            if !removed.is_empty() {
+                attempt.report.warn(format!(
+                    "the push removes {}, which the copy lacks; use diff-against=ORIGINAL to keep what others have added",
+                    quoted(removed.iter().map(String::as_str))
                 ));
             }
-            work.conf.adopt(&new);
+            attempt.conf.adopt(&new);
         }
     }
-    let whatever =
-        original.is_some() || line.has("--config") || words.iter().any(|word| word == "scope=configuration");
-    if work.conf.text()? == before {
-        work.report.say("The new CIB is the same as the original CIB, nothing to push.");
-    } else if whatever || new.version() > work.conf.version() {
-        work.report.say("CIB updated");
+    let ignores_version =
+        original.is_some() || line.has("--config") || args.iter().any(|word| word == "scope=configuration");
+    if attempt.conf.text()? == before {
+        attempt.report.say("The new CIB is the same as the original CIB, nothing to push.");
+    } else if ignores_version || new.version() > attempt.conf.version() {
+        attempt.report.say("CIB updated");
     } else {
         return refuse(format!(
             "Unable to push to the CIB because pushed configuration is older than existing one: its config_version is {}, and the \
-             cluster has {}. diff-against=ORIGINAL keeps what was changed meanwhile, --config undoes it.",
+             cluster has {}. Use diff-against=ORIGINAL to keep the changes made since, or --config to overwrite them.",
             new.version(),
-            work.conf.version()
+            attempt.conf.version()
         ));
     }
     Ok(())
 }
 
-pub fn config(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    let (name, mut nodes) = (work.conf.cluster().text("name"), Vec::new());
-    work.report.line(format!("Cluster Name: {name}\nNodes:"));
-    for node in work.conf.nodes() {
+pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    let (name, mut nodes) = (attempt.conf.cluster().text("name"), Vec::new());
+    attempt.report.line(format!("Cluster Name: {name}\nNodes:"));
+    for node in attempt.conf.nodes() {
         let (name, id) = (node.text("name"), node.text("nodeid"));
-        work.report.line(format!("  {name}:\n    nodeid: {id}"));
+        attempt.report.line(format!("  {name}:\n    nodeid: {id}"));
         nodes.push(json!({ "name": name, "nodeid": id }));
     }
-    work.report.tell("cluster_name", name.into());
-    work.report.tell("nodes", nodes.into());
+    attempt.report.tell("cluster_name", name.into());
+    attempt.report.tell("nodes", nodes.into());
     Ok(())
 }
 
-pub fn verify(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words).and_then(|()| work.verify())
+pub fn verify(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args).and_then(|()| attempt.verify())
 }

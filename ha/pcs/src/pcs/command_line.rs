@@ -55,7 +55,9 @@ impl PcsCommandLine {
                 ("--simulate", _) => ("--dry-run", None),
                 ("--output-format", Some("json")) => ("--json", None),
                 ("--output-format", Some("text")) => continue,
-                ("--output-format", _) => return refuse("the output formats are 'json' and 'text'"),
+                ("--output-format", _) => {
+                    return refuse("unsupported output format: expected 'json' or 'text'");
+                }
                 other => other,
             };
             let earlier = line.options.iter().find(|(own, _)| own == name);

@@ -69,17 +69,17 @@ fn to_pcs_json(id: &str, own: &Element) -> Value {
 
 /// Returns the constraints of one kind that should be shown, each with its text line, and adds them to the JSON output.
 fn constraints_of_kind(
-    work: &mut CommandAttempt,
+    attempt: &mut CommandAttempt,
     options: &PcsCommandLine,
     tag: &str,
     only: &[&str],
 ) -> Vec<(String, Element)> {
-    let counts = |constraint: &Element| {
-        options.has("--all") || expiry(constraint).is_none_or(|end| end > work.around.now())
+    let is_listed = |constraint: &Element| {
+        options.has("--all") || expiry(constraint).is_none_or(|end| end > attempt.around.now())
     };
-    let mut all = work.conf.constraints();
+    let mut all = attempt.conf.constraints();
     all.retain(|(_, own)| {
-        own.tag() == tag && counts(own) && (only.is_empty() || only.contains(&own.text("rsc")))
+        own.tag() == tag && is_listed(own) && (only.is_empty() || only.contains(&own.text("rsc")))
     });
     let object = |(id, constraint): &(String, &Element)| -> Value {
         let mut object = to_pcs_json(id, constraint);
@@ -87,84 +87,80 @@ fn constraints_of_kind(
         own.for_each(|(name, value)| object[name] = value.into());
         object
     };
-    work.report.tell(&format!("{tag}_set"), json!([]));
-    work.report.tell(tag, all.iter().map(object).collect());
+    attempt.report.tell(&format!("{tag}_set"), json!([]));
+    attempt.report.tell(tag, all.iter().map(object).collect());
     let shown = |(id, constraint): (String, &Element)| {
         (line(constraint, options.has("--full").then_some(&id)), constraint.clone())
     };
     all.into_iter().map(shown).collect()
 }
 
-pub fn locations(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
-    let words = strs(words);
-    let ([] | ["resources", ..]) = words[..] else { return Err(Error::Usage) };
-    let mut parse_by_res_path = BTreeMap::<String, BTreeMap<bool, Vec<String>>>::new();
-    for (line, location) in constraints_of_kind(work, options, "location", words.get(1..).unwrap_or_default())
+pub fn locations(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
+    let args = strs(args);
+    let ([] | ["resources", ..]) = args[..] else { return Err(Error::Usage) };
+    let mut by_resource = BTreeMap::<String, BTreeMap<bool, Vec<String>>>::new();
+    for (line, location) in
+        constraints_of_kind(attempt, options, "location", args.get(1..).unwrap_or_default())
     {
         let avoids = Score::parse(location.text("score")).is_some_and(|score| score < Score::ZERO);
-        parse_by_res_path
-            .entry(location.text("rsc").into())
-            .or_default()
-            .entry(avoids)
-            .or_default()
-            .push(line);
+        by_resource.entry(location.text("rsc").into()).or_default().entry(avoids).or_default().push(line);
     }
-    work.report.line("Location Constraints:");
-    for (resource, sides) in parse_by_res_path {
-        work.report.line(format!("  Resource: {resource}"));
+    attempt.report.line("Location Constraints:");
+    for (resource, sides) in by_resource {
+        attempt.report.line(format!("  Resource: {resource}"));
         for (avoids, lines) in sides {
-            work.report.line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
-            lines.iter().for_each(|line| work.report.line(format!("      {line}")));
+            attempt.report.line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
+            lines.iter().for_each(|line| attempt.report.line(format!("      {line}")));
         }
     }
     Ok(())
 }
 
 fn plain(
-    work: &mut CommandAttempt,
+    attempt: &mut CommandAttempt,
     options: &PcsCommandLine,
-    words: &[String],
+    args: &[String],
     tag: &str,
     heading: &str,
 ) -> Result {
-    super::none(words)?;
-    work.report.line(heading);
-    constraints_of_kind(work, options, tag, &[])
+    super::none(args)?;
+    attempt.report.line(heading);
+    constraints_of_kind(attempt, options, tag, &[])
         .iter()
-        .for_each(|(line, _)| work.report.line(format!("  {line}")));
+        .for_each(|(line, _)| attempt.report.line(format!("  {line}")));
     Ok(())
 }
 
-pub fn orders(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
-    plain(work, options, words, "order", "Ordering Constraints:")
+pub fn orders(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
+    plain(attempt, options, args, "order", "Ordering Constraints:")
 }
 
-pub fn colocations(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
-    plain(work, options, words, "colocation", "Colocation Constraints:")
+pub fn colocations(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
+    plain(attempt, options, args, "colocation", "Colocation Constraints:")
 }
 
-pub fn all(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    [locations, orders, colocations].iter().try_for_each(|show| show(work, options, words))?;
-    work.report.line("Ticket Constraints:");
-    ["ticket", "ticket_set"].iter().for_each(|name| work.report.tell(name, json!([])));
+pub fn all(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    [locations, orders, colocations].iter().try_for_each(|show| show(attempt, options, args))?;
+    attempt.report.line("Ticket Constraints:");
+    ["ticket", "ticket_set"].iter().for_each(|name| attempt.report.tell(name, json!([])));
     Ok(())
 }
 
-pub fn references(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+pub fn references(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let mut all = Map::new();
-    for id in super::some(words)? {
-        let meant = [id.as_str(), work.conf.enclosing_clone(id).map_or(id, Element::id)];
-        let mut found = work.conf.constraints();
-        found.retain(|(_, constraint)| referenced_resources(constraint).any(|own| meant.contains(&own)));
+    for id in super::some(args)? {
+        let ids = [id.as_str(), attempt.conf.enclosing_clone(id).map_or(id, Element::id)];
+        let mut found = attempt.conf.constraints();
+        found.retain(|(_, constraint)| referenced_resources(constraint).any(|own| ids.contains(&own)));
         found.sort_by_key(|(_, constraint)| constraint.tag());
-        work.report.line(format!("Resource: {id}"));
-        found.iter().for_each(|(id, _)| work.report.line(format!("  {id}")));
+        attempt.report.line(format!("Resource: {id}"));
+        found.iter().for_each(|(id, _)| attempt.report.line(format!("  {id}")));
         if found.is_empty() {
-            work.report.line("  No Matches.");
+            attempt.report.line("  No Matches.");
         }
         all.insert(id.clone(), json!(found.iter().map(|(id, _)| id).collect::<Vec<_>>()));
     }
-    work.report.tell("references", all.into());
+    attempt.report.tell("references", all.into());
     Ok(())
 }

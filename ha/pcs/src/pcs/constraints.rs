@@ -13,11 +13,11 @@ const ACTIONS: [&str; 4] = ["start", "stop", "promote", "demote"];
 /// The attributes that come from positional arguments rather than from options.
 const POSITIONAL_ATTRIBUTES: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
 
-fn check_resource(work: &CommandAttempt, id: &str) -> Result {
-    if work.conf.resource(id).is_none() && !work.conf.has_rgmanager_service(id) {
+fn check_resource(attempt: &CommandAttempt, id: &str) -> Result {
+    if attempt.conf.resource(id).is_none() && !attempt.conf.has_rgmanager_service(id) {
         return refuse(format!("Resource '{id}' does not exist"));
     }
-    match work.conf.enclosing_clone(id).filter(|clone| clone.id() != id) {
+    match attempt.conf.enclosing_clone(id).filter(|clone| clone.id() != id) {
         Some(clone) => refuse(format!(
             "{id} is a clone resource, you should use the clone id: {} when adding constraints.",
             clone.id()
@@ -35,7 +35,7 @@ fn significant_attributes(constraint: &Element) -> Vec<&str> {
 }
 
 /// Gives `constraint` its options and an ID, and adds it to the configuration.
-fn add(work: &mut CommandAttempt, constraint: &Element, mut options: NameValuePairs) -> Result {
+fn add(attempt: &mut CommandAttempt, constraint: &Element, mut options: NameValuePairs) -> Result {
     let wanted = take(&mut options, "id");
     let mut new = Element::new(constraint.tag()).with("id", "");
     constraint.attributes().for_each(|(name, value)| new.set(name, value));
@@ -45,56 +45,64 @@ fn add(work: &mut CommandAttempt, constraint: &Element, mut options: NameValuePa
             new.set(name, role);
         }
     }
-    referenced_resources(&new).try_for_each(|id| check_resource(work, id))?;
-    let has_same_name_and_interval =
+    referenced_resources(&new).try_for_each(|id| check_resource(attempt, id))?;
+    let is_duplicate =
         |old: &Element| old.tag() == new.tag() && significant_attributes(old) == significant_attributes(&new);
     if new.tag() == "location" {
         // A later location for the same resource and node replaces the earlier one. Moves and bans are cleared separately.
-        work.conf.remove_constraints(|id, old| {
-            (has_same_name_and_interval(old) && !id.starts_with("cli-"))
+        attempt.conf.remove_constraints(|id, old| {
+            (is_duplicate(old) && !id.starts_with("cli-"))
                 || (old.tag() == "location" && wanted.as_deref() == Some(id))
         });
     } else if let Some((id, old)) =
-        work.conf.constraints().into_iter().find(|(_, old)| has_same_name_and_interval(old) && !work.force)
+        attempt.conf.constraints().into_iter().find(|(_, old)| is_duplicate(old) && !attempt.force)
     {
         return refuse(format!(
             "duplicate constraint already exists, use --force to override\n  {}",
             constraint_listing::line(old, Some(&id))
         ));
     }
-    let id = wanted.unwrap_or_else(|| work.conf.unused_id(&constraint_id(&new)));
+    let id = wanted.unwrap_or_else(|| attempt.conf.unused_id(&constraint_id(&new)));
     check_id(&id, "constraint id")?;
-    if work.conf.is_used(&id) {
+    if attempt.conf.is_used(&id) {
         return refuse(format!("'{id}' already exists"));
     }
     new.set("id", &id);
-    work.conf.set_constraint(new);
-    work.report.tell("constraint", id.into());
+    attempt.conf.set_constraint(new);
+    attempt.report.tell("constraint", id.into());
     Ok(())
 }
 
-fn locate(work: &mut CommandAttempt, id: &str, node: &str, score: Score, options: NameValuePairs) -> Result {
-    if work.skip_if_fence_device(id, "a location") {
+fn locate(
+    attempt: &mut CommandAttempt,
+    id: &str,
+    node: &str,
+    score: Score,
+    options: NameValuePairs,
+) -> Result {
+    if attempt.skip_if_fence_device(id, "a location") {
         return Ok(());
     }
-    let location = Element::new("location").with("rsc", id).with("node", &work.node(node)?);
-    add(work, &location.with("score", &score.to_string()), options)
+    let location = Element::new("location").with("rsc", id).with("node", &attempt.node(node)?);
+    add(attempt, &location.with("score", &score.to_string()), options)
 }
 
-pub fn location(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let (id, how, rest) = match words {
-        [] => return constraint_listing::locations(work, line, words),
+pub fn location(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let (id, how, rest) = match args {
+        [] => return constraint_listing::locations(attempt, line, args),
         [id, how, rest @ ..] if !rest.is_empty() => (id.trim_start_matches("resource%"), how.as_str(), rest),
         _ => return Err(Error::Usage),
     };
     if how == "rule" {
         let options = rest.iter().take_while(|word| word.contains('=')).count();
         let ["#uname", "eq", node] = strs(&rest[options..])[..] else {
-            return refuse("there are no rules but `#uname eq NODE`: a location names one node");
+            return refuse(
+                "only the rule `#uname eq NODE` is supported: a location constraint names one node",
+            );
         };
         let mut options = pairs(&rest[..options])?;
         let score = take(&mut options, "score").map_or(Ok(Score::ALWAYS), |word| score(&word))?;
-        return locate(work, id, node, score, options);
+        return locate(attempt, id, node, score, options);
     }
     if how != "prefers" && how != "avoids" {
         return Err(Error::Usage);
@@ -103,7 +111,7 @@ pub fn location(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[Strin
         let (node, points) = word.split_once('=').unwrap_or((word, "INFINITY"));
         let points = score(points)?;
         locate(
-            work,
+            attempt,
             id,
             node,
             if how == "avoids" { points.weighted(Score::NEVER) } else { points },
@@ -113,20 +121,20 @@ pub fn location(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[Strin
     Ok(())
 }
 
-pub fn add_location(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [name, id, node, points, options @ ..] = words else { return Err(Error::Usage) };
+pub fn add_location(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [name, id, node, points, options @ ..] = args else { return Err(Error::Usage) };
     let options = pairs(&[options, &[format!("id={name}")]].concat())?;
-    locate(work, id, node, score(points.trim_start_matches("score="))?, options)
+    locate(attempt, id, node, score(points.trim_start_matches("score="))?, options)
 }
 
 /// Separates plain words from `name=value` words.
-fn split(words: &[String]) -> Result<(Vec<&str>, NameValuePairs)> {
-    let options: Vec<String> = words.iter().filter(|word| word.contains('=')).cloned().collect();
-    Ok((strs(words).into_iter().filter(|word| !word.contains('=')).collect(), pairs(&options)?))
+fn split(args: &[String]) -> Result<(Vec<&str>, NameValuePairs)> {
+    let options: Vec<String> = args.iter().filter(|word| word.contains('=')).cloned().collect();
+    Ok((strs(args).into_iter().filter(|word| !word.contains('=')).collect(), pairs(&options)?))
 }
 
 fn colocate(
-    work: &mut CommandAttempt,
+    attempt: &mut CommandAttempt,
     pair: [(Option<&str>, &str); 2],
     points: Option<&str>,
     mut options: NameValuePairs,
@@ -141,11 +149,11 @@ fn colocate(
             .with("rsc-role", own_role.unwrap_or("Started"))
             .with("with-rsc-role", other_role.unwrap_or("Started"));
     }
-    add(work, &new, options)
+    add(attempt, &new, options)
 }
 
-pub fn colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let (mut plain, options) = split(words)?;
+pub fn colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let (mut plain, options) = split(args)?;
     let points = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
     let (own, other) = match plain.iter().position(|word| *word == "with") {
         Some(at) => (&plain[..at], &plain[at + 1..]),
@@ -160,10 +168,10 @@ pub fn colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String
         },
         _ => Err(Error::Usage),
     });
-    colocate(work, [own?, other?], points, options)
+    colocate(attempt, [own?, other?], points, options)
 }
 
-fn sequence(work: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
+fn sequence(attempt: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
     let [(first_action, first), (then_action, then)] = pair;
     if let Some(points) = take(&mut options, "score") {
         options.push((
@@ -176,8 +184,8 @@ fn sequence(work: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: Nam
     new.set("then", then);
     new.assign("then-action", if then_action == "start" { "" } else { then_action });
     let kind = crate::arguments::value_of(&options, "kind").unwrap_or("Mandatory").to_owned();
-    let shown = |late: bool| {
-        options.iter().filter(move |(name, _)| name != "kind" && (name == "symmetrical") == late)
+    let shown = |is_trailing: bool| {
+        options.iter().filter(move |(name, _)| name != "kind" && (name == "symmetrical") == is_trailing)
     };
     let actions = [("first-action".into(), first_action.into()), ("then-action".into(), then_action.into())];
     let all: Vec<String> = shown(false)
@@ -185,51 +193,54 @@ fn sequence(work: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: Nam
         .chain(shown(true))
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
-    add(work, &new, options)?;
-    work.report.say(format!("Adding {first} {then} (kind: {kind}) (Options: {})", all.join(" ")));
+    add(attempt, &new, options)?;
+    attempt.report.say(format!("Adding {first} {then} (kind: {kind}) (Options: {})", all.join(" ")));
     Ok(())
 }
 
-pub fn order(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    if words.is_empty() {
-        return constraint_listing::orders(work, line, words);
+pub fn order(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    if args.is_empty() {
+        return constraint_listing::orders(attempt, line, args);
     }
-    let (plain, options) = split(words)?;
+    let (plain, options) = split(args)?;
     let at = plain.iter().position(|word| *word == "then").ok_or(Error::Usage)?;
     let [first, then] = [&plain[..at], &plain[at + 1..]].map(|side| match side {
         [id] => Ok(("start", *id)),
         [action, id] if ACTIONS.contains(action) => Ok((*action, *id)),
         _ => Err(Error::Usage),
     });
-    sequence(work, [first?, then?], options)
+    sequence(attempt, [first?, then?], options)
 }
 
 /// Expands a resource set into pairs of adjacent resources, each with its options.
 fn neighbours<'a>(
-    work: &mut CommandAttempt,
-    words: &'a [String],
+    attempt: &mut CommandAttempt,
+    args: &'a [String],
 ) -> Result<Vec<([&'a str; 2], NameValuePairs)>> {
-    let (first, more) = sections(words, &["set", "setoptions"]);
-    let ((ids, mut of_set), mut options) = (split(first)?, NameValuePairs::new());
-    of_set
+    let (first, more) = sections(args, &["set", "setoptions"]);
+    let ((ids, mut set_options), mut options) = (split(first)?, NameValuePairs::new());
+    set_options
         .retain(|(name, value)| !(["sequential", "require-all"].contains(&name.as_str()) && value == "true"));
     for (keyword, own) in more {
         if keyword == "set" {
             return refuse(
-                "there are no resource sets: one `set` at a time can be written as constraints of its neighbours",
+                "multiple resource sets are not supported; specify one `set` at a time, which becomes a constraint for each pair of \
+                 adjacent resources",
             );
         }
         options.extend(pairs(own)?);
     }
-    if let Some((name, _)) = of_set.first() {
+    if let Some((name, _)) = set_options.first() {
         return refuse(format!(
-            "there are no resource sets, and so no {name}: constraints of two resources say the same"
+            "resource set option {name} is not supported; use constraints between pairs of resources instead"
         ));
     }
     if ids.len() < 2 {
         return Err(Error::Usage);
     }
-    work.report.warn("there are no resource sets: each two neighbours get a constraint of their own");
+    attempt
+        .report
+        .warn("resource sets are not supported; creating a constraint for each pair of adjacent resources");
     let name = take(&mut options, "id");
     let pair = |(at, two): (usize, &[&'a str])| {
         let id = name
@@ -240,44 +251,48 @@ fn neighbours<'a>(
     Ok(ids.windows(2).enumerate().map(pair).collect())
 }
 
-pub fn order_set(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let all = neighbours(work, words)?;
-    all.into_iter().try_for_each(|(ids, options)| sequence(work, ids.map(|id| ("start", id)), options))
+pub fn order_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let all = neighbours(attempt, args)?;
+    all.into_iter().try_for_each(|(ids, options)| sequence(attempt, ids.map(|id| ("start", id)), options))
 }
 
-pub fn colocation_set(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let all = neighbours(work, words)?;
+pub fn colocation_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let all = neighbours(attempt, args)?;
     all.into_iter()
-        .try_for_each(|([with, id], options)| colocate(work, [(None, id), (None, with)], None, options))
+        .try_for_each(|([with, id], options)| colocate(attempt, [(None, id), (None, with)], None, options))
 }
 
-pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let gone = work.conf.remove_constraints(|id, _| words.iter().any(|word| word == id));
-    let missing = super::some(words)?.iter().filter(|id| !gone.contains(id));
+pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let removed = attempt.conf.remove_constraints(|id, _| args.iter().any(|word| word == id));
+    let missing = super::some(args)?.iter().filter(|id| !removed.contains(id));
     refuse_all(missing.map(|id| format!("Unable to find constraint - '{id}'")).collect())
 }
 
 fn remove_matching_constraints(
-    work: &mut CommandAttempt,
+    attempt: &mut CommandAttempt,
     tag: &str,
-    goes: impl Fn(&Element) -> bool,
+    should_remove: impl Fn(&Element) -> bool,
 ) -> Result {
-    match work.conf.remove_constraints(|_, constraint| constraint.tag() == tag && goes(constraint)).len() {
+    match attempt
+        .conf
+        .remove_constraints(|_, constraint| constraint.tag() == tag && should_remove(constraint))
+        .len()
+    {
         0 => refuse("No matching resources found in ordering list"),
         _ => Ok(()),
     }
 }
 
-pub fn remove_colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [one, other] = words else { return Err(Error::Usage) };
-    remove_matching_constraints(work, "colocation", |old| {
+pub fn remove_colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [one, other] = args else { return Err(Error::Usage) };
+    remove_matching_constraints(attempt, "colocation", |old| {
         referenced_resources(old).eq([one, other]) || referenced_resources(old).eq([other, one])
     })
 }
 
-pub fn remove_orders(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::some(words)?;
-    remove_matching_constraints(work, "order", |old| {
-        referenced_resources(old).any(|own| words.iter().any(|id| id == own))
+pub fn remove_orders(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::some(args)?;
+    remove_matching_constraints(attempt, "order", |old| {
+        referenced_resources(old).any(|own| args.iter().any(|id| id == own))
     })
 }

@@ -24,16 +24,16 @@ struct ResourceArgs<'a> {
     keywords: Vec<&'a str>,
 }
 
-fn parts(words: &[String]) -> Result<ResourceArgs<'_>> {
-    let (first, sections) = sections(words, &["op", "meta", "clone", "promotable"]);
+fn parts(args: &[String]) -> Result<ResourceArgs<'_>> {
+    let (first, sections) = sections(args, &["op", "meta", "clone", "promotable"]);
     let (mut parts, mut meta) =
         (ResourceArgs { parameters: pairs(first)?, ..ResourceArgs::default() }, Vec::new());
     for (keyword, own) in sections {
         let follows_clone = matches!(parts.keywords.last(), Some(&"clone" | &"promotable"));
         match (keyword, &mut parts.clone) {
             ("op", _) => parts.ops.extend(ops::read(own)?),
-            ("meta", Some((_, words))) if follows_clone && words.iter().all(|word| !word.contains('=')) => {
-                words.extend_from_slice(own);
+            ("meta", Some((_, args))) if follows_clone && args.iter().all(|word| !word.contains('=')) => {
+                args.extend_from_slice(own);
             }
             ("meta", _) => meta.extend_from_slice(own),
             (_, Some(_)) => return refuse("you can specify only one of clone, promotable or --group"),
@@ -47,10 +47,10 @@ fn parts(words: &[String]) -> Result<ResourceArgs<'_>> {
 }
 
 /// Expands an agent's name to its full form.
-pub fn agent_name(around: &dyn HostInfo, name: &str, report: &mut CommandReport) -> Result<String> {
+pub fn agent_name(host: &dyn HostInfo, name: &str, report: &mut CommandReport) -> Result<String> {
     match name.split(':').collect::<Vec<_>>()[..] {
         ["ocf", _, _] | ["lsb" | "service" | "systemd", _] => return Ok(name.into()),
-        ["stonith", _] => return refuse("fence devices are made by `pcs stonith create`"),
+        ["stonith", _] => return refuse("use `pcs stonith create` to create a fence device"),
         [_] => {}
         _ => {
             return refuse(format!(
@@ -58,7 +58,7 @@ pub fn agent_name(around: &dyn HostInfo, name: &str, report: &mut CommandReport)
             ));
         }
     }
-    let mut found = around.agents();
+    let mut found = host.agents();
     found.retain(|agent| {
         !agent.starts_with("service:")
             && agent.rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
@@ -80,26 +80,29 @@ pub fn agent_name(around: &dyn HostInfo, name: &str, report: &mut CommandReport)
     }
 }
 
-pub fn not_installed(agent: &str, why: &(impl Display + ?Sized)) -> String {
-    format!("Agent '{agent}' is not installed or does not provide valid metadata: {why}")
+pub fn not_installed(agent: &str, reason: &(impl Display + ?Sized)) -> String {
+    format!("Agent '{agent}' is not installed or does not provide valid metadata: {reason}")
 }
 
 /// Returns the agent's metadata, or `None` if it is unavailable and the command is forced.
-fn ask(work: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>> {
+fn ask(attempt: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>> {
     let mut errors = Vec::new();
-    let told = work.around.agent(agent).map_err(|why| work.doubt(not_installed(agent, &why), &mut errors));
-    refuse_all(errors).map(|()| told.ok())
+    let metadata = attempt
+        .around
+        .agent(agent)
+        .map_err(|reason| attempt.doubt(not_installed(agent, &reason), &mut errors));
+    refuse_all(errors).map(|()| metadata.ok())
 }
 
 fn check(
-    work: &mut CommandAttempt,
+    attempt: &mut CommandAttempt,
     id: &str,
     name: &str,
     agent: &OcfMetadata,
     given: &NameValuePairs,
     is_new: bool,
 ) -> Result {
-    let (mut found, mut errors) = (parameter_errors(&work.conf, id, agent, given), Vec::new());
+    let (mut found, mut errors) = (parameter_errors(&attempt.conf, id, agent, given), Vec::new());
     found.missing.retain(|name| is_new || value_of(given, name).is_some());
     if !found.unknown.is_empty() {
         let allowed = match agent.parameters.len() {
@@ -111,7 +114,7 @@ fn check(
             ),
         };
         let unknown = quoted(found.unknown.iter().map(String::as_str));
-        work.doubt(
+        attempt.doubt(
             format!("invalid resource option{} {unknown}, {allowed}", plural(found.unknown.len())),
             &mut errors,
         );
@@ -119,22 +122,22 @@ fn check(
     if !found.missing.is_empty() {
         let (s, are) = (plural(found.missing.len()), if found.missing.len() == 1 { "is" } else { "are" });
         let missing = quoted(found.missing.iter().map(String::as_str));
-        work.doubt(format!("required resource option{s} {missing} {are} missing"), &mut errors);
+        attempt.doubt(format!("required resource option{s} {missing} {are} missing"), &mut errors);
     }
     for (option, value, others) in found.not_unique {
         let others = quoted(others.iter().map(String::as_str));
-        let said = format!(
+        let problem = format!(
             "Value '{value}' of option '{option}' is not unique across '{name}' resources. Following resources are configured with the same value of the instance attribute: {others}"
         );
-        work.doubt(said, &mut errors);
+        attempt.doubt(problem, &mut errors);
     }
     refuse_all(errors)
 }
 
-pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let [id, agent, rest @ ..] = words else { return Err(Error::Usage) };
+pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let [id, agent, rest @ ..] = args else { return Err(Error::Usage) };
     let ResourceArgs { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
-    let (group, beside) = (line.value("--group"), groups::beside(line)?);
+    let (group, position) = (line.value("--group"), groups::beside(line)?);
     if let Some(option) =
         ["--before", "--after"].into_iter().find(|option| group.is_none() && line.has(option))
     {
@@ -144,25 +147,25 @@ pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]
         return refuse("you can specify only one of clone, promotable or --group");
     }
     check_id(id, "resource name")?;
-    if work.conf.is_used(id) {
+    if attempt.conf.is_used(id) {
         return refuse(format!("'{id}' already exists"));
     }
-    let agent = agent_name(work.around, agent, &mut work.report)?;
-    let told = ask(work, &agent)?;
-    let advised = recommended_ops(&told.clone().unwrap_or_default());
-    let is_lacking = |op: &Element| {
+    let agent = agent_name(attempt.around, agent, &mut attempt.report)?;
+    let metadata = ask(attempt, &agent)?;
+    let recommended = recommended_ops(&metadata.clone().unwrap_or_default());
+    let is_missing = |op: &Element| {
         (op.text("name") == "monitor" || !line.has("--no-default-ops"))
             && ops.iter().all(|own| own.get("name") != op.get("name"))
     };
-    ops.extend(advised.into_iter().filter(is_lacking).collect::<Vec<_>>());
+    ops.extend(recommended.into_iter().filter(is_missing).collect::<Vec<_>>());
     ops.sort_by(|one, other| one.text("name").cmp(other.text("name")));
     ops::check_no_duplicate_ops(&ops)?;
     let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
     match &mut clone {
         Some((_, own)) => {
             // Scripts put these attributes before `--clone`, but intend them for the clone.
-            let meant = meta.extract_if(.., |(name, _)| is_clone_attribute(name)).chain(disabled);
-            own.extend(meant.map(|(name, value)| format!("{name}={value}")));
+            let clone_meta = meta.extract_if(.., |(name, _)| is_clone_attribute(name)).chain(disabled);
+            own.extend(clone_meta.map(|(name, value)| format!("{name}={value}")));
         }
         None => meta.extend(disabled),
     }
@@ -170,38 +173,39 @@ pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]
     let mut primitive = Element::new("primitive").with("id", id).with("agent", &agent);
     assign_meta(&mut primitive, &meta)?;
     assign_parameters(&mut primitive, &parameters)?;
-    work.conf.add(ops.into_iter().fold(primitive, Element::around));
-    if let Some(told) = told {
-        check(work, id, &agent, &told, &parameters, true)?;
+    attempt.conf.add(ops.into_iter().fold(primitive, Element::around));
+    if let Some(metadata) = metadata {
+        check(attempt, id, &agent, &metadata, &parameters, true)?;
     }
     if let Some(group) = group {
-        groups::put(work, group, &[id], beside)?;
+        groups::put(attempt, group, &[id], position)?;
     }
-    if let Some((promotable, words)) = clone {
-        groups::wrap(work, id, promotable, &words)?;
+    if let Some((promotable, args)) = clone {
+        groups::wrap(attempt, id, promotable, &args)?;
     }
-    let is_stopped = work
+    let is_stopped = attempt
         .conf
         .path_to_resource(id)
         .iter()
         .any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
-    work.expected =
+    attempt.expected =
         vec![(id.clone(), if is_stopped { ExpectedState::Stopped } else { ExpectedState::Running })];
     Ok(())
 }
 
-pub fn update(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [id, rest @ ..] = words else { return Err(Error::Usage) };
+pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [id, rest @ ..] = args else { return Err(Error::Usage) };
     let ResourceArgs { parameters, meta, ops, clone: None, .. } = parts(super::some(rest)?)? else {
         return Err(Error::Usage);
     };
-    let agent = work.resource(id, format!("Unable to find resource: {id}"))?.get("agent").map(str::to_owned);
-    work.expect(id, ExpectedState::Anything);
-    let resource = work.conf.resource_mut(id)?;
+    let agent =
+        attempt.resource(id, format!("Unable to find resource: {id}"))?.get("agent").map(str::to_owned);
+    attempt.expect(id, ExpectedState::Anything);
+    let resource = attempt.conf.resource_mut(id)?;
     assign_meta(resource, &meta)?;
     let Some(agent) = agent else {
         if !ops.is_empty() {
-            return refuse(format!("'{id}' is a {}; operations are those of a primitive", resource.tag()));
+            return refuse(format!("'{id}' is a {}; only a primitive can have operations", resource.tag()));
         }
         return assign_meta(resource, &parameters);
     };
@@ -209,6 +213,7 @@ pub fn update(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
     ops.into_iter().for_each(|op| ops::replace(resource, op));
     match parameters.is_empty() {
         true => Ok(()),
-        false => ask(work, &agent)?.map_or(Ok(()), |told| check(work, id, &agent, &told, &parameters, false)),
+        false => ask(attempt, &agent)?
+            .map_or(Ok(()), |metadata| check(attempt, id, &agent, &metadata, &parameters, false)),
     }
 }

@@ -17,65 +17,67 @@ pub fn beside(line: &PcsCommandLine) -> Result<GroupPosition<'_>> {
     }
 }
 
-pub fn list(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
+pub fn list(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
     let mut all = Map::new();
-    for group in within(work.conf.rm()).into_iter().filter(|resource| resource.tag() == "group") {
+    for group in within(attempt.conf.rm()).into_iter().filter(|resource| resource.tag() == "group") {
         let members: Vec<&str> = group.children().map(Element::id).collect();
-        work.report.line(format!("{}: {}", group.id(), members.join(" ")));
+        attempt.report.line(format!("{}: {}", group.id(), members.join(" ")));
         all.insert(group.id().into(), json!(members));
     }
-    work.report.tell("groups", all.into());
+    attempt.report.tell("groups", all.into());
     Ok(())
 }
 
-pub fn put(work: &mut CommandAttempt, group: &str, members: &[&str], beside: GroupPosition) -> Result {
+pub fn put(attempt: &mut CommandAttempt, group: &str, members: &[&str], beside: GroupPosition) -> Result {
     let mut errors = Vec::new();
-    match work.conf.resource(group) {
+    match attempt.conf.resource(group) {
         Some(own) if own.tag() == "group" => {}
-        _ if work.conf.is_used(group) => errors.push(format!("'{group}' is not a group")),
+        _ if attempt.conf.is_used(group) => errors.push(format!("'{group}' is not a group")),
         _ => check_id(group, "group name")?,
     }
     match beside {
         GroupPosition::Before(id) | GroupPosition::After(id) if members.contains(&id) => {
             errors.push(format!("Cannot put resource '{id}' next to itself"));
         }
-        GroupPosition::Before(id) | GroupPosition::After(id) if work.conf.resource(id).is_none() => {
+        GroupPosition::Before(id) | GroupPosition::After(id) if attempt.conf.resource(id).is_none() => {
             errors.push(format!("'{id}' does not exist"));
         }
         _ => {}
     }
     for (at, id) in members.iter().enumerate() {
-        errors.extend(match (work.resource(id, format!("'{id}' does not exist"))?, work.conf.parent(id)) {
-            _ if members[..at].contains(id) => Some(format!("'{id}' is specified more than once")),
-            (own, _) if own.tag() != "primitive" => {
-                Some(format!("'{id}' is a {}, and cannot be put into a group", own.tag()))
-            }
-            (_, Some(parent)) if is_clone(parent) => Some(format!(
-                "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
-                parent.id()
-            )),
-            (_, Some(parent)) if parent.id() == group && beside == GroupPosition::End => {
-                Some(format!("Cannot add resource '{id}', it is already present in group '{group}'"))
-            }
-            _ => None,
-        });
+        errors.extend(
+            match (attempt.resource(id, format!("'{id}' does not exist"))?, attempt.conf.parent(id)) {
+                _ if members[..at].contains(id) => Some(format!("'{id}' is specified more than once")),
+                (own, _) if own.tag() != "primitive" => {
+                    Some(format!("'{id}' is a {}, and cannot be put into a group", own.tag()))
+                }
+                (_, Some(parent)) if is_clone(parent) => Some(format!(
+                    "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
+                    parent.id()
+                )),
+                (_, Some(parent)) if parent.id() == group && beside == GroupPosition::End => {
+                    Some(format!("Cannot add resource '{id}', it is already present in group '{group}'"))
+                }
+                _ => None,
+            },
+        );
     }
     refuse_all(errors)?;
-    let gone = work.conf.group(group, members, beside)?;
-    work.removed(gone);
+    let removed = attempt.conf.group(group, members, beside)?;
+    attempt.removed(removed);
     Ok(())
 }
 
-pub fn add(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let [group, members @ ..] = words else { return Err(Error::Usage) };
-    work.expect(group, ExpectedState::Anything);
-    put(work, group, &strs(super::some(members)?), beside(line)?)
+pub fn add(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let [group, members @ ..] = args else { return Err(Error::Usage) };
+    attempt.expect(group, ExpectedState::Anything);
+    put(attempt, group, &strs(super::some(members)?), beside(line)?)
 }
 
-pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [group, named @ ..] = words else { return Err(Error::Usage) };
-    let own = work.conf.resource(group).filter(|own| own.tag() == "group");
+pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [group, named @ ..] = args else { return Err(Error::Usage) };
+    let own = attempt.conf.resource(group).filter(|own| own.tag() == "group");
     let own = own.ok_or_else(|| format!("Group '{group}' does not exist"))?;
     let mut members: Vec<String> = own.children().map(|member| member.id().to_owned()).collect();
     if let Some(id) = named.iter().find(|id| !members.contains(id)) {
@@ -83,22 +85,22 @@ pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
     }
     let before = members.len();
     members.retain(|id| named.is_empty() || named.contains(id));
-    if members.len() == before && work.conf.enclosing_clone(group).is_some() {
+    if members.len() == before && attempt.conf.enclosing_clone(group).is_some() {
         return refuse(format!(
-            "Cannot remove all resources from a cloned group; `pcs resource unclone {group}` comes first"
+            "Cannot remove all resources from a cloned group; run `pcs resource unclone {group}` first"
         ));
     }
     for id in members {
-        let gone = work.conf.release(&id)?;
-        work.removed(gone);
+        let removed = attempt.conf.release(&id)?;
+        attempt.removed(removed);
     }
     Ok(())
 }
 
-/// Wraps a resource in a clone. `words` holds the clone's optional ID and its attributes.
-pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[String]) -> Result {
-    let own = work.resource(id, format!("unable to find group or resource: {id}"))?;
-    if work.conf.enclosing_clone(id).is_some() {
+/// Wraps a resource in a clone. `args` holds the clone's optional ID and its attributes.
+pub fn wrap(attempt: &mut CommandAttempt, id: &str, promotable: bool, args: &[String]) -> Result {
+    let own = attempt.resource(id, format!("unable to find group or resource: {id}"))?;
+    if attempt.conf.enclosing_clone(id).is_some() {
         let what = if own.tag() == "group" {
             "cannot clone a group that has already been cloned".into()
         } else {
@@ -106,16 +108,16 @@ pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[Stri
         };
         return refuse(what);
     }
-    let mut words: Vec<String> = words.iter().filter(|word| *word != "meta").cloned().collect();
-    let name = match words.first().filter(|word| !word.contains('=')) {
-        Some(_) => words.remove(0),
-        None => work.conf.unused_id(&format!("{id}-clone")),
+    let mut args: Vec<String> = args.iter().filter(|word| *word != "meta").cloned().collect();
+    let name = match args.first().filter(|word| !word.contains('=')) {
+        Some(_) => args.remove(0),
+        None => attempt.conf.unused_id(&format!("{id}-clone")),
     };
     check_id(&name, "clone id")?;
-    if work.conf.is_used(&name) {
+    if attempt.conf.is_used(&name) {
         return refuse(format!("'{name}' already exists"));
     }
-    let mut meta = pairs(&words)?;
+    let mut meta = pairs(&args)?;
     if promotable && value_of(&meta, "promotable").is_some() {
         return refuse("you cannot specify both promotable option and promotable keyword");
     }
@@ -123,45 +125,45 @@ pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[Stri
     meta.sort();
     let mut clone = Element::new("clone").with("id", &name);
     assign_meta(&mut clone, &meta)?;
-    if work.conf.parent(id).is_some() {
-        let gone = work.conf.release(id)?;
-        work.removed(gone);
+    if attempt.conf.parent(id).is_some() {
+        let removed = attempt.conf.release(id)?;
+        attempt.removed(removed);
     }
-    work.conf.wrap(id, clone)?;
-    work.expect(&name, ExpectedState::Anything);
+    attempt.conf.wrap(id, clone)?;
+    attempt.expect(&name, ExpectedState::Anything);
     Ok(())
 }
 
-pub fn clone(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [id, rest @ ..] = words else { return Err(Error::Usage) };
-    wrap(work, id, false, rest)
+pub fn clone(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [id, rest @ ..] = args else { return Err(Error::Usage) };
+    wrap(attempt, id, false, rest)
 }
 
-pub fn promotable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [id, rest @ ..] = words else { return Err(Error::Usage) };
-    wrap(work, id, true, rest)
+pub fn promotable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [id, rest @ ..] = args else { return Err(Error::Usage) };
+    wrap(attempt, id, true, rest)
 }
 
-pub fn master(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let (name, id, rest) = match words {
+pub fn master(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let (name, id, rest) = match args {
         [name, id, rest @ ..] if !id.contains('=') && id != "meta" => (name.clone(), id, rest),
-        [id, rest @ ..] => (work.conf.unused_id(&format!("{id}-master")), id, rest),
+        [id, rest @ ..] => (attempt.conf.unused_id(&format!("{id}-master")), id, rest),
         [] => return Err(Error::Usage),
     };
-    wrap(work, id, true, &[&[name], rest].concat())
+    wrap(attempt, id, true, &[&[name], rest].concat())
 }
 
-pub fn unclone(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [id] = words else { return Err(Error::Usage) };
-    work.resource(id, format!("could not find resource: {id}"))?;
-    let clone = work.conf.enclosing_clone(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
+pub fn unclone(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [id] = args else { return Err(Error::Usage) };
+    attempt.resource(id, format!("could not find resource: {id}"))?;
+    let clone = attempt.conf.enclosing_clone(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
     let inner = clone.children().next().map_or("", Element::id).to_owned();
     // If the resource is one of several members, it leaves its group, and the others stay cloned.
     let is_one_of_many =
-        work.conf.parent(id).is_some_and(|group| !is_clone(group) && group.children().count() > 1);
+        attempt.conf.parent(id).is_some_and(|group| !is_clone(group) && group.children().count() > 1);
     let freed = if is_one_of_many { id } else { &inner };
-    let gone = work.conf.release(freed)?;
-    work.removed(gone);
-    work.expect(freed, ExpectedState::Anything);
+    let removed = attempt.conf.release(freed)?;
+    attempt.removed(removed);
+    attempt.expect(freed, ExpectedState::Anything);
     Ok(())
 }

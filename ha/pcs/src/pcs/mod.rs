@@ -29,26 +29,26 @@ const MESSAGE_PREFIXES: MessagePrefixes =
 
 const USAGE: &str = "Usage: pcs [-f FILE] [OPTION...] COMMAND...
 
-Configures and moves the cluster's services, which stand in cluster.conf. `pcs COMMAND --help` lists what a command takes.
+Configure and manage the cluster services defined in cluster.conf. `pcs COMMAND --help` shows a command's arguments.
 
 Commands:
-  status      what runs where
-  cluster     starts and stops this node's part; copies of the configuration
-  node        standby and maintenance
-  property    what holds for all services
-  resource    primitives, groups and clones; their agents
-  constraint  locations, colocations and orders
-  stonith     fence devices
-  config      all that is configured
+  status      Show the status of nodes and resources
+  cluster     Start or stop the cluster on this node; save or apply copies of the configuration
+  node        Manage standby and maintenance mode
+  property    Manage cluster properties
+  resource    Manage primitives, groups and clones, and list their agents
+  constraint  Manage location, colocation and ordering constraints
+  stonith     Manage fence devices
+  config      Show the entire configuration
 
 Options:
-  -f FILE      work on this copy of cluster.conf, and not on the cluster
-  --wait[=N]   wait until the cluster has done what follows from a change, N seconds at most
-  --dry-run    change nothing; show what would change, and the steps that would follow (also --simulate)
-  --force      do it whatever the agent says of the parameters
-  --json       print JSON (also --output-format=json)
-  --version    print the version
-  -h, --help   print this
+  -f FILE      Work on this copy of cluster.conf instead of the cluster
+  --wait[=N]   Wait until the cluster has finished applying a change, for at most N seconds
+  --dry-run    Show the change and the resulting steps without applying them (also --simulate)
+  --force      Override the agent's parameter checks
+  --json       Print JSON (also --output-format=json)
+  --version    Print the version
+  -h, --help   Print this help
 ";
 
 /// Runs the command and returns its exit code.
@@ -67,28 +67,28 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&format!("0.11.5 (plinth {})\n", env!("CARGO_PKG_VERSION")));
         return 0;
     }
-    let asks = line.words.iter().take(2).position(|word| word == "help").map(|at| line.words.remove(at));
+    let help_word = line.words.iter().take(2).position(|word| word == "help").map(|at| line.words.remove(at));
     let usage = usage(&line.words);
-    if line.has("--help") || asks.is_some() {
+    if line.has("--help") || help_word.is_some() {
         t.print(&usage);
         return 0;
     }
     let mut session = Session::new(t, mode, MESSAGE_PREFIXES);
     let done = find(&line).and_then(|(command, words)| match command.run {
         PcsHandler::Change(change) | PcsHandler::Show(change) => {
-            session.work(&|work| change(work, &line, words))
+            session.work(&|attempt| change(attempt, &line, words))
         }
         PcsHandler::Prepared(prepare, change) => {
             prepare(&mut session, &line, words)?;
-            session.work(&|work| change(work, &line, words))
+            session.work(&|attempt| change(attempt, &line, words))
         }
-        PcsHandler::Ask(ask) => ask(&mut session, &line, words),
+        PcsHandler::Ask(handler) => handler(&mut session, &line, words),
     });
     session.end(&done, &usage)
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(work: &mut CommandAttempt, args: &[String]) -> Result {
+pub fn rehearse(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let line = PcsCommandLine::read(args)?;
     line.mode()?;
     match find(&line)? {
@@ -98,7 +98,7 @@ pub fn rehearse(work: &mut CommandAttempt, args: &[String]) -> Result {
                 ..
             },
             words,
-        ) => change(work, &line, words),
+        ) => change(attempt, &line, words),
         _ => Err(Error::Usage),
     }
 }
@@ -111,19 +111,22 @@ fn shared(command: &PcsCommand, words: &[String]) -> usize {
 
 /// Finds the command that matches the most words of the line, and returns it with the remaining words.
 fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
-    if let Some(why) = unsupported::why(&line.words) {
-        return refuse(why);
+    if let Some(reason) = unsupported::why(&line.words) {
+        return refuse(reason);
     }
     let length = |command: &PcsCommand| command.words.split(' ').count();
     let whole = COMMANDS.iter().filter(|command| shared(command, &line.words) == length(command));
     let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
-    let usual = match command.run {
+    let common_options = match command.run {
         PcsHandler::Change(_) | PcsHandler::Prepared(..) => "--json -f --force --wait --dry-run",
         PcsHandler::Show(_) => "--json -f",
         PcsHandler::Ask(_) => "--json",
     };
     let takes = |name: &&str| {
-        usual.split(' ').chain(command.takes.split([' ', '[', ']', '|', '='])).any(|own| own == *name)
+        common_options
+            .split(' ')
+            .chain(command.takes.split([' ', '[', ']', '|', '=']))
+            .any(|own| own == *name)
     };
     let others: Vec<&str> =
         line.options.iter().map(|(name, _)| name.as_str()).filter(|name| !takes(name)).collect();
@@ -136,11 +139,13 @@ fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
 
 /// The usage text of the commands that share the longest prefix with `words`.
 fn usage(words: &[String]) -> String {
-    let most = COMMANDS.iter().map(|command| shared(command, words)).max().unwrap_or_default();
-    if most == 0 {
+    let longest_match = COMMANDS.iter().map(|command| shared(command, words)).max().unwrap_or_default();
+    if longest_match == 0 {
         return USAGE.into();
     }
-    let meant = COMMANDS.iter().filter(|command| shared(command, words) == most && !command.about.is_empty());
+    let matching = COMMANDS
+        .iter()
+        .filter(|command| shared(command, words) == longest_match && !command.about.is_empty());
     let entry = |command: &PcsCommand| {
         format!(
             "  {}\n      {}\n",
@@ -148,8 +153,8 @@ fn usage(words: &[String]) -> String {
             command.about
         )
     };
-    let all: String = meant.map(entry).collect();
-    if all.is_empty() { usage(&words[..most - 1]) } else { format!("Usage:\n{all}") }
+    let all: String = matching.map(entry).collect();
+    if all.is_empty() { usage(&words[..longest_match - 1]) } else { format!("Usage:\n{all}") }
 }
 
 /// Requires that no arguments remain.

@@ -20,10 +20,10 @@ pub fn id(primitive: &Element, op: &Element) -> String {
     )
 }
 
-fn new(name: &str, words: &[String]) -> Result<Element> {
+fn new(name: &str, args: &[String]) -> Result<Element> {
     let mut op = Element::new("op").with("name", name);
     op.assign("interval", if name == "monitor" { "60s" } else { "" });
-    assign(&mut op, &pairs(words)?, &["name"])?;
+    assign(&mut op, &pairs(args)?, &["name"])?;
     if let Some(role) = role(op.text("role")) {
         op.set("role", role);
     }
@@ -31,9 +31,9 @@ fn new(name: &str, words: &[String]) -> Result<Element> {
 }
 
 /// Parses ops such as `monitor interval=10s start timeout=20s`.
-pub fn read(words: &[String]) -> Result<Vec<Element>> {
+pub fn read(args: &[String]) -> Result<Vec<Element>> {
     let mut all = Vec::new();
-    for own in words.chunk_by(|_, next| next.contains('=')) {
+    for own in args.chunk_by(|_, next| next.contains('=')) {
         match own {
             [name, ..] if name.contains('=') => {
                 return refuse("When using 'op' you must specify an operation name after 'op'");
@@ -56,12 +56,12 @@ fn has_same_name_and_scope(one: &Element, other: &Element) -> bool {
 }
 
 pub fn check_no_duplicate_ops(ops: &[Element]) -> Result {
-    let twice = |(at, op): &(usize, &Element)| {
+    let is_duplicate = |(at, op): &(usize, &Element)| {
         ops[..*at]
             .iter()
             .any(|other| has_same_name_and_interval(op, other) && has_same_name_and_scope(op, other))
     };
-    match ops.iter().enumerate().find(twice) {
+    match ops.iter().enumerate().find(is_duplicate) {
         Some((_, op)) => refuse(format!(
             "multiple specification of the same operation with the same interval: {} with interval {}",
             op.text("name"),
@@ -80,17 +80,17 @@ pub fn replace(primitive: &mut Element, new: Element) {
     }
 }
 
-fn primitive<'a>(work: &'a CommandAttempt, id: &str) -> Result<&'a Element> {
-    let resource = work.resource(id, format!("Unable to find resource: {id}"))?;
+fn primitive<'a>(attempt: &'a CommandAttempt, id: &str) -> Result<&'a Element> {
+    let resource = attempt.resource(id, format!("Unable to find resource: {id}"))?;
     if resource.tag() != "primitive" {
-        return refuse(format!("'{id}' is a {}; operations are those of a primitive", resource.tag()));
+        return refuse(format!("'{id}' is a {}; only a primitive can have operations", resource.tag()));
     }
     Ok(resource)
 }
 
-pub fn add(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [resource, name, options @ ..] = words else { return Err(Error::Usage) };
-    let (op, own) = (new(name, options)?, primitive(work, resource)?);
+pub fn add(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [resource, name, options @ ..] = args else { return Err(Error::Usage) };
+    let (op, own) = (new(name, options)?, primitive(attempt, resource)?);
     let shown = |old: &Element| {
         let others: String = attributes(old, &["id", "name", "interval"])
             .iter()
@@ -107,28 +107,29 @@ pub fn add(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> R
             shown(old)
         ));
     }
-    if let Some(old) = own.named("op").find(|old| has_same_name_and_scope(old, &op) && !work.force) {
+    if let Some(old) = own.named("op").find(|old| has_same_name_and_scope(old, &op) && !attempt.force) {
         return refuse(format!(
             "operation {name} already specified for {resource}, use --force to override:\n{}",
             shown(old)
         ));
     }
-    work.conf.resource_mut(resource)?.push(op);
+    attempt.conf.resource_mut(resource)?.push(op);
     Ok(())
 }
 
-pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let (resource, goes): (String, Vec<Element>) = match words {
+pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let (resource, to_remove): (String, Vec<Element>) = match args {
         [] => return Err(Error::Usage),
         [wanted] => {
-            let mut all =
-                within(work.conf.rm()).into_iter().flat_map(|own| own.named("op").map(move |op| (own, op)));
+            let mut all = within(attempt.conf.rm())
+                .into_iter()
+                .flat_map(|own| own.named("op").map(move |op| (own, op)));
             let found = all.find(|(own, op)| id(own, op) == *wanted);
             let (own, op) = found.ok_or_else(|| format!("unable to find operation id: {wanted}"))?;
             (own.id().into(), vec![op.clone()])
         }
         [resource, name, options @ ..] => {
-            let (own, options) = (primitive(work, resource)?, pairs(options)?);
+            let (own, options) = (primitive(attempt, resource)?, pairs(options)?);
             let has = |op: &Element, name: &str, value: &str| match name {
                 "interval" => duration_ms(interval(op)) == duration_ms(value),
                 "role" => role(op.text(name)) == role(value),
@@ -140,9 +141,9 @@ pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
             (resource.clone(), own.named("op").filter(fits).cloned().collect())
         }
     };
-    if goes.is_empty() {
-        return refuse(format!("Unable to find operation matching: {}", words[1..].join(" ")));
+    if to_remove.is_empty() {
+        return refuse(format!("Unable to find operation matching: {}", args[1..].join(" ")));
     }
-    work.conf.resource_mut(&resource)?.take(|op| goes.contains(op));
+    attempt.conf.resource_mut(&resource)?.take(|op| to_remove.contains(op));
     Ok(())
 }

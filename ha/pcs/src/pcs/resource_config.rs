@@ -167,37 +167,37 @@ fn report(
     Ok(())
 }
 
-pub fn resources(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    if words.is_empty() {
-        work.note_rgmanager_services();
+pub fn resources(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    if args.is_empty() {
+        attempt.note_rgmanager_services();
     }
-    let outermost = work.conf.rm().children().filter(|child| is_resource(child)).cloned().collect();
-    report(&mut work.report, &within(work.conf.rm()), outermost, words)
+    let outermost = attempt.conf.rm().children().filter(|child| is_resource(child)).cloned().collect();
+    report(&mut attempt.report, &within(attempt.conf.rm()), outermost, args)
 }
 
-pub fn devices(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
+pub fn devices(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let mut all = Vec::new();
-    for device in work.conf.devices() {
+    for device in attempt.conf.devices() {
         let name = device.text("name");
         let mut own = Element::new("primitive")
             .with("id", name)
             .with("agent", &format!("stonith:{}", device.text("agent")));
-        own.assign("provides", if work.conf.unfences(name) { "unfencing" } else { "" });
-        assign_parameters(&mut own, &crate::fencing::parameters(&work.conf, name))?;
+        own.assign("provides", if attempt.conf.unfences(name) { "unfencing" } else { "" });
+        assign_parameters(&mut own, &crate::fencing::parameters(&attempt.conf, name))?;
         all.push(own);
     }
-    report(&mut work.report, &all.iter().collect::<Vec<_>>(), all.clone(), words)
+    report(&mut attempt.report, &all.iter().collect::<Vec<_>>(), all.clone(), args)
 }
 
-pub fn all(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    let nodes: Vec<&str> = work.conf.nodes().map(|node| node.text("name")).collect();
-    work.report.line(format!(
+pub fn all(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    let nodes: Vec<&str> = attempt.conf.nodes().map(|node| node.text("name")).collect();
+    attempt.report.line(format!(
         "Cluster Name: {}\nPacemaker Nodes:\n {}",
-        work.conf.cluster().text("name"),
+        attempt.conf.cluster().text("name"),
         nodes.join(" ")
     ));
-    work.report.tell("nodes", json!(nodes));
+    attempt.report.tell("nodes", json!(nodes));
     let full = PcsCommandLine { options: vec![("--full".into(), None)], ..PcsCommandLine::default() };
     let parts: [(&str, super::commands::ConfigHandlerFn); 8] = [
         ("\nResources:\n", resources),
@@ -210,12 +210,12 @@ pub fn all(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> R
         ("\n", settings::attributes),
     ];
     for (heading, show) in parts {
-        let before = std::mem::take(&mut work.report.out) + heading;
-        show(work, &full, &[])?;
+        let before = std::mem::take(&mut attempt.report.out) + heading;
+        show(attempt, &full, &[])?;
         let indent = if heading == "\n" { "" } else { "  " };
-        work.report.out = work.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
+        attempt.report.out = attempt.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
     }
     // Drop the attribute keys that both kinds of defaults write.
-    work.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
+    attempt.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
     Ok(())
 }

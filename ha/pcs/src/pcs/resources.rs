@@ -10,48 +10,53 @@ use crate::live_cluster::{DEFAULT_WAIT_TIMEOUT, instances};
 use crate::moves::MoveRequest;
 use crate::session::Session;
 
-pub fn meta(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    let [id, rest @ ..] = words else { return Err(Error::Usage) };
+pub fn meta(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [id, rest @ ..] = args else { return Err(Error::Usage) };
     let given = pairs(super::some(rest)?)?;
-    work.resource(id, format!("unable to find a resource/clone/group: {id}"))?;
-    work.expect(id, ExpectedState::Anything);
-    assign_meta(work.conf.resource_mut(id)?, &given)
+    attempt.resource(id, format!("unable to find a resource/clone/group: {id}"))?;
+    attempt.expect(id, ExpectedState::Anything);
+    assign_meta(attempt.conf.resource_mut(id)?, &given)
 }
 
 /// Returns the named resources, if all of them exist.
-fn named<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<&'a [String]> {
-    for id in super::some(words)? {
-        work.resource(id, format!("bundle/clone/group/resource/tag '{id}' does not exist"))?;
+fn named<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<&'a [String]> {
+    for id in super::some(args)? {
+        attempt.resource(id, format!("bundle/clone/group/resource/tag '{id}' does not exist"))?;
     }
-    Ok(words)
+    Ok(args)
 }
 
-pub fn enable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    for id in named(work, words)? {
-        for own in work.with_its_clone(id) {
-            work.conf.resource_mut(&own)?.unset("target-role");
+pub fn enable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    for id in named(attempt, args)? {
+        for own in attempt.with_its_clone(id) {
+            attempt.conf.resource_mut(&own)?.unset("target-role");
         }
-        work.expect(id, ExpectedState::Running);
+        attempt.expect(id, ExpectedState::Running);
     }
-    words.iter().for_each(|id| work.warn_of_blocking_relatives(id, "target-role", &["Stopped"]));
+    args.iter().for_each(|id| attempt.warn_of_blocking_relatives(id, "target-role", &["Stopped"]));
     Ok(())
 }
 
-pub fn disable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    for id in named(work, words)? {
-        work.conf.resource_mut(id)?.set("target-role", "Stopped");
-        work.warn_of_blocking_relatives(id, "is-managed", &["false", "0", "no", "off"]);
-        work.expect(id, ExpectedState::Stopped);
+pub fn disable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    for id in named(attempt, args)? {
+        attempt.conf.resource_mut(id)?.set("target-role", "Stopped");
+        attempt.warn_of_blocking_relatives(id, "is-managed", &["false", "0", "no", "off"]);
+        attempt.expect(id, ExpectedState::Stopped);
     }
     Ok(())
 }
 
-fn set_managed(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String], managed: bool) -> Result {
-    for id in named(work, words)? {
-        let around: Vec<String> =
-            work.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
-        for own in work.family(id).into_iter().chain(around) {
-            let resource = work.conf.resource_mut(&own)?;
+fn set_managed(
+    attempt: &mut CommandAttempt,
+    line: &PcsCommandLine,
+    args: &[String],
+    managed: bool,
+) -> Result {
+    for id in named(attempt, args)? {
+        let ancestors: Vec<String> =
+            attempt.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
+        for own in attempt.family(id).into_iter().chain(ancestors) {
+            let resource = attempt.conf.resource_mut(&own)?;
             if managed || resource.tag() == "primitive" {
                 resource.assign("is-managed", if managed { "" } else { "false" });
             }
@@ -65,71 +70,73 @@ fn set_managed(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String
                 is_off |= monitor.get("enabled").is_some() && !monitor.is_on("enabled");
             }
             if managed && is_off {
-                work.report.warn(format!("Resource '{own}' has a monitor that is not enabled. Re-run with '--monitor' to enable it."));
+                attempt.report.warn(format!(
+                    "Resource '{own}' has a disabled monitor operation. Re-run with '--monitor' to enable it."
+                ));
             }
         }
     }
     Ok(())
 }
 
-pub fn manage(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    set_managed(work, line, words, true)
+pub fn manage(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    set_managed(attempt, line, args, true)
 }
 
-pub fn unmanage(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    set_managed(work, line, words, false)
+pub fn unmanage(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    set_managed(attempt, line, args, false)
 }
 
-fn check_deletable(work: &CommandAttempt, words: &[String]) -> Result {
-    super::some(words)?
+fn check_deletable(attempt: &CommandAttempt, args: &[String]) -> Result {
+    super::some(args)?
         .iter()
-        .try_for_each(|id| work.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
+        .try_for_each(|id| attempt.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
 }
 
 /// Stops running resources before they are deleted, while the cluster still knows how to stop them and in which order.
-pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     if session.mode.force || session.mode.dry_run {
         return Ok(());
     }
-    let Some(seen) = session.snapshot_if_live()? else { return Ok(()) };
+    let Some(snapshot) = session.snapshot_if_live()? else { return Ok(()) };
     let running: Vec<String> =
-        words.iter().filter(|id| !instances(&seen.rm, &seen.status, id).is_empty()).cloned().collect();
+        args.iter().filter(|id| !instances(&snapshot.rm, &snapshot.status, id).is_empty()).cloned().collect();
     if running.is_empty() {
         return Ok(());
     }
     let wait = session.mode.wait;
     session.mode.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
-    let stopped =
-        session.work(&|work| check_deletable(work, words).and_then(|()| disable(work, line, &running)));
+    let stopped = session
+        .work(&|attempt| check_deletable(attempt, args).and_then(|()| disable(attempt, line, &running)));
     session.mode.wait = wait;
     stopped.map_err(|error| error.and("nothing was deleted (re-run with --force to force deletion)"))
 }
 
-pub fn delete(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    check_deletable(work, words)?;
-    for id in words {
+pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    check_deletable(attempt, args)?;
+    for id in args {
         // The resource may have been deleted together with one named earlier.
-        let Some(own) = work.conf.resource(id) else { continue };
+        let Some(own) = attempt.conf.resource(id) else { continue };
         if own.tag() == "group" {
-            work.report.say(format!("Removing group: {id} (and all resources within group)"));
+            attempt.report.say(format!("Removing group: {id} (and all resources within group)"));
         }
         let all = std::iter::once(own).chain(within(own)).filter(|inner| inner.tag() == "primitive");
         for primitive in all.map(|primitive| primitive.id().to_owned()).collect::<Vec<_>>() {
-            let group = work.conf.parent(&primitive).filter(|parent| parent.tag() == "group");
-            let too =
+            let group = attempt.conf.parent(&primitive).filter(|parent| parent.tag() == "group");
+            let group_note =
                 if group.is_some_and(|group| group.children().count() == 1) { " (and group)" } else { "" };
-            let mut gone = work.conf.delete(&primitive)?;
-            gone.sort();
-            work.removed(gone);
-            work.report.say(format!("Deleting Resource{too} - {primitive}"));
+            let mut removed = attempt.conf.delete(&primitive)?;
+            removed.sort();
+            attempt.removed(removed);
+            attempt.report.say(format!("Deleting Resource{group_note} - {primitive}"));
         }
     }
     Ok(())
 }
 
-fn order<'a>(line: &PcsCommandLine, words: &'a [String]) -> Result<MoveRequest<'a>> {
+fn order<'a>(line: &PcsCommandLine, args: &'a [String]) -> Result<MoveRequest<'a>> {
     let (lifetimes, names): (Vec<&str>, Vec<&str>) =
-        strs(words).into_iter().partition(|word| word.starts_with("lifetime="));
+        strs(args).into_iter().partition(|word| word.starts_with("lifetime="));
     let (id, node) = match (&names[..], lifetimes.len()) {
         ([id], 0 | 1) => (*id, None),
         ([id, node], 0 | 1) => (*id, Some(*node)),
@@ -140,11 +147,11 @@ fn order<'a>(line: &PcsCommandLine, words: &'a [String]) -> Result<MoveRequest<'
     Ok(MoveRequest { id, node, promoted: line.has("--promoted"), lifetime })
 }
 
-pub fn ban(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let order = order(line, words)?;
-    let ((constraint, node), id) = (work.ban(order)?, order.id);
+pub fn ban(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let order = order(line, args)?;
+    let ((constraint, node), id) = (attempt.ban(order)?, order.id);
     let what = if order.promoted { "being promoted" } else { "running" };
-    work.report.warn(format!(
+    attempt.report.warn(format!(
         "Creating location constraint '{constraint}' with a score of -INFINITY for resource {id} on {node}.\n\
          \tThis will prevent {id} from {what} on {node} until the constraint is removed\n\
          \tThis will be the case even if {node} is the last node in the cluster"
@@ -152,42 +159,45 @@ pub fn ban(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -
     Ok(())
 }
 
-pub fn pin(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let order = order(line, words)?;
+pub fn pin(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let order = order(line, args)?;
     if order.node.is_none() {
-        ban(work, line, words)?;
-        work.expect(order.id, ExpectedState::Running);
+        ban(attempt, line, args)?;
+        attempt.expect(order.id, ExpectedState::Running);
         return Ok(());
     }
-    work.prefer(order)?;
-    work.report.warn(format!(
+    attempt.prefer(order)?;
+    attempt.report.warn(format!(
         "A move constraint has been created and the resource '{}' may or may not move depending on other configuration",
         order.id
     ));
     Ok(())
 }
 
-pub fn clear(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
-    let order @ MoveRequest { lifetime: None, .. } = order(line, words)? else { return Err(Error::Usage) };
-    for id in work.clear(order, line.has("--expired"))? {
-        work.report.say(format!("Removing constraint: {id}"));
+pub fn clear(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
+    let order @ MoveRequest { lifetime: None, .. } = order(line, args)? else { return Err(Error::Usage) };
+    for id in attempt.clear(order, line.has("--expired"))? {
+        attempt.report.say(format!("Removing constraint: {id}"));
     }
     Ok(())
 }
 
-pub fn relocate(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let order = order(line, words)?;
+pub fn relocate(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let order = order(line, args)?;
     if order.lifetime.is_some() {
-        return refuse("move leaves no constraint that could have a lifetime; move-with-constraint does");
+        return refuse(
+            "move does not accept a lifetime because it leaves no constraint; use move-with-constraint",
+        );
     }
     session.relocate(order.id, order.node, order.promoted)
 }
 
-pub fn restart(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    match words {
+pub fn restart(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    match args {
         [id] => session.restart(id),
         [_, _] => refuse(
-            "a resource is restarted on all of its nodes; on one, `pcs resource ban` and `clear` do it",
+            "restarting on a single node is not supported; use `pcs resource ban` and then `clear`, or omit the node to restart on all \
+             nodes",
         ),
         _ => Err(Error::Usage),
     }
@@ -196,10 +206,10 @@ pub fn restart(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> R
 /// Parses `[ID] [node=NODE]`.
 pub fn resource_and_node<'a>(
     line: &PcsCommandLine,
-    words: &'a [String],
+    args: &'a [String],
 ) -> Result<(Option<&'a str>, Option<String>)> {
-    let id = words.first().filter(|word| !word.contains('='));
-    let mut options = pairs(&words[usize::from(id.is_some())..])?;
+    let id = args.first().filter(|word| !word.contains('='));
+    let mut options = pairs(&args[usize::from(id.is_some())..])?;
     let node = match (take(&mut options, "node"), line.value("--node")) {
         (Some(one), Some(other)) if one != other => return refuse("node= and --node name different nodes"),
         (one, other) => one.or(other.map(Into::into)),
@@ -212,7 +222,7 @@ pub fn resource_and_node<'a>(
     }
 }
 
-pub fn cleanup(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let (id, node) = resource_and_node(line, words)?;
+pub fn cleanup(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let (id, node) = resource_and_node(line, args)?;
     session.cleanup(id, node.as_deref())
 }

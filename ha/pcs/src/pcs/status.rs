@@ -9,84 +9,84 @@ use super::{resource_config, resources};
 use crate::error::{Error, Result, refuse};
 use crate::session::Session;
 
-pub fn all(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
+pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
     let show = MonitorLayout {
         inactive: !line.has("--hide-inactive"),
         failcounts: line.has("--full"),
         by_node: false,
     };
-    let (name, seen) = session.snapshot_or_idle()?;
-    session.report.line(format!("Cluster name: {name}\n{}", mon::text(&seen, show).trim_end()));
+    let (name, snapshot) = session.snapshot_or_idle()?;
+    session.report.line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, show).trim_end()));
     if session.mode.file.is_none() {
         session.report.line("\nDaemon Status:\n  plinthd: active");
     }
     session.report.tell("cluster", name.into());
-    session.report.tell("status", mon::json(&seen));
+    session.report.tell("status", mon::json(&snapshot));
     Ok(())
 }
 
-pub fn xml(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    let (_, seen) = session.snapshot_or_idle()?;
+pub fn xml(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    let (_, snapshot) = session.snapshot_or_idle()?;
     session
         .report
-        .line(mon::xml(&seen, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
-    session.report.tell("status", mon::json(&seen));
+        .line(mon::xml(&snapshot, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
+    session.report.tell("status", mon::json(&snapshot));
     Ok(())
 }
 
-pub fn cluster(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    let (_, seen) = session.snapshot_or_idle()?;
+pub fn cluster(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    let (_, snapshot) = session.snapshot_or_idle()?;
     session.report.line("Cluster Status:");
-    mon::summary(&seen)
+    mon::summary(&snapshot)
         .lines()
         .filter(|line| !line.is_empty())
         .for_each(|line| session.report.line(format!(" {line}")));
-    session.report.tell("status", mon::json(&seen));
+    session.report.tell("status", mon::json(&snapshot));
     Ok(())
 }
 
-pub fn all_resources(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words).and_then(|()| resources(session, line, words))
+pub fn all_resources(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args).and_then(|()| resources(session, line, args))
 }
 
-pub fn resources(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    match words {
-        [] | [_] => session.show_resources(words.first().map(String::as_str), !line.has("--hide-inactive")),
+pub fn resources(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    match args {
+        [] | [_] => session.show_resources(args.first().map(String::as_str), !line.has("--hide-inactive")),
         _ => Err(Error::Usage),
     }
 }
 
 /// `resource show` from pcs 0.9.
-pub fn show(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    if words.is_empty() && !line.has("--full") {
-        return resources(session, line, words);
+pub fn show(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    if args.is_empty() && !line.has("--full") {
+        return resources(session, line, args);
     }
-    session.work(&|work| resource_config::resources(work, line, words))
+    session.work(&|attempt| resource_config::resources(attempt, line, args))
 }
 
-pub fn nodes(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
-    super::none(words)?;
-    let seen = session.seen()?;
+pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::none(args)?;
+    let snapshot = session.seen()?;
     let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
-    let kind = |node: &ha_manager::api::NodeStatus| match seen
+    let kind = |node: &ha_manager::api::NodeStatus| match snapshot
         .rm
         .host(&node.name)
-        .map(|host| &seen.rm.hosts[host])
+        .map(|host| &snapshot.rm.hosts[host])
     {
         _ if matches!(node.state, NodeState::Offline | NodeState::Unclean | NodeState::Pending) => 4,
         Some(host) if host.maintenance => 3,
         Some(host) if host.standby => {
-            1 + usize::from(seen.status.instances.iter().any(|own| own.node == node.name))
+            1 + usize::from(snapshot.status.instances.iter().any(|own| own.node == node.name))
         }
         _ => 0,
     };
     session.report.line("Pacemaker Nodes:");
     let mut all = Map::new();
     for (wanted, name) in kinds.into_iter().enumerate() {
-        let nodes: Vec<&str> = seen
+        let nodes: Vec<&str> = snapshot
             .status
             .nodes
             .iter()
@@ -100,15 +100,15 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Res
     Ok(())
 }
 
-pub fn failcounts(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
-    let ((id, node), seen) = (resources::resource_and_node(line, words)?, session.seen()?);
-    let Some(own) = id.map_or(Some(0..seen.rm.resources.len()), |id| seen.rm.named(id)) else {
+pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let ((id, node), snapshot) = (resources::resource_and_node(line, args)?, session.seen()?);
+    let Some(own) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.named(id)) else {
         return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));
     };
-    let mut all = seen.status.failures;
+    let mut all = snapshot.status.failures;
     all.retain(|failure| node.as_ref().is_none_or(|node| base::text::same_name(node, &failure.node)));
     all.retain(|failure| {
-        seen.rm.resources[own.clone()].iter().any(|resource| resource.name == failure.resource)
+        snapshot.rm.resources[own.clone()].iter().any(|resource| resource.name == failure.resource)
     });
     all.sort_by_key(|failure| (failure.resource.clone(), failure.node.clone()));
     if all.is_empty() {

@@ -4,11 +4,11 @@
 const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     (
         "cluster setup|destroy|node|sync|reload|corosync",
-        "`plinth cluster` and `ccs_tool` make a cluster and change its nodes",
+        "use `plinth cluster` and `ccs_tool` to create a cluster and change its nodes",
     ),
     (
         "cluster enable|disable",
-        "`systemctl enable plinthd` and `disable` say on each node whether it starts at boot",
+        "use `systemctl enable plinthd` or `disable` on each node to control whether it starts at boot",
     ),
     ("cluster auth|pcsd-status", NO_PCSD_HINT),
     ("host|pcsd|client", NO_PCSD_HINT),
@@ -17,21 +17,21 @@ const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     ("quorum|qdevice", QUORUM_HINT),
     (
         "stonith enable|disable|cleanup|refresh",
-        "a fence device runs nowhere, and is used until it is deleted; `plinth fence --drill` tries it",
+        "a fence device does not run as a resource, and is used until you delete it; use `plinth fence --drill` to test it",
     ),
-    ("stonith history", "`fence_tool ls` and the log tell who was fenced"),
+    ("stonith history", "`fence_tool ls` and the log show which nodes were fenced"),
     (
         "resource debug-start|debug-stop|debug-monitor",
-        "`pcs resource cleanup ID` tries again, and prints the agent's reason",
+        "`pcs resource cleanup ID` retries the resource and prints the agent's reason for a failure",
     ),
     (
         "resource utilization|bundle|relations|relocate",
-        "`plinth service explain ID` says where it runs and why; locations change that",
+        "`plinth service explain ID` shows where a resource runs and why; use location constraints to change that",
     ),
-    ("alert", "the programs in /etc/plinth/alerts.d are run"),
-    ("acl", "root changes the cluster on any of its nodes"),
+    ("alert", "put alert programs in /etc/plinth/alerts.d"),
+    ("acl", "root can change the cluster from any of its nodes"),
 ];
-const NO_PCSD_HINT: &str = "there is no pcsd; nodes know each other by /etc/cluster/key";
+const NO_PCSD_HINT: &str = "there is no pcsd; nodes authenticate each other with /etc/cluster/key";
 const QUORUM_HINT: &str = "`cman_tool status` and `plinth cluster status` show members and votes";
 
 /// Returns the error message if `words` starts with an unimplemented command.
@@ -39,6 +39,6 @@ pub fn why(words: &[String]) -> Option<String> {
     UNSUPPORTED_COMMANDS.iter().find_map(|(own, advice)| {
         let given = words.get(..own.split(' ').count())?;
         let fits = own.split(' ').zip(given).all(|(own, word)| own.split('|').any(|own| own == word));
-        fits.then(|| format!("there is no `pcs {}`: {advice}", given.join(" ")))
+        fits.then(|| format!("`pcs {}` is not supported: {advice}", given.join(" ")))
     })
 }
