@@ -100,8 +100,8 @@ impl VolumeEngine {
         let mut done = scan
             .remarks
             .iter()
-            .find(|remark| matches!(remark, ScanWarning::Silent(..)))
-            .map_or(Ok(()), |silent| Err(VolumeError::new(silent.to_string())));
+            .find(|remark| matches!(remark, ScanWarning::Silent(..) | ScanWarning::NotScanned(_)))
+            .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
         for vg in scan.survey.groups.iter().map(|found| &found.group) {
             if vg.flags.has(&Flags::CLUSTERED) && !self.is_started(vg.uuid) {
                 done =

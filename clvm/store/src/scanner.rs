@@ -106,6 +106,9 @@ pub enum ScanWarning {
     /// The device's first sectors cannot be read.
     #[error("Device {0} cannot be read: {1}.")]
     Unreadable(String, String),
+    /// No thread was available to read the device. A later scan may succeed.
+    #[error("Device {0} cannot be read: cannot start a scan thread.")]
+    NotScanned(String),
     /// The device has an invalid PV label.
     #[error("Device {0}: {1}.")]
     Label(String, LabelError),
@@ -113,6 +116,11 @@ pub enum ScanWarning {
     #[error("Not using device {0} for PV {1}: {2} has the same UUID.")]
     Twice(String, Uuid, String),
 }
+
+/// The read error of a device for which no scan thread could start.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot start a scan thread")]
+struct NoScanThread;
 
 type DeviceScanResult = Result<Result<FoundPv, LabelError>, std::io::Error>;
 
@@ -141,7 +149,7 @@ pub fn scan_with_rules(
         let unlisted = devices.extract_if(.., |device| !file.needs_read_to_match(&**device));
         scanned.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
     }
-    let results = read_all(&devices, timeout, rules.arrays);
+    let results = read_all(&devices, timeout, |queue, events| start_reader(queue, events, rules.arrays));
     let pv =
         |result: &Option<DeviceScanResult>| Some(result.as_ref()?.as_ref().ok()?.as_ref().ok()?.label.uuid);
     let listed = rules.devices_file.as_ref().map(|file| {
@@ -163,19 +171,31 @@ pub fn scan_with_rules(
     scanned
 }
 
-/// Returns the result for each device, or `None` if it did not respond in time.
+/// Returns the result for each device, or `None` if it did not respond in time. `start` starts a reader thread, and returns
+/// whether it succeeded.
 fn read_all(
     devices: &[Arc<dyn Device>],
     timeout: Duration,
-    arrays: ArrayChecks,
+    start: impl Fn(&Arc<ScanQueue>, &Sender<ScanEvent>) -> bool,
 ) -> Vec<Option<DeviceScanResult>> {
     let mut results: Vec<Option<DeviceScanResult>> = devices.iter().map(|_| None).collect();
     let queue: Arc<ScanQueue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
     let (sender, receiver) = channel();
-    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| start_reader(&queue, &sender, arrays));
+    // The number of threads that have started and are not stuck.
+    let mut readers = (0..devices.len().min(CONCURRENT_SCANS_MAX)).filter(|_| start(&queue, &sender)).count();
     let mut open: HashMap<usize, Instant> = HashMap::new();
     let mut left = devices.len();
-    while left > 0 {
+    loop {
+        if readers == 0 {
+            // Reading the queued devices on this thread could block forever.
+            for (at, _) in queue.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+                left -= 1;
+                results[at] = Some(Err(std::io::Error::other(NoScanThread)));
+            }
+        }
+        if left == 0 {
+            break;
+        }
         let next = open.values().min().map_or(timeout, |started| timeout.saturating_sub(started.elapsed()));
         match receiver.recv_timeout(next) {
             Ok(ScanEvent::Begun(at)) => drop(open.insert(at, Instant::now())),
@@ -196,7 +216,9 @@ fn read_all(
                     open.remove(&at);
                     left -= 1;
                     // Replace the thread, which is stuck on the device.
-                    start_reader(&queue, &sender, arrays);
+                    if !start(&queue, &sender) {
+                        readers = readers.saturating_sub(1);
+                    }
                 }
             }
             Err(RecvTimeoutError::Disconnected) => break,
@@ -205,13 +227,12 @@ fn read_all(
     results
 }
 
-/// Starts a thread that scans queued devices. If that fails, the caller scans them, without a timeout.
-fn start_reader(queue: &Arc<ScanQueue>, events: &Sender<ScanEvent>, arrays: ArrayChecks) {
-    let (own_queue, own_events) = (queue.clone(), events.clone());
-    if let Err(e) = task::detach("lvm-scan", move || scan_queued(&own_queue, &own_events, arrays)) {
-        tracing::error!(error = %e, "cannot start a device scan thread");
-        scan_queued(queue, events, arrays);
-    }
+/// Starts a thread that scans queued devices. Returns false if that fails.
+fn start_reader(queue: &Arc<ScanQueue>, events: &Sender<ScanEvent>, arrays: ArrayChecks) -> bool {
+    let (queue, events) = (queue.clone(), events.clone());
+    task::detach("lvm-scan", move || scan_queued(&queue, &events, arrays))
+        .inspect_err(|e| tracing::error!(error = %e, "cannot start a device scan thread"))
+        .is_ok()
 }
 
 fn scan_queued(queue: &ScanQueue, events: &Sender<ScanEvent>, arrays: ArrayChecks) {
@@ -260,6 +281,9 @@ impl ScanResult {
             Some(Ok(Ok(pv))) => found = Some(pv),
             Some(Ok(Err(LabelError::None))) => {}
             Some(Ok(Err(error))) => self.remarks.push(ScanWarning::Label(name(), error)),
+            Some(Err(error)) if error.get_ref().is_some_and(|cause| cause.is::<NoScanThread>()) => {
+                self.remarks.push(ScanWarning::NotScanned(name()));
+            }
             Some(Err(error)) => self.remarks.push(ScanWarning::Unreadable(name(), error.to_string())),
             None => self.remarks.push(ScanWarning::Silent(name(), timeout.as_secs())),
         }
@@ -397,6 +421,21 @@ mod tests {
             "Device /dev/hangs did not answer within 0 s and is passed over."
         );
         assert_eq!(scanned.named("vgx").count(), 1);
+    }
+
+    #[test]
+    fn queued_devices_are_reported_if_no_scan_thread_is_left() {
+        let timeout = Duration::from_millis(50);
+        let devices: Vec<Arc<dyn Device>> = vec![Arc::new(Hangs), Arc::new(Hangs)];
+        let may_start = std::cell::Cell::new(true);
+        let results = read_all(&devices, timeout, |queue, events| {
+            may_start.take() && start_reader(queue, events, ArrayChecks::default())
+        });
+        let mut scanned = ScanResult::default();
+        for (device, result) in devices.into_iter().zip(results) {
+            scanned.take(device, result, timeout);
+        }
+        assert!(matches!(&scanned.remarks[..], [ScanWarning::Silent(..), ScanWarning::NotScanned(_)]));
     }
 
     #[test]
