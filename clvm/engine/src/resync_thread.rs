@@ -154,14 +154,11 @@ impl ResyncHandle {
     /// Resumes the worker after [`ResyncHandle::halt`].
     pub fn go_on(&self) {
         let number = self.number;
-        let is_queued = self.home.run(move |_| {
+        self.home.run_cleanup(move |_| {
             if let Some(worker) = of(number) {
                 worker.go_on();
             }
         });
-        if !is_queued {
-            tracing::warn!("cannot resume a resync: its thread has exited, or its queue is full");
-        }
     }
 
     /// Clears the dirty marks of images that are no longer in use, so that the next activation needs no resync.
@@ -226,13 +223,13 @@ impl MergeHandle {
 impl Drop for MergeHandle {
     fn drop(&mut self) {
         let number = self.number;
-        let _ = self.home.run(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&number))));
+        self.home.run_cleanup(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&number))));
     }
 }
 
 impl Drop for ResyncHandle {
     fn drop(&mut self) {
         let number = self.number;
-        let _ = self.home.run(move |_| drop(KEEPERS.with_borrow_mut(|workers| workers.remove(&number))));
+        self.home.run_cleanup(move |_| drop(KEEPERS.with_borrow_mut(|workers| workers.remove(&number))));
     }
 }

@@ -117,9 +117,14 @@ impl<T> MailboxSender<T> {
 
     /// Queues a message and wakes the receiver.
     pub fn send(&self, message: T) -> Result<(), MailboxFull<T>> {
+        self.send_within(self.0.capacity, message)
+    }
+
+    /// Like [`MailboxSender::send`], with `capacity` instead of the mailbox's own limit.
+    pub(crate) fn send_within(&self, capacity: usize, message: T) -> Result<(), MailboxFull<T>> {
         {
             let mut queue = self.0.lock();
-            match queue.as_mut().filter(|q| q.len() < self.0.capacity) {
+            match queue.as_mut().filter(|q| q.len() < capacity) {
                 Some(queue) => queue.push_back(message),
                 None => return Err(MailboxFull(message)),
             }

@@ -22,12 +22,12 @@ use std::rc::Rc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{JoinHandle, ThreadId};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::Mono;
 
 use crate::relay::{RelayMessage, RelayTable};
-use crate::{Event, Mailbox, MailboxSender, Ring, clock};
+use crate::{Event, Mailbox, MailboxFull, MailboxSender, Ring, clock};
 
 /// The number of low token bits that a handler may use freely.
 const TOKEN_RANGE_SHIFT: u32 = 56;
@@ -35,6 +35,8 @@ const TOKEN_RANGE_SHIFT: u32 = 56;
 const HANDLERS_MAX: usize = 255;
 /// The longest time that an idle reactor sleeps.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
+/// The delay between attempts to queue a request while the mailbox is full.
+const FULL_MAILBOX_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// An engine's event handler, which runs on a reactor ([`ReactorThread`]).
 pub trait Handler: Any {
@@ -86,7 +88,7 @@ pub enum ReactorCallError {
     /// The thread has exited, or the handler has been removed.
     #[error("the engine has stopped")]
     Gone,
-    /// The thread did not reply in time.
+    /// The thread did not reply in time, or its mailbox stayed full.
     #[error("the engine did not answer in time")]
     TimedOut,
 }
@@ -116,6 +118,13 @@ impl ReactorThread {
         self.jobs.send(Box::new(job)).is_ok()
     }
 
+    /// Queues `job` even if the mailbox is full. Use this only to release or resume something on the reactor, which limits the
+    /// number of such jobs.
+    pub fn run_cleanup(&self, job: impl FnOnce(&Rc<ReactorContext>) + Send + 'static) {
+        // This fails only if the thread has exited, and then nothing is left to clean up.
+        let _ = self.jobs.send_within(usize::MAX, Box::new(job));
+    }
+
     /// Runs `job` on the reactor and waits up to `timeout` for its result. The reactor's own thread must not call this.
     pub fn ask<T: Send + 'static>(
         &self,
@@ -124,10 +133,20 @@ impl ReactorThread {
     ) -> Result<T, ReactorCallError> {
         debug_assert!(!self.is_here(), "a reactor thread must not wait for itself");
         let (reply_sender, reply) = sync_channel(1);
-        if !self.run(move |context| drop(reply_sender.send(job(context)))) {
-            return Err(ReactorCallError::Gone);
+        let mut request: ReactorJob =
+            Box::new(move |context: &Rc<ReactorContext>| drop(reply_sender.send(job(context))));
+        let started = Instant::now();
+        while let Err(MailboxFull(unsent)) = self.jobs.send(request) {
+            if !self.jobs.is_open() {
+                return Err(ReactorCallError::Gone);
+            }
+            if started.elapsed() >= timeout {
+                return Err(ReactorCallError::TimedOut);
+            }
+            request = unsent;
+            std::thread::sleep(FULL_MAILBOX_RETRY_DELAY);
         }
-        reply.recv_timeout(timeout).map_err(|e| match e {
+        reply.recv_timeout(timeout.saturating_sub(started.elapsed())).map_err(|e| match e {
             RecvTimeoutError::Timeout => ReactorCallError::TimedOut,
             RecvTimeoutError::Disconnected => ReactorCallError::Gone,
         })
@@ -157,8 +176,7 @@ impl ReactorThread {
 
     /// Stops the reactor after its current loop iteration. The handlers are dropped on its thread.
     pub fn stop(&self) {
-        // If the thread has exited, it is already stopped.
-        let _ = self.run(|context| context.stopping.set(true));
+        self.run_cleanup(|context| context.stopping.set(true));
     }
 
     /// Waits until the stopped thread has exited and the kernel has finished its operations. The reactor's own thread must not

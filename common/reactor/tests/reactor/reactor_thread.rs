@@ -105,3 +105,25 @@ fn handlers_receive_calls_messages_and_timer_wakeups() {
     assert_eq!(woken(), Err(ReactorCallError::Gone));
     home.stop();
 }
+
+#[test]
+fn full_mailbox_times_out_requests_and_accepts_cleanup_jobs() {
+    let reactor = ReactorThread::start("full").unwrap();
+    let (report, reports) = std::sync::mpsc::channel();
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let report_stall = report.clone();
+    assert!(reactor.run(move |_| {
+        report_stall.send("stalled").unwrap();
+        resumed.recv().unwrap();
+    }));
+    assert_eq!(reports.recv(), Ok("stalled"));
+    while reactor.run(|_| ()) {}
+    let ping = || reactor.ask(Duration::from_millis(10), |_| ());
+    assert_eq!(ping(), Err(ReactorCallError::TimedOut));
+    reactor.run_cleanup(move |_| report.send("cleaned up").unwrap());
+    reactor.stop();
+    resume.send(()).unwrap();
+    assert_eq!(reports.recv(), Ok("cleaned up"));
+    reactor.join();
+    assert_eq!(ping(), Err(ReactorCallError::Gone));
+}
