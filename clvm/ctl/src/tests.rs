@@ -305,6 +305,25 @@ fn vgcfgrestore_restores_recreated_vg_but_not_one_on_other_pvs() {
 }
 
 #[test]
+fn vgcfgrestore_counts_all_missing_pvs() {
+    let machine = TestHost::new(3);
+    let file = machine.folder.path("text").to_string_lossy().into_owned();
+    machine.does("vgcreate vg %0 %1 %2");
+    machine.does(&format!("vgcfgbackup -f {file} vg"));
+    machine.does("vgremove -f vg");
+    machine.does("pvremove %1 %2");
+    let (code, _, err) = machine.says(&format!("vgcfgrestore -f {file} vg"), "");
+    assert_eq!((code, err.matches("Couldn't find device with uuid").count()), (5, 2), "{err}");
+    assert!(err.contains("with 2 PVs marked as missing."), "{err}");
+}
+
+#[test]
+fn lvmconfig_help_describes_its_own_type_option() {
+    let help = TestHost::new(1).does("lvmconfig --help");
+    assert!(help.contains("Same as --typeconfig") && !help.contains("Segment type"), "{help}");
+}
+
+#[test]
 fn new_metadata_volumes_are_zeroed() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");

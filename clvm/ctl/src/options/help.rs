@@ -21,6 +21,10 @@ pub fn help(command: &LvmCommand) -> String {
                 OptionSupport::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
                     rejected.push(opt);
                 }
+                // The table describes `--type` as the LV commands use it.
+                OptionSupport::Read(_) if command.name == "lvmconfig" && opt.key == "type" => {
+                    text.push_str(&format!("\t{:<44} Same as --typeconfig\n", shown(opt)));
+                }
                 OptionSupport::Read(about) | OptionSupport::Advisory(about) => {
                     text.push_str(&format!("\t{:<44} {about}\n", shown(opt)));
                 }

@@ -102,24 +102,21 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
             format!("Consider using option --force to restore Volume Group {name} with thin volumes.");
         return Err(CommandError { code: 5, lines: vec![message, "Restore failed.".to_owned()] });
     }
+    let mut lines = Vec::new();
     for pv in &mut next.pvs {
         match inventory.looked.place(pv.uuid) {
             Some(at) => {
                 pv.flags.set(&Flags::MISSING, false);
                 inventory.looked.devices[at].name().clone_into(&mut pv.device);
             }
-            None => {
-                let message = format!("Couldn't find device with uuid {}.", pv.uuid);
-                return Err(CommandError {
-                    code: 5,
-                    lines: vec![
-                        message,
-                        format!("Cannot restore Volume Group {name} with 1 PVs marked as missing."),
-                        "Restore failed.".to_owned(),
-                    ],
-                });
-            }
+            None => lines.push(format!("Couldn't find device with uuid {}.", pv.uuid)),
         }
+    }
+    if !lines.is_empty() {
+        let missing = lines.len();
+        lines.push(format!("Cannot restore Volume Group {name} with {missing} PVs marked as missing."));
+        lines.push("Restore failed.".to_owned());
+        return Err(CommandError { code: 5, lines });
     }
     if let Some(old) = old {
         // Keep the existing UUID: a power failure while replacing one VG with another could leave neither.
