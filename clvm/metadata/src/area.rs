@@ -52,6 +52,9 @@ pub struct AreaHeader {
 /// Why an area or a text cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AreaError {
+    /// The sector is not the header of a metadata area.
+    #[error("metadata area header lacks the LVM2 magic number")]
+    Magic,
     /// A header field has the wrong value.
     #[error("metadata area header has {what} {found:#x}, expected {expected:#x}")]
     Header {
@@ -89,10 +92,11 @@ pub fn text_bytes_max(area_bytes: u64) -> u64 {
 impl AreaHeader {
     /// Decodes and validates the header of `area`.
     pub fn decode(bytes: &Sector, area: &Area) -> Result<AreaHeader, AreaError> {
-        let magic = u64::from(array_at(bytes, 4) == *MAGIC);
+        if array_at(bytes, 4) != *MAGIC {
+            return Err(AreaError::Magic);
+        }
         for (what, found, expected) in [
-            ("magic match flag", magic, 1),
-            ("checksum", u32_at(bytes, 0).into(), checksum(&bytes[4..]).into()),
+            ("checksum", u64::from(u32_at(bytes, 0)), u64::from(checksum(&bytes[4..]))),
             ("version", u32_at(bytes, 20).into(), VERSION.into()),
             ("start", u64_at(bytes, 24), area.offset),
             ("size", u64_at(bytes, 32), area.bytes),
@@ -203,6 +207,11 @@ mod tests {
         let error = AreaHeader::decode(&bytes, &elsewhere).unwrap_err();
         assert_eq!(error.to_string(), "the header says start 0x1000, expected 0x2000");
         assert!(AreaHeader::decode(&[0; 512], &AREA).is_err());
+    }
+
+    #[test]
+    fn zeroed_header_has_no_magic() {
+        assert_eq!(AreaHeader::decode(&[0; 512], &AREA), Err(AreaError::Magic));
     }
 
     #[test]

@@ -121,11 +121,12 @@ pub enum PvLayoutError {
     /// Too many metadata areas: only one at the start and one at the end are possible.
     #[error("too many metadata areas ({0}): the maximum is {METADATA_AREAS_MAX}")]
     Copies(usize),
-    /// The alignment is not a whole number of sectors.
-    #[error(
-        "invalid alignment of {0} bytes: the alignment and its offset must be multiples of {SECTOR_BYTES}"
-    )]
+    /// The alignment is zero, or not a whole number of sectors.
+    #[error("invalid alignment of {0} bytes: expected a positive multiple of {SECTOR_BYTES}")]
     Alignment(u64),
+    /// The alignment offset is not a whole number of sectors.
+    #[error("invalid alignment offset of {0} bytes: expected a multiple of {SECTOR_BYTES}")]
+    AlignmentOffset(u64),
 }
 
 /// Why a device has no valid label.
@@ -185,11 +186,11 @@ impl Label {
     /// The device is too small, or the plan is invalid.
     pub fn plan(uuid: Uuid, device_bytes: u64, plan: &PvLayout) -> Result<Label, PvLayoutError> {
         let PvLayout { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *plan;
-        if alignment == 0
-            || !alignment.is_multiple_of(SECTOR_BYTES)
-            || !alignment_offset.is_multiple_of(SECTOR_BYTES)
-        {
+        if alignment == 0 || !alignment.is_multiple_of(SECTOR_BYTES) {
             return Err(PvLayoutError::Alignment(alignment));
+        }
+        if !alignment_offset.is_multiple_of(SECTOR_BYTES) {
+            return Err(PvLayoutError::AlignmentOffset(alignment_offset));
         }
         if copies > METADATA_AREAS_MAX {
             return Err(PvLayoutError::Copies(copies));

@@ -80,11 +80,7 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
         });
     }
     if old.checked_add(more).is_none_or(|new| new == u32::MAX) {
-        return Err(VgChangeError::TooLarge(
-            format!("{more} more extents"),
-            old.to_string(),
-            u32::MAX.to_string(),
-        ));
+        return Err(too_large(group, u64::from(old) + u64::from(more)));
     }
     let more = limit_store(group, lv, more, context)?;
     let name = lv.name.clone();
@@ -139,15 +135,19 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
             let allocated = grow.allocate(&next, &request.choice)?;
             append(&mut lv, allocated, stripe_size);
         }
-        other => {
-            let kind = other.map_or_else(String::new, |kind| {
-                format!("{kind:?}").split('(').next().unwrap_or("").to_owned()
-            });
-            return Err(VgChangeError::Kind(name, kind));
+        _ => {
+            let kind = lv.segments.last().map_or("", |segment| segment.type_name());
+            return Err(VgChangeError::Kind(name, kind.to_owned()));
         }
     }
     let old_policy = group.lv(&name).and_then(|lv| lv.allocation);
     replace(next, &LogicalVolume { allocation: old_policy, ..lv })
+}
+
+/// Returns the error for an LV that would have too many extents.
+fn too_large(group: &VolumeGroup, extents: u64) -> VgChangeError {
+    let size = |extents: u64| display_size(extents.saturating_mul(u64::from(group.extent_size)));
+    VgChangeError::TooLarge(size(extents), size(1), size(u64::from(u32::MAX)))
 }
 
 /// Limits the growth of a snapshot store to the size that holds all blocks of its origin.
@@ -218,11 +218,9 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         }
         Some(SegmentKind::Striped(_)) => Vec::new(),
         Some(_) if lv.segments.first().is_some_and(|segment| segment.descriptor().is_virtual) => Vec::new(),
-        other => {
-            return Err(VgChangeError::Kind(
-                name.to_owned(),
-                other.map_or("", |_| "of that kind").to_owned(),
-            ));
+        _ => {
+            let kind = lv.segments.first().map_or("", |segment| segment.type_name());
+            return Err(VgChangeError::Kind(name.to_owned(), kind.to_owned()));
         }
     };
     for image in images {

@@ -40,6 +40,12 @@ fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
     }
 }
 
+/// Adds the locked object to an error. Only the message of a busy lock, "in use on ...", continues a sentence.
+fn lock_error(object: &str, error: VolumeError) -> VolumeError {
+    let link = if error.is_busy { "is" } else { "cannot be locked:" };
+    VolumeError { words: format!("{object} {link} {}", error.words), ..error }
+}
+
 /// The `PeerNodes` implementation that the volume engine receives.
 pub struct ClusterPeers(pub Arc<VolumeClusterLink>);
 
@@ -107,10 +113,8 @@ impl PeerNodes for ClusterPeers {
             Some(lock) => Ok(lock),
             None => self.0.lock(&name, mode(is_exclusive), Duration::ZERO),
         });
-        let acquired = acquired.map_err(|e: VolumeError| {
-            let message = format!("Logical volume {}/{} is {}", group.name, volume.name, e.words);
-            VolumeError { words: message, ..e }
-        })?;
+        let acquired =
+            acquired.map_err(|e| lock_error(&format!("Logical volume {}/{}", group.name, volume.name), e))?;
         lock(&self.0.claims).insert(key, VolumeLock { lock: acquired, is_exclusive });
         Ok(before)
     }
@@ -124,15 +128,13 @@ impl PeerNodes for ClusterPeers {
     fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
         let (lockspace, _) = lock_names(group, None);
         let acquired = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
-        let acquired =
-            acquired.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        let acquired = acquired.map_err(|e| lock_error(&format!("VG {}", group.name), e))?;
         Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), acquired)))
     }
 
     fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
         let acquired = self.0.lock(&lock_names(group, None), Mode::Ex, GROUP_LOCK_TIMEOUT);
-        let acquired =
-            acquired.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        let acquired = acquired.map_err(|e| lock_error(&format!("VG {}", group.name), e))?;
         Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), acquired)))
     }
 }

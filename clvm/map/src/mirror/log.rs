@@ -53,9 +53,17 @@ pub enum RaidError {
     /// The kernel has started to reshape the raid.
     #[error("a reshape is in progress, which only the kernel can finish")]
     Reshaping,
-    /// The bitmap would not fit, or its region size is invalid.
-    #[error("bitmap region size of {0} bytes is invalid, or the bitmap does not fit")]
+    /// The region size is invalid, or results in too many regions.
+    #[error("bitmap region size of {0} bytes is invalid, or too small for this volume")]
     Regions(u64),
+    /// The superblock and bitmap do not fit in an image's metadata volume.
+    #[error("a metadata volume of {found} bytes is too small: the superblock and bitmap need {needed} bytes")]
+    MetadataSize {
+        /// The size of the smallest metadata volume.
+        found: u64,
+        /// The size of the superblock and bitmap.
+        needed: u64,
+    },
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {

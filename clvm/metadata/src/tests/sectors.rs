@@ -99,9 +99,16 @@ proptest! {
                 prop_assert_eq!(Label::decode(&label.encode(), 1), Ok(label));
             }
             Err(PvLayoutError::Alignment(_)) => prop_assert_eq!(alignment, 0),
+            Err(PvLayoutError::AlignmentOffset(offset)) => prop_assert!(!offset.is_multiple_of(512)),
             Err(PvLayoutError::Copies(_)) => prop_assert!(copies > 2),
             Err(PvLayoutError::MetadataSize(_)) => prop_assert!(metadata_bytes < METADATA_BYTES_MIN),
             Err(PvLayoutError::DeviceSize { found, least }) => prop_assert!(found <= least),
         }
     }
+}
+
+#[test]
+fn invalid_alignment_offset_is_reported_with_its_value() {
+    let plan = PvLayout { alignment_offset: 100, ..PvLayout::default() };
+    assert_eq!(Label::plan(Uuid::NONE, 1 << 30, &plan), Err(PvLayoutError::AlignmentOffset(100)));
 }

@@ -269,3 +269,12 @@ fn extension_honors_allocation_policy() {
     assert!(refusal(grow(Allocation::Cling)).ends_with("logical volume lv: 1 more required"));
     assert_eq!(pvs(&grow(Allocation::Normal).unwrap(), "lv").len(), 2);
 }
+
+#[test]
+fn extension_beyond_extent_limit_reports_extent_size() {
+    let group = linear(&group(&[10]), "lv", 4, &[]);
+    let (size, choice) = (SizeSpec::Extents(u32::MAX - 1), PvSelection::all(&group));
+    let request = ExtendLv { name: "lv", size, is_added: true, stripes: None, choice, allocation: None };
+    let refused = refusal(with(&group, |group, context| extend(group, &request, context)));
+    assert!(refused.starts_with("Volume too large (4.00 PiB) for extent size 1.00 MiB."), "{refused}");
+}
