@@ -411,8 +411,8 @@ impl FsChange<'_> {
     /// Allocates a block for a new inode in `parent`. Returns the block and the inode's generation.
     pub(crate) fn allocate_inode(&mut self, parent: &Dinode, is_directory: bool) -> OpResult<(u64, u64)> {
         let root = self.fs.system.superblock.root.addr;
-        let is_master_or_root = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
-        let goal = if is_directory && is_master_or_root {
+        let is_top_directory = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
+        let goal = if is_directory && is_top_directory {
             self.spread(parent)?
         } else {
             parent.goal_data.max(parent.inum.addr)

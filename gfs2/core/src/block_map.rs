@@ -69,9 +69,9 @@ fn span(geometry: Geometry, level: u16) -> u64 {
 /// The byte offset of the pointer at `level` on the path to data block `index`.
 fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
     let place = index / span(geometry, level);
-    let is_master_or_root = level + 1 == inode.height;
-    let place = if is_master_or_root { place } else { place % geometry.pointers() as u64 };
-    place as usize * 8 + if is_master_or_root { Dinode::BYTES } else { HEADER_BYTES }
+    let is_top_level = level + 1 == inode.height;
+    let place = if is_top_level { place } else { place % geometry.pointers() as u64 };
+    place as usize * 8 + if is_top_level { Dinode::BYTES } else { HEADER_BYTES }
 }
 
 /// Maps data block `index` of an inode that is not stuffed.
@@ -239,12 +239,9 @@ impl FsChange<'_> {
         left: &mut u32,
     ) -> OpResult<bool> {
         let geometry = self.geometry();
-        let is_master_or_root = level + 1 == inode.height;
-        let (kind, start) = if is_master_or_root {
-            (MetaType::Dinode, Dinode::BYTES)
-        } else {
-            (MetaType::Indirect, HEADER_BYTES)
-        };
+        let is_top_level = level + 1 == inode.height;
+        let (kind, start) =
+            if is_top_level { (MetaType::Dinode, Dinode::BYTES) } else { (MetaType::Indirect, HEADER_BYTES) };
         let span = span(geometry, level);
         let pointers: Vec<u64> = self.metadata(inode.inum.addr, at, kind)?[start..]
             .chunks_exact(8)
