@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use users::Process;
 
@@ -79,11 +80,15 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
     usages
 }
 
-/// This process's mounts, or none if the mount table cannot be read.
+/// This process's mounts, or none if the mount table cannot be read. Consecutive failures are logged once.
 pub(crate) fn own_mounts() -> Vec<service::mounts::MountEntry> {
-    service::mounts::all()
-        .inspect_err(|e| tracing::warn!(error = %e, "cannot read the mount table"))
-        .unwrap_or_default()
+    static IS_FAILING: AtomicBool = AtomicBool::new(false);
+    let table = service::mounts::all();
+    let was_failing = IS_FAILING.swap(table.is_err(), Ordering::Relaxed);
+    if !was_failing && let Err(e) = &table {
+        tracing::warn!(error = %e, "cannot read the mount table");
+    }
+    table.unwrap_or_default()
 }
 
 /// Returns the mount points of `device` and its partitions.

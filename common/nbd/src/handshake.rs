@@ -108,10 +108,19 @@ impl Export {
     /// Applies the server's block sizes (proto.md, "Size constraints").
     fn constrained(self, [minimum, preferred, maximum]: [u32; 3]) -> io::Result<Export> {
         let block = minimum.max(512);
-        if !minimum.is_power_of_two() || minimum > 4096 || !preferred.is_power_of_two() || maximum < block {
+        let violation = if !minimum.is_power_of_two() || minimum > 4096 {
+            Some("the minimum must be a power of two up to 4096")
+        } else if !preferred.is_power_of_two() {
+            Some("the preferred size must be a power of two")
+        } else if maximum < block {
+            Some("the maximum must be at least 512 and at least the minimum")
+        } else {
+            None
+        };
+        if let Some(violation) = violation {
             return Err(wrong(format!(
                 "unsupported block sizes: the server reports a minimum of {minimum}, a maximum of {maximum} and a preferred size of \
-                 {preferred} bytes; the minimum must not exceed 4096"
+                 {preferred} bytes; {violation}"
             )));
         }
         Ok(Export { block, preferred, payload: maximum.min(PAYLOAD_BYTES_MAX) / block * block, ..self })

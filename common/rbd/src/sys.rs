@@ -210,7 +210,11 @@ impl Image {
             let code = (f.rados_connect)(self.cluster);
             check(code, || match -code {
                 libc::ETIMEDOUT => "none of the cluster's monitors responds".into(),
-                _ => format!("the cluster rejected client.{id} (is its keyring installed?)"),
+                libc::EACCES | libc::EPERM | libc::EOPNOTSUPP => {
+                    format!("the cluster rejected client.{id} (is its keyring installed?)")
+                }
+                libc::ENOENT => format!("cannot find the keyring of client.{id}, or a monitor address"),
+                _ => format!("cannot connect to the cluster as client.{id}"),
             })
         }
     }

@@ -62,7 +62,7 @@ impl state::Stored for PersistedRemotes {
 /// The added disks, and the wanted disks that cannot be opened.
 #[derive(Debug, Default)]
 pub struct AddedDisks {
-    /// `None` until the file has been read.
+    /// `None` until [`AddedDisks::start`] has succeeded.
     persisted: Mutex<Option<PersistedRemotes>>,
     /// The last error of each wanted disk that could not be opened.
     missing: Mutex<BTreeMap<String, String>>,
@@ -74,14 +74,16 @@ impl AddedDisks {
     pub fn start(self: &Arc<Self>, host: &Arc<impl DiskHost>) -> Result<(), StartError> {
         let mut persisted = lock(&self.persisted);
         if persisted.is_none() {
-            *persisted = Some(state::read(&host.root().join(REMOTES_FILE))?.unwrap_or_default());
+            let list: PersistedRemotes = state::read(&host.root().join(REMOTES_FILE))?.unwrap_or_default();
             let (disks, host) = (Arc::clone(self), Arc::downgrade(host));
             task::detach("remotes", move || disks.keep_reopening(&host))?;
+            // The thread waits for the lock, so it sees the list.
+            *persisted = Some(list);
         }
         Ok(())
     }
 
-    /// Whether the list has been read.
+    /// Whether the list has been read and the thread that opens its disks has started.
     pub fn is_started(&self) -> bool {
         lock(&self.persisted).is_some()
     }
@@ -163,7 +165,7 @@ impl AddedDisks {
         let unread = || {
             Failure::new(
                 LIST_UNREAD,
-                format!("{REMOTES_FILE} could not be read; see `plinth status` for the reason"),
+                format!("{REMOTES_FILE} has not been loaded; see `plinth status` for the reason"),
             )
         };
         let mut next = persisted.clone().ok_or_else(unread)?;

@@ -60,6 +60,19 @@ fn handshake_reads_export_and_block_size_constraints() {
 }
 
 #[test]
+fn block_size_error_names_the_invalid_size() {
+    let size = reply(3, &[b"\0\0", SIZE].concat());
+    for (wrong, cause) in [
+        ([3, 512, 512], "the minimum must"),
+        ([512, 0, 512], "the preferred size must"),
+        ([512, 512, 1], "the maximum must"),
+    ] {
+        let error = shake(&[GREETING, &sizes(wrong), &size, &reply(1, b"")]).0.unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
 fn handshake_falls_back_if_server_lacks_opt_go() {
     let (export, asked) = shake(&[b"NBDMAGICIHAVEOPT\0\x01", &reply(1 << 31 | 1, b""), SIZE, &[0; 124]]);
     assert_eq!(export, Ok(Export::new(1 << 20, 5)));
