@@ -185,6 +185,14 @@ fn harmless_drbd_9_keywords_are_accepted_with_a_warning() {
 }
 
 #[test]
+fn misplaced_node_id_is_explained() {
+    for text in ["node-id 0;", "global { node-id 0; }"] {
+        let found = problems(text);
+        assert!(found[0].ends_with("in 8.4, node IDs are not needed with two nodes"), "{found:?}");
+    }
+}
+
+#[test]
 fn each_file_is_included_only_once() {
     let mut asked = Vec::new();
     let read = read(source("/etc/drbd.conf", "include \"d/*.res\"; include x;"), &mut |pattern, from| {

@@ -80,8 +80,10 @@ impl ReplicationEngine {
     ) {
         let (run_handler, me, event_log) =
             (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
-        let (key, number) = self.find_minor(minor).unwrap_or_default();
-        let resource = self.resources.get(key as usize).map_or(String::new(), |r| r.name.clone());
+        // The minor may have been deleted while an earlier handler ran. The handler still runs, but emits no events.
+        let subject = self.find_minor(minor).ok().and_then(|(key, number)| {
+            self.resources.get(key as usize).map(|r| (r.name.clone(), (number, minor)))
+        });
         let then = Mutex::new(Some(then));
         let finish = Arc::new(move |code| {
             let Some(then) = base::lock(&then).take() else { return };
@@ -93,10 +95,13 @@ impl ReplicationEngine {
         });
         let fail = Arc::clone(&finish);
         let body = move || {
-            let volume = (number, minor);
-            event_log.tell(vec![show::call(&resource, volume, name, unix_us())]);
+            if let Some((resource, volume)) = &subject {
+                event_log.tell(vec![show::call(resource, *volume, name, unix_us())]);
+            }
             let code = run_handler(name, minor);
-            event_log.tell(vec![show::response(&resource, volume, name, code, unix_us())]);
+            if let Some((resource, volume)) = &subject {
+                event_log.tell(vec![show::response(resource, *volume, name, code, unix_us())]);
+            }
             match code {
                 Some(0) => {}
                 Some(code) => {

@@ -562,7 +562,8 @@ impl Replicator {
         crate::requests::ok(String::new())
     }
 
-    /// Retries in the background while the request fails with `cause`, because networks and servers may come up after the daemon.
+    /// Retries in the background while the request fails with `cause` or times out, because networks and servers may come up after
+    /// the daemon.
     fn retry_in_background(
         self: &Arc<Self>,
         object: String,
@@ -579,10 +580,13 @@ impl Replicator {
                     return;
                 }
                 let reply = me.call(&request);
-                if reply.cause != Some(cause) {
-                    return tracing::info!(
-                        %object, error = Some(reply.complaint.trim()).filter(|text| !text.is_empty()),
-                        "a missing address or disk is now available"
+                if reply.code == 0 {
+                    return tracing::info!(%object, "a missing address or disk is now available");
+                }
+                if reply.cause != Some(cause) && reply.cause != Some(FailureCause::Timeout) {
+                    return tracing::error!(
+                        %object, error = %reply.complaint.trim(),
+                        "cannot restore the connection or disk, and will not retry; fix the cause and run `drbdadm adjust`"
                     );
                 }
             }

@@ -142,8 +142,9 @@ impl ReplicationEngine {
         let Ok(fd) = result else { return };
         let from = net::peer(&fd).ok().map(|address| address.ip().to_canonical());
         if from != self.peer_of(resource) {
+            let name = self.resources.get(resource as usize).map(|r| r.name.as_str());
             tracing::info!(
-                resource_index = resource, address = ?from,
+                resource = name, address = ?from,
                 "closing a connection from an address that is not the peer's"
             );
             return;

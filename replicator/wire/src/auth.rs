@@ -68,7 +68,7 @@ pub enum AuthError {
     #[error("unsupported cram-hmac-alg {0}: expected md5, sha1, sha224, sha256, sha384 or sha512")]
     Algorithm(String),
     /// The secret is empty or too long.
-    #[error("invalid shared-secret: expected 1 to 64 characters, got {0}")]
+    #[error("invalid shared-secret: expected 1 to 64 bytes, got {0}")]
     Secret(usize),
     /// The peer reflected this node's challenge.
     #[error("authentication failed: the peer reflected this node's own challenge")]

@@ -10,12 +10,12 @@ pub struct Drbd9Keyword {
     pub word: &'static str,
     /// Why the keyword can be ignored, if it is irrelevant to two 8.4 nodes.
     pub ignored: Option<&'static str>,
-    /// The equivalent in 8.4.
+    /// The equivalent in 8.4, or why none is needed.
     pub instead: &'static str,
 }
 
 const fn ignored(word: &'static str, reason: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: Some(reason), instead: "" }
+    Drbd9Keyword { word, ignored: Some(reason), instead: reason }
 }
 
 const fn refused(word: &'static str, instead: &'static str) -> Drbd9Keyword {
@@ -65,7 +65,7 @@ const NET: &[Drbd9Keyword] = &[
     refused("tls-certificate", "data is sent unencrypted"),
     refused("tls-keyring", "data is sent unencrypted"),
     refused("load-balance-paths", "a connection has only one path"),
-    refused("allow-remote-read", "read-balancing in the disk section selects the disk to read from"),
+    refused("allow-remote-read", "a node reads from its peer whenever its own disk lacks up-to-date data"),
     ignored("rdma-ctrl-rcvbuf-size", "RDMA is not supported"),
     ignored("rdma-ctrl-sndbuf-size", "RDMA is not supported"),
 ];

@@ -177,8 +177,8 @@ impl SnapshotCatalog {
     pub fn report(&self, resource: Option<String>, reason: String) {
         tracing::error!("replicator: {reason}");
         let mut problems = lock(&self.problems);
-        problems.truncate(SNAPSHOTS_MAX);
         problems.insert(0, (resource, reason));
+        problems.truncate(SNAPSHOTS_MAX);
     }
 
     fn path(&self, id: u32) -> PathBuf {
