@@ -208,6 +208,14 @@ pub enum ConfigError {
         /// The reason.
         why: &'static str,
     },
+    /// The text of a `mode_page` parameter cannot be parsed.
+    #[error("invalid mode page {text:?}: {why}")]
+    ModePageSyntax {
+        /// The given text.
+        text: String,
+        /// The reason.
+        why: &'static str,
+    },
     /// The persisted state cannot be parsed.
     #[error("cannot read the LUN's persistent state: {0}")]
     State(String),

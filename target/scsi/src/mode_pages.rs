@@ -152,7 +152,7 @@ pub(crate) fn change(
 
 /// Parses tgt's `mode_page` parameter: `page:subpage:length:byte:byte...`, with decimal or 0x hexadecimal numbers.
 pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
-    let bad = |why| ConfigError::ModePage { page: 0, subpage: 0, why };
+    let bad = |why| ConfigError::ModePageSyntax { text: text.to_owned(), why };
     let number = |part: &str| -> Result<u16, ConfigError> {
         let part = part.trim();
         match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {
@@ -162,7 +162,8 @@ pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
         .map_err(|_| bad("expected page:subpage:length:byte:byte..., with decimal or 0x hexadecimal numbers"))
     };
     let mut parts = text.split(':');
-    let mut next = || parts.next().ok_or(bad("expected page:subpage:length:byte:byte...")).and_then(number);
+    let mut next =
+        || parts.next().ok_or_else(|| bad("expected page:subpage:length:byte:byte...")).and_then(number);
     let (page, subpage, len) = (next()?, next()?, next()?);
     let (Ok(page), Ok(subpage)) = (u8::try_from(page), u8::try_from(subpage)) else {
         return Err(bad("the page and subpage codes must each fit in one byte"));
@@ -227,5 +228,11 @@ mod tests {
         for bad in ["", "8", "8:0:2:1", "8:0:1:256", "8:0:1:x", "0:0:0", "63:0:0", "8:0:1:0", "300:0:0"] {
             assert!(parse_mode_page(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn syntax_error_quotes_the_text() {
+        let error = parse_mode_page("8:0:1:256").unwrap_err().to_string();
+        assert_eq!(error, r#"invalid mode page "8:0:1:256": each parameter must be 0 to 255"#);
     }
 }

@@ -63,8 +63,13 @@ impl Invocation<'_, '_> {
         }
         let groups: Vec<&StepGroup> = plan.groups.iter().collect();
         let batch = Batch { seen: u64::MAX, groups: requests(&groups), ..Batch::default() };
-        let failed = control.batch(&batch, &mut backend, &mut |_| Ok(())).map(|done| done.failed);
-        let failed = failed.unwrap_or_default();
+        let failed = match control.batch(&batch, &mut backend, &mut |_| Ok(())) {
+            Ok(done) => done.failed,
+            Err(e) => {
+                self.terminal.complain(&format!("the dry run failed: {e}\n"));
+                return true;
+            }
+        };
         for (group, failed) in groups.iter().zip(&failed) {
             let Some(failed) = failed else { continue };
             let (location, line) = match asked(group, failed.request) {

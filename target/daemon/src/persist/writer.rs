@@ -6,7 +6,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
 use super::PersistError;
@@ -81,10 +81,14 @@ impl ConfigWriter {
         let timeout_error = |reason: String| {
             refused(&self.path, "write the file", io::Error::new(io::ErrorKind::TimedOut, reason))
         };
-        if let StoreSlot::Away(store_return) = &self.place
-            && let Ok(store) = store_return.try_recv()
-        {
-            self.place = StoreSlot::Here(Box::new(store));
+        let exited_error =
+            || refused(&self.path, "write the file", io::Error::other("the writer thread has exited"));
+        if let StoreSlot::Away(store_return) = &self.place {
+            match store_return.try_recv() {
+                Ok(store) => self.place = StoreSlot::Here(Box::new(store)),
+                Err(TryRecvError::Disconnected) => return Err(exited_error()),
+                Err(TryRecvError::Empty) => {}
+            }
         }
         let StoreSlot::Here(store) = &self.place else {
             return Err(timeout_error(
@@ -102,14 +106,15 @@ impl ConfigWriter {
         let job =
             StoreWrite { store: *store, write, told: result_tx, instead: replacement_rx, home: store_return };
         if self.jobs.send(job).is_err() {
-            return Err(timeout_error("the writer thread has exited".into()));
+            return Err(exited_error());
         }
         match result_rx.recv_timeout(self.wait) {
             Ok((store, result)) => {
                 self.place = StoreSlot::Here(Box::new(store));
                 result
             }
-            Err(_) => {
+            Err(RecvTimeoutError::Disconnected) => Err(exited_error()),
+            Err(RecvTimeoutError::Timeout) => {
                 self.instead = Some(instead);
                 Err(timeout_error(format!("the disk has not responded for {} s", self.wait.as_secs())))
             }
@@ -155,7 +160,7 @@ mod tests {
             Ok(())
         });
         let text = |result: Result<(), PersistError>| result.unwrap_err().to_string();
-        assert!(text(writer.write(|_| Some(hangs))).contains("has not answered"));
+        assert!(text(writer.write(|_| Some(hangs))).contains("has not responded"));
         writer.holds(&control);
         assert!(text(writer.write(|_| Some(Box::new(|_| Ok(()))))).contains("an earlier write"));
         unblock.send(()).unwrap();
@@ -164,5 +169,18 @@ mod tests {
         }
         let found = ConfigStore::new(&path).unwrap().load(&mut Vec::new()).unwrap();
         assert_eq!(found, Some(control.saved_for_next_start()));
+    }
+
+    #[test]
+    fn exited_writer_is_not_reported_as_a_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ConfigStore::new(dir.path().join("tgtd.0.json")).unwrap();
+        let mut writer = ConfigWriter::start(store, CONFIG_WRITE_TIMEOUT).unwrap();
+        // Dropping the original sender ends the thread.
+        writer.jobs = channel().0;
+        for _ in 0..2 {
+            let error = writer.write(|_| Some(Box::new(|_| Ok(())))).unwrap_err();
+            assert!(error.to_string().ends_with("the writer thread has exited"), "{error}");
+        }
     }
 }
