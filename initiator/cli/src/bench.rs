@@ -42,6 +42,7 @@ impl BenchArgs {
             .filter(|b| *b > 0)
             .context("invalid --block: expected at least 1 byte and less than 4G")?;
         ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds must be at least 1");
+        ensure!(self.depth <= bench::DEPTH_MAX, "--depth must be at most {}", bench::DEPTH_MAX);
         let unit = sessions.open_logical_unit(&self.url)?;
         let reactor_thread = sessions.home().context("no iSCSI session is open")?;
         let time = Duration::from_secs(self.seconds);

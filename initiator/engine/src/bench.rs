@@ -17,7 +17,7 @@ use reactor::{ReactorContext, ReactorThread, clock};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The maximum queue depth.
-const DEPTH_MAX: u32 = 4096;
+pub const DEPTH_MAX: u32 = 4096;
 /// How long the last requests may take after the load's duration has elapsed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between progress reports.

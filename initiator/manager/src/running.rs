@@ -1,5 +1,6 @@
 //! The initiator's life cycle in the node daemon, and its control socket handler.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use initiator_adm::operations::{
 };
 use initiator_adm::startup::RecordSessionKey;
 use initiator_engine::Initiator as Engine;
-use initiator_engine::api::{DiskView, InitiatorError, SessionView};
+use initiator_engine::api::{DiskView, SessionView};
 use serde_json::Value;
 
 use crate::auto_login::{AutoLogin, DesiredSession};
@@ -37,6 +38,8 @@ pub struct RunningInitiator {
     parts: OnceLock<(Arc<SessionManager>, AutoLogin)>,
     /// Errors from the records of automatic sessions.
     problems: Mutex<Vec<String>>,
+    /// Whether the last status query failed. Only the first of consecutive failures is logged.
+    has_query_failed: AtomicBool,
 }
 
 impl RunningInitiator {
@@ -172,15 +175,16 @@ impl RunningInitiator {
     /// The sessions and the disks. A list is empty if the engine does not reply.
     pub fn views(&self) -> (Vec<SessionView>, Vec<DiskView>) {
         let Some(sessions) = self.sessions() else { return Default::default() };
-        let log = |error: &InitiatorError| {
-            if !sessions.is_stopping() {
-                tracing::warn!(%error, "cannot query the initiator's status");
-            }
-        };
         let engine = sessions.engine();
-        (
-            engine.sessions().inspect_err(log).unwrap_or_default(),
-            engine.disks().inspect_err(log).unwrap_or_default(),
-        )
+        let (session_views, disk_views) = (engine.sessions(), engine.disks());
+        let error = session_views.as_ref().err().or(disk_views.as_ref().err());
+        let had_failed = self.has_query_failed.swap(error.is_some(), Ordering::Relaxed);
+        if let Some(error) = error
+            && !had_failed
+            && !sessions.is_stopping()
+        {
+            tracing::warn!(%error, "cannot query the initiator's status");
+        }
+        (session_views.unwrap_or_default(), disk_views.unwrap_or_default())
     }
 }
