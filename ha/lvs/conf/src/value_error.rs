@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::diagnostics::quoted;
+use crate::host_access::FileError;
 use crate::value::SECONDS_MAX;
 
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +59,8 @@ pub(crate) enum ValueError {
     HostNotIpv6(String),
     #[error("port {} is not listed in /etc/services; use its number", quoted(.0))]
     UnknownPort(String),
+    #[error("cannot read /etc/services to look up port {}: {error}", quoted(name))]
+    ServicesUnreadable { name: String, error: FileError },
     #[error("invalid value {}: expected HOST:PORT or a firewall mark above 0", quoted(.0))]
     VirtualService(String),
     #[error("port 0 (all ports) requires persistent=")]

@@ -121,6 +121,10 @@ pub enum SwitchPathError {
 pub enum DrainError {
     #[error("{0} is not a real server on this director; run `plinth lvs status` to list them")]
     UnknownServer(DrainedServer),
+    #[error(
+        "cannot drain {server}: the limit of {max} drained servers is reached; undrain another one first"
+    )]
+    TooManyDrained { server: DrainedServer, max: usize },
     #[error("all ports of {0} are drained: run `plinth lvs undrain {0}` to undrain them")]
     AllPortsDrained(DrainedServer),
     #[error("{0} is not drained")]

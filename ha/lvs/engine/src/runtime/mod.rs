@@ -215,12 +215,15 @@ impl DirectorRuntime {
         let (mut settings, server) = (self.settings.clone(), request.server);
         if request.is_drained {
             let servers = self.director.services().into_iter().flat_map(|(_, servers)| servers);
-            if !servers.into_iter().any(|entry| server.covers(entry.address))
-                || settings.drains.len() >= ALL_SERVERS_MAX
-            {
+            if !servers.into_iter().any(|entry| server.covers(entry.address)) {
                 return Err(DrainError::UnknownServer(server));
             }
-            settings.drains.extend((!settings.drains.contains(&server)).then_some(server));
+            if !settings.drains.contains(&server) {
+                if settings.drains.len() >= ALL_SERVERS_MAX {
+                    return Err(DrainError::TooManyDrained { server, max: ALL_SERVERS_MAX });
+                }
+                settings.drains.push(server);
+            }
         } else {
             settings.drains.retain(|entry| {
                 entry.ip != server.ip || server.port.is_some_and(|port| entry.port != Some(port))
