@@ -1,6 +1,7 @@
 //! Runs a step on a host: either locally, or through `ssh HOST plinth ha step`, which reads the step as JSON.
 
-use std::io::Read;
+use std::fs::File;
+use std::io::{Read, Seek};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -115,7 +116,9 @@ impl StepHost<'_> {
         let advice = format!(
             "check that `{ssh} {host} plinth --version` works as root and reports the same version as this host"
         );
-        let reply = output(command, &input, true).map_err(|reason| anyhow!("{reason:#}; {advice}"))?;
+        let reply = run_captured(command, &input, true)
+            .and_then(read_output)
+            .map_err(|reason| anyhow!("{reason:#}; {advice}"))?;
         // The remote shell's startup files may print other lines first.
         let last = reply.lines().last().unwrap_or_default();
         serde_json::from_str::<StepReply>(last)
@@ -152,7 +155,7 @@ fn perform(
         StepAction::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
         StepAction::Key { path, key } => write(root, &path, &key, 0o600),
         StepAction::Run { words, input } => {
-            run(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
+            run_step_command(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
         }
         StepAction::Engines(wanted) => until(|| engines(root, daemon, &wanted)),
         StepAction::Runs(service) => until(|| runs(root, daemon, &service)),
@@ -173,6 +176,11 @@ fn below(root: &Root, word: &str) -> PathBuf {
 
 /// Runs a command and returns its output.
 pub fn run(root: &Root, words: &[&str], input: &str) -> anyhow::Result<String> {
+    read_output(run_step_command(root, words, input)?).with_context(|| words.join(" "))
+}
+
+/// Runs an external program or a Plinth subcommand, and returns the file that holds its output.
+fn run_step_command(root: &Root, words: &[&str], input: &str) -> anyhow::Result<File> {
     let mut command = match words.first() {
         Some(first) if EXTERNAL_PROGRAMS.contains(first) => Command::new(first),
         first => {
@@ -182,35 +190,39 @@ pub fn run(root: &Root, words: &[&str], input: &str) -> anyhow::Result<String> {
         }
     };
     command.args(words.iter().skip(1).map(|word| below(root, word))).env(ROOT_VARIABLE, root.dir());
-    output(command, input, false).with_context(|| words.join(" "))
+    run_captured(command, input, false).with_context(|| words.join(" "))
 }
 
-/// Runs `command` and returns its output. If `may_prompt` is set, it may prompt on the terminal, and so stays in this process group.
-fn output(mut command: Command, input: &str, may_prompt: bool) -> anyhow::Result<String> {
+/// Runs `command` and returns the file that holds its output. If `may_prompt` is set, it may prompt on the terminal, and so stays in
+/// this process group.
+fn run_captured(mut command: Command, input: &str, may_prompt: bool) -> anyhow::Result<File> {
     let files = || Ok::<_, std::io::Error>([scratch(input)?, scratch("")?, scratch("")?]);
     let [input, out, err] = files()?;
-    let copy = |file: &std::fs::File| file.try_clone().map(Stdio::from);
+    let copy = |file: &File| file.try_clone().map(Stdio::from);
     command.stdin(input).stdout(copy(&out)?).stderr(copy(&err)?);
     let status = if may_prompt {
         command.status().map(Some)
     } else {
         run_while(&mut command, Instant::now() + STEP_TIMEOUT, || true)
     };
-    let text = |mut file: std::fs::File| {
-        let mut bytes = Vec::new();
-        std::io::Seek::rewind(&mut file)
-            .and_then(|()| file.take(BYTES_MAX).read_to_end(&mut bytes))
-            .context("cannot read the command's output")?;
-        anyhow::Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
-    };
     match status.map_err(|e| anyhow!("{}: {e}", command.get_program().to_string_lossy()))? {
-        Some(status) if status.success() => text(out),
+        Some(status) if status.success() => Ok(out),
         Some(status) => {
-            let message = [text(err)?, text(out)?].into_iter().find(|t| !t.is_empty());
+            // If the output is empty or unreadable, report the exit status.
+            let message =
+                [err, out].into_iter().filter_map(|file| read_output(file).ok()).find(|t| !t.is_empty());
             Err(anyhow!(message.unwrap_or_else(|| status.to_string())))
         }
         None => Err(anyhow!("timed out after {} s", STEP_TIMEOUT.as_secs())),
     }
+}
+
+fn read_output(mut file: File) -> anyhow::Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()
+        .and_then(|()| file.take(BYTES_MAX).read_to_end(&mut bytes))
+        .context("cannot read the command's output")?;
+    Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
 /// Why an awaited state has not been reached.
