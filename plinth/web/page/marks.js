@@ -11,7 +11,6 @@ const LEVELS = {
 
 /** Treats a level from a later release as unknown, not as healthy. */
 export const levelOf = (level) => (Object.hasOwn(LEVELS, level) ? level : 'unknown');
-export const labelOf = (level) => LEVELS[levelOf(level)].label;
 export const worstFirst = (a, b) => LEVELS[levelOf(b.level)].rank - LEVELS[levelOf(a.level)].rank;
 export const worst = (entries) => entries.toSorted(worstFirst)[0]?.level ?? 'ok';
 

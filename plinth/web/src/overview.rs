@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gfs2_fs::api::MountState;
 
-use crate::api::{ExplainTopic, HealthLevel, Machine, Overview, Problem, TopicKind};
+use crate::api::{ExplainTopic, HealthLevel, Machine, Mount, Overview, Problem, TopicKind};
 use crate::facts::{HostRole, IdentifiedGroup};
 use crate::now_ms;
 use crate::report::{HostReport, topic};
@@ -221,18 +221,9 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             format!("volume group {} is missing a physical volume", group.name),
         );
     }
-    for mount in all
-        .file_systems
-        .iter()
-        .flat_map(|system| &system.mounts)
-        .filter(|mount| mount.level > HealthLevel::Ok)
-    {
-        let condition = if mount.state == MountState::Mounted.name() {
-            "is blocking I/O".to_owned()
-        } else {
-            format!("is {}", mount.state)
-        };
-        add_problem(mount.level, Some(&mount.machine), &mount.explain, format!("{} {condition}", mount.path));
+    let mounts = all.file_systems.iter().flat_map(|system| &system.mounts);
+    for mount in mounts.filter(|mount| mount.level > HealthLevel::Ok) {
+        add_problem(mount.level, Some(&mount.machine), &mount.explain, describe_unhealthy_mount(mount));
     }
     for system in &all.file_systems {
         let free = system.free_bytes.filter(|free| *free < system.size_bytes / FULL_DIVISOR);
@@ -276,6 +267,15 @@ fn troubles(all: &Overview) -> Vec<Problem> {
     problems
 }
 
+fn describe_unhealthy_mount(mount: &Mount) -> String {
+    match &mount.why {
+        Some(reason) if mount.state == MountState::Mounted.name() => {
+            format!("{} is mounted but unhealthy: {reason}", mount.path)
+        }
+        _ => format!("{} is {}", mount.path, mount.state),
+    }
+}
+
 /// Adds a host's problem, merging identical lines from several hosts.
 fn add_host_problem(all: &mut Overview, machine: &str, line: &str) {
     match all.problems.iter_mut().find(|known| known.text == line) {
@@ -316,7 +316,7 @@ pub fn fuzz(input: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{FileSystem, Mount};
+    use crate::api::FileSystem;
 
     fn overview(report: HostReport) -> Overview {
         of(&[HostSnapshot { name: "a".into(), role: HostRole::Standalone, report: Some(Ok(report)) }])
@@ -347,5 +347,19 @@ mod tests {
             [None, Some(500), Some(0)].map(level),
             [HealthLevel::Ok, HealthLevel::Ok, HealthLevel::Warn]
         );
+    }
+
+    #[test]
+    fn unhealthy_mount_is_reported_with_its_reason() {
+        let mount = Mount {
+            path: "/a".into(),
+            state: "mounted".into(),
+            level: HealthLevel::Bad,
+            why: Some("corruption detected: inode 7".into()),
+            ..Mount::default()
+        };
+        let system = FileSystem { mounts: vec![mount], ..FileSystem::default() };
+        let shown = overview(HostReport { file_systems: vec![system], ..HostReport::default() });
+        assert_eq!(shown.problems[0].text, "/a is mounted but unhealthy: corruption detected: inode 7");
     }
 }
