@@ -15,6 +15,7 @@ use block::Channel;
 use health::{FailureScope, Probe, ProbeSubject};
 use replicator_conf::options::{DiskOptions, OnIoError};
 use replicator_wire::{ConnectionState, DiskState};
+use task::Worker;
 
 use crate::engine::ReplicationEngine;
 use crate::requests::{RequestOutcome, RequestRefusal, ok};
@@ -259,33 +260,35 @@ impl OpenPath {
 
 /// All monitored paths. A separate thread checks them, because a file system may hang.
 #[derive(Default)]
-pub(crate) struct OpenPaths(Mutex<Vec<Weak<OpenPath>>>);
+pub(crate) struct OpenPaths {
+    paths: Mutex<Vec<Weak<OpenPath>>>,
+    checker: Mutex<Option<Worker>>,
+}
 
 impl OpenPaths {
     pub fn start() -> std::io::Result<Arc<OpenPaths>> {
         let paths = Arc::<OpenPaths>::default();
         let me = Arc::downgrade(&paths);
-        let body = move || {
-            loop {
-                std::thread::sleep(PATH_INTERVAL);
+        let checker = Worker::start("replica-paths", move |stop| {
+            while !stop.wait(PATH_INTERVAL) {
                 let Some(me) = me.upgrade() else { return };
                 me.check();
             }
-        };
-        task::detach("replica-paths", body)?;
+        })?;
+        *lock(&paths.checker) = Some(checker);
         Ok(paths)
     }
 
     pub fn add(&self, minor: u32, path: &str) -> std::io::Result<Arc<OpenPath>> {
         let opened = PathIdentity::of(path)?;
         let open = Arc::new(OpenPath { minor, path: path.to_owned(), opened, problem: Mutex::default() });
-        lock(&self.0).push(Arc::downgrade(&open));
+        lock(&self.paths).push(Arc::downgrade(&open));
         Ok(open)
     }
 
     fn check(&self) {
         let all = {
-            let mut all = lock(&self.0);
+            let mut all = lock(&self.paths);
             all.retain(|path| path.strong_count() > 0);
             all.clone()
         };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -161,8 +162,8 @@ impl TargetDaemon {
         }
         tracing::info!(version = env!("CARGO_PKG_VERSION"), reactors = engine.threads(), "tgtd is ready");
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
-        let handle = daemon.handle();
-        task::detach("media", move || handle.wait_for_media())?;
+        let (handle, mut tried) = (daemon.handle(), BTreeSet::new());
+        task::Worker::every("media", MEDIA_POLL_INTERVAL, move || handle.poll_media(&mut tried))?.detach();
         Ok(daemon)
     }
 
@@ -301,25 +302,21 @@ impl TargetHandle {
         present.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
-    /// Attaches the files and devices that were missing at startup when they appear. Runs until the daemon stops.
-    fn wait_for_media(&self) {
-        // A path that fails to open is retried only after it has disappeared and reappeared.
-        let mut tried = BTreeSet::<String>::new();
-        loop {
-            let Some(plane) = self.plane.upgrade() else { return };
-            let missing = lock(&plane).manager.control().missing_media();
-            drop(plane);
-            tried
-                .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
-            for path in missing {
-                // Open it here, outside the control plane's lock, so that nobody waits for it.
-                let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
-                if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
-                    self.on_device_available(&path);
-                }
+    /// Attaches the files and devices that were missing at startup and have since appeared. Breaks once the control plane is gone.
+    /// A path that fails to open stays in `tried`, and is retried only after it has disappeared and reappeared.
+    fn poll_media(&self, tried: &mut BTreeSet<String>) -> ControlFlow<()> {
+        let Some(plane) = self.plane.upgrade() else { return ControlFlow::Break(()) };
+        let missing = lock(&plane).manager.control().missing_media();
+        drop(plane);
+        tried.retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
+        for path in missing {
+            // Open it here, outside the control plane's lock, so that nobody waits for it.
+            let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
+            if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
+                self.on_device_available(&path);
             }
-            std::thread::sleep(MEDIA_POLL_INTERVAL);
         }
+        ControlFlow::Continue(())
     }
 
     /// Updates the LUNs on the device called `name` after a change in how other nodes use it.

@@ -1,7 +1,7 @@
 //! One node's part of a backup snapshot. A write to the volume waits until a thread has saved the data that it overwrites.
 
 use std::collections::{BTreeSet, HashSet};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use clvm_metadata::Uuid;
 use clvm_snapshot::StoreRequest;
 use clvm_snapshot::clustered::{BATCH_MAX, CHUNK_BYTES, SavedChunkIndex, SnapshotLayout};
 use reactor::BlockingDevice;
+use task::Worker;
 
 use crate::error::VolumeError;
 
@@ -76,6 +77,8 @@ struct SnapshotState {
     callers: Vec<ChannelNotifier>,
     busy_since: Option<Instant>,
     fill: u32,
+    /// Stops when [`BackupSnapshot::spoil`] replaces this state.
+    _stall_watchdog: Option<Worker>,
 }
 
 /// One node's state of a backup snapshot.
@@ -114,22 +117,25 @@ impl BackupSnapshot {
         let me = Arc::clone(self);
         let body = move || me.copy(&node_area).unwrap_or_else(|e| me.spoil(&e.words));
         let me = Arc::clone(self);
-        let both = task::detach("volume-snapshot", body)
-            .and_then(|()| task::detach("volume-stall", move || me.watch()));
-        both.map_err(|e| VolumeError::new(format!("cannot start a snapshot thread: {e}")))
+        let check = move || {
+            me.spoil_if_stalled();
+            ControlFlow::Continue(())
+        };
+        let watchdog = task::detach("volume-snapshot", body)
+            .and_then(|()| Worker::every("volume-stall", STALL_CHECK_INTERVAL, check))
+            .map_err(|e| VolumeError::new(format!("cannot start a snapshot thread: {e}")))?;
+        state._stall_watchdog = Some(watchdog);
+        Ok(())
     }
 
     /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
     /// on the same disk.
-    fn watch(&self) {
-        while self.check(0).is_ok() {
-            if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
-                self.spoil(&format!(
-                    "a disk did not respond for {} s while writes were waiting for it",
-                    COPY_STALL_TIMEOUT.as_secs()
-                ));
-            }
-            std::thread::sleep(STALL_CHECK_INTERVAL);
+    fn spoil_if_stalled(&self) {
+        if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
+            self.spoil(&format!(
+                "a disk did not respond for {} s while writes were waiting for it",
+                COPY_STALL_TIMEOUT.as_secs()
+            ));
         }
     }
 

@@ -1,12 +1,15 @@
 //! Reports attached devices that are no longer the ones that were opened.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Weak;
 use std::time::Duration;
 
 use base::text::shown;
 use health::{FailureScope, Probe, ProbeSubject};
+use task::Worker;
 
 use super::AttachmentManager;
 use crate::Attachment;
@@ -49,15 +52,18 @@ fn replaced(path: &str) -> Probe {
     failed(format!("the attached file {name}"), path, failure)
 }
 
-/// Checks the paths of attached files until the daemon exits. It needs its own thread, because `stat` may hang.
-pub fn watch(attached: &Weak<AttachmentManager>) {
+/// Starts checking the paths of attached files. This needs its own thread, because `stat` may hang.
+pub fn watch(attached: Weak<AttachmentManager>) -> io::Result<Worker> {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
-    while let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) {
+    Worker::every("attach-health", CHECK_INTERVAL, move || {
+        let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) else {
+            return ControlFlow::Break(());
+        };
         files.retain(|path, opened| of(path) != Some(*opened));
         failures.retain(|path, _| files.contains_key(path));
         for path in files.into_keys() {
             failures.entry(path).or_insert_with_key(|path| replaced(path));
         }
-        std::thread::sleep(CHECK_INTERVAL);
-    }
+        ControlFlow::Continue(())
+    })
 }

@@ -18,6 +18,7 @@ use block::{BlockDevice, Registry};
 use control::Failure;
 use health::Probe;
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, ReactorThread};
+use task::Worker;
 
 use crate::api::{DeviceView, NOT_ATTACHED, UNSUPPORTED};
 use crate::device_names::names_of;
@@ -121,6 +122,7 @@ pub struct AttachmentManager {
     removed: Mutex<BTreeMap<String, Probe>>,
     /// The device and inode numbers that the path of each attached file had when it was opened.
     identities: Mutex<BTreeMap<String, (u64, u64)>>,
+    file_watcher: Mutex<Option<Worker>>,
 }
 
 impl AttachmentManager {
@@ -141,6 +143,7 @@ impl AttachmentManager {
             failed: Mutex::default(),
             removed: Mutex::default(),
             identities: Mutex::default(),
+            file_watcher: Mutex::default(),
         };
         attached.prune_device_links();
         for left in attached.list().into_iter().filter(|a| a.waiting) {
@@ -154,8 +157,8 @@ impl AttachmentManager {
 
     /// Starts reporting attached files that are deleted or replaced, until the manager is dropped.
     pub fn watch_files(self: &Arc<Self>) -> std::io::Result<()> {
-        let manager = Arc::downgrade(self);
-        task::detach("attach-health", move || identity::watch(&manager))
+        *lock(&self.file_watcher) = Some(identity::watch(Arc::downgrade(self))?);
+        Ok(())
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeSet<String>> {

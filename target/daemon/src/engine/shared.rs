@@ -152,7 +152,7 @@ pub(crate) struct EngineShared {
     pub admission: Arc<AdmissionStore>,
     /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
     pub submitting_lun: Vec<SubmittingLun>,
-    size_watch_stop: StopSignal,
+    size_watcher: Mutex<Option<task::Worker>>,
 }
 
 impl EngineShared {
@@ -173,7 +173,7 @@ impl EngineShared {
             writer,
             admission,
             submitting_lun: (0..threads).map(|_| SubmittingLun::default()).collect(),
-            size_watch_stop: StopSignal::default(),
+            size_watcher: Mutex::default(),
         })
     }
 
@@ -248,8 +248,8 @@ impl EngineShared {
 
     /// Starts the thread that polls the sizes of backing stores.
     pub fn watch_sizes(self: &Arc<Self>) {
-        let (weak, stop) = (Arc::downgrade(self), self.size_watch_stop.clone());
-        let body = move || {
+        let weak = Arc::downgrade(self);
+        let body = move |stop: &StopSignal| {
             while !stop.wait(SIZE_POLL_INTERVAL) {
                 let Some(shared) = weak.upgrade() else { return };
                 for unit in shared.units() {
@@ -266,16 +266,18 @@ impl EngineShared {
                 }
             }
         };
-        if let Err(e) = task::detach("size-watch", body) {
-            tracing::error!(
+        match task::Worker::start("size-watch", body) {
+            Ok(watcher) => *base::lock(&self.size_watcher) = Some(watcher),
+            Err(e) => tracing::error!(
                 error = %e,
                 "cannot start the size polling thread; growth of backing stores will not be detected"
-            );
+            ),
         }
     }
 
+    /// Stops polling the sizes. Does not wait for a check in progress, because a backing store may hang.
     pub fn stop_watching(&self) {
-        self.size_watch_stop.stop();
+        *base::lock(&self.size_watcher) = None;
     }
 }
 

@@ -16,6 +16,7 @@ use ha_node::group::{GroupEvent, GroupSendError};
 use serde::{Deserialize, Serialize};
 use target_control::service_targets::ServiceTargetOp;
 use target_daemon::ServiceCluster;
+use task::Worker;
 
 use super::{TargetHost, tickle};
 
@@ -69,8 +70,8 @@ struct DrainNotice {
 struct ConnectionLists {
     /// The last reported connections of each target.
     reported: BTreeMap<String, Vec<ConnectionAddresses>>,
-    /// The targets that are open on this node, each with a token that keeps its tickle thread running.
-    open: BTreeMap<String, Arc<()>>,
+    /// The targets that are open on this node, each with the worker that tickles its stale connections, if it had any.
+    open: BTreeMap<String, Option<Worker>>,
     /// The open targets whose connection list needs to be sent.
     changed: BTreeSet<String>,
 }
@@ -120,13 +121,14 @@ pub fn listen(host: &Arc<dyn TargetHost>) -> io::Result<()> {
 
 /// Call this before opening a target. It resets the target's previous connections as soon as their addresses arrive on this node.
 pub fn before_open(host: &dyn TargetHost, target: &str) {
-    let (tracker, token) = (Arc::clone(&host.agent_state().connections), Arc::new(()));
+    let tracker = Arc::clone(&host.agent_state().connections);
     let mut lists = lock(&tracker.lists);
     let old = lists.reported.get(target).cloned().unwrap_or_default();
-    if let Err(e) = tickle::start(old, Arc::downgrade(&token)) {
+    let tickler = tickle::start(old).unwrap_or_else(|e| {
         tracing::warn!(%target, error = %e, "cannot start resetting stale connections; initiators must detect the failover on their own");
-    }
-    lists.open.insert(target.to_owned(), token);
+        None
+    });
+    lists.open.insert(target.to_owned(), tickler);
 }
 
 /// Call this before closing a target. It stops the target's tickles and connection reports.

@@ -7,11 +7,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
+use task::{StopSignal, Worker};
 
 use super::connections::ConnectionAddresses;
 
@@ -34,25 +34,25 @@ struct StaleConnection {
     tickles: usize,
 }
 
-/// Tickles `connections` on a separate thread, as long as `wanted` has a strong reference.
-pub fn start(connections: Vec<ConnectionAddresses>, wanted: Weak<()>) -> io::Result<()> {
+/// Tickles `connections` on a separate thread, until the worker is dropped. Returns `None` if there are no connections.
+pub fn start(connections: Vec<ConnectionAddresses>) -> io::Result<Option<Worker>> {
     if connections.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
-    let body = move || {
-        if let Err(e) = run(connections, &wanted) {
+    let body = move |stop: &StopSignal| {
+        if let Err(e) = run(connections, stop) {
             tracing::warn!(error = %e, "cannot use a raw socket to reset stale connections; initiators will detect the failover late");
         }
     };
-    task::detach("tickle", body)
+    Worker::start("tickle", body).map(Some)
 }
 
-fn run(mut connections: Vec<ConnectionAddresses>, wanted: &Weak<()>) -> io::Result<()> {
+fn run(mut connections: Vec<ConnectionAddresses>, stop: &StopSignal) -> io::Result<()> {
     connections.sort_unstable();
     let mut all: Vec<StaleConnection> =
         connections.into_iter().map(|ends| StaleConnection { ends, since: None, tickles: 0 }).collect();
     let began = Instant::now();
-    while !all.is_empty() && wanted.strong_count() > 0 && began.elapsed() < ADDRESS_TIMEOUT {
+    while !all.is_empty() && !stop.is_stopped() && began.elapsed() < ADDRESS_TIMEOUT {
         for of_address in all.chunk_by_mut(|a, b| a.ends.0.ip() == b.ends.0.ip()) {
             let Some(first) = of_address.first() else { continue };
             let due = TICKLE_SCHEDULE_MS.get(first.tickles).map(|&ms| Duration::from_millis(ms));
@@ -70,7 +70,9 @@ fn run(mut connections: Vec<ConnectionAddresses>, wanted: &Weak<()>) -> io::Resu
             }
         }
         all.retain(|old| old.tickles < TICKLE_SCHEDULE_MS.len());
-        std::thread::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1));
+        if stop.wait((began.elapsed() / 10).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1)) {
+            break;
+        }
     }
     Ok(())
 }
