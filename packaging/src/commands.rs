@@ -15,26 +15,26 @@ pub struct Commands {
     /// The commands that are installed under their own name, like the stock tools that they replace.
     pub tools: Vec<String>,
     /// Each command in `plinth --help`, with its summary.
-    pub abouts: Vec<(String, String)>,
+    pub summaries: Vec<(String, String)>,
     /// The help text of each command and subcommand (such as `plinth iscsi copy`).
     pub helps: BTreeMap<String, String>,
 }
 
 impl Commands {
     /// Queries `program`. `scratch` must be an empty directory.
-    pub fn ask(program: &Path, scratch: &Path) -> Result<Self> {
+    pub fn discover(program: &Path, scratch: &Path) -> Result<Self> {
         let links = output(Command::new(program).arg("links").arg(scratch))?;
         let name = |path: &str| Path::new(path).file_name()?.to_str().map(str::to_owned);
         let tools: Vec<String> = links.lines().filter_map(name).filter(|n| n != "plinth").collect();
         let main_help = help(program, &[])?;
-        let mut abouts = Vec::new();
+        let mut summaries = Vec::new();
         for part in parts(&main_help) {
             if let HelpElement::Entry(name, about) = part {
-                abouts.push((name, about.join(" ")));
+                summaries.push((name, about.join(" ")));
             }
         }
         let mut helps = BTreeMap::from([("plinth".to_owned(), main_help)]);
-        for (name, _) in &abouts {
+        for (name, _) in &summaries {
             let text = help(program, &[name])?;
             let key = if tools.contains(name) { name.clone() } else { format!("plinth {name}") };
             // The subcommands of the tgt and RHCS tools have no separate help.
@@ -45,8 +45,11 @@ impl Commands {
             }
             helps.insert(key, text);
         }
-        ensure!(!tools.is_empty() && abouts.len() > tools.len(), "plinth --help does not list all commands");
-        Ok(Commands { tools, abouts, helps })
+        ensure!(
+            !tools.is_empty() && summaries.len() > tools.len(),
+            "plinth --help does not list all commands"
+        );
+        Ok(Commands { tools, summaries, helps })
     }
 
     /// The help texts of `command` and its subcommands.

@@ -22,7 +22,7 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     let architecture = architecture.trim();
     let build = |name: &str, tree: &StagingDir| -> Result<PathBuf> {
         let file = out.join(format!("{name}_{VERSION}-{}_{architecture}.deb", package.revision));
-        let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
+        let compression = if package.is_uncompressed { "-Znone" } else { "-Zgzip" };
         let mut command = Command::new("dpkg-deb");
         fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?;
         output(command.args(["--root-owner-group", compression, "--build"]).arg(&tree.0).arg(&file))?;
@@ -51,7 +51,7 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     let files = package.paths(&["-type", "f"])?;
     let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
     let settings = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
-    let triggers = package.contested().map(|path| format!("interest-noawait {path}\n"));
+    let triggers = package.conflicting_paths().map(|path| format!("interest-noawait {path}\n"));
     tree.write("DEBIAN/control", 0o644, control)?;
     tree.write("DEBIAN/md5sums", 0o644, sums)?;
     tree.write("DEBIAN/conffiles", 0o644, settings.collect::<String>())?;

@@ -74,7 +74,7 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
         let (program, scratch) =
             (std::env::current_exe()?.with_file_name("plinth"), arguments.out.join("check"));
         std::fs::create_dir_all(&scratch)?;
-        let result = commands::Commands::ask(&program, &scratch);
+        let result = commands::Commands::discover(&program, &scratch);
         std::fs::remove_dir_all(&scratch)?;
         return result.map(|_| vec![program]);
     }
@@ -86,9 +86,10 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
     let out = std::path::absolute(&arguments.out)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
     let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
-    let (tree, tools) = package::lay_out(repository, &program, work.path())?;
+    let (tree, tools) = package::stage_files(repository, &program, work.path())?;
     let symbols = symbols::split(&tree.0.join("usr/bin/plinth"), &work.path().join("symbols"))?;
-    let package = Package { tree, symbols, tools, revision: arguments.revision, is_plain: arguments.plain };
+    let package =
+        Package { tree, symbols, tools, revision: arguments.revision, is_uncompressed: arguments.plain };
     let pack = |format: &Format| match format {
         Format::Deb => deb::pack(&package, &out),
         Format::Rpm => rpm::pack(&package, work.path(), &out),

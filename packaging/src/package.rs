@@ -55,7 +55,7 @@ pub struct Package {
     pub tools: Vec<String>,
     pub revision: u32,
     /// Whether to skip compression.
-    pub is_plain: bool,
+    pub is_uncompressed: bool,
 }
 
 impl Package {
@@ -70,7 +70,7 @@ impl Package {
     }
 
     /// The paths at which another package may install a tool with the same name as one of Plinth's.
-    pub fn contested(&self) -> impl Iterator<Item = String> {
+    pub fn conflicting_paths(&self) -> impl Iterator<Item = String> {
         self.tools
             .iter()
             .flat_map(|tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}")))
@@ -128,9 +128,9 @@ impl StagingDir {
 }
 
 /// Stages the files in the empty directory `dir`. Returns the tree and the tool names.
-pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(StagingDir, Vec<String>)> {
+pub fn stage_files(repository: &Path, program: &Path, dir: &Path) -> Result<(StagingDir, Vec<String>)> {
     let tree = StagingDir(dir.join("tree"));
-    let commands = Commands::ask(program, &dir.join("links"))?;
+    let commands = Commands::discover(program, &dir.join("links"))?;
     let tools: Vec<String> = commands.tools.iter().filter(|t| *t != "plinthd").cloned().collect();
     tree.copy(program, "usr/bin/plinth")?;
     tree.link("usr/sbin/plinthd", "../bin/plinth")?;
@@ -153,7 +153,7 @@ pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Staging
 
 fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     let main = ("plinth", "a storage-area network in user space");
-    let subjects = commands.abouts.iter().map(|(name, about)| (name.as_str(), about.as_str()));
+    let subjects = commands.summaries.iter().map(|(name, about)| (name.as_str(), about.as_str()));
     for (name, about) in std::iter::once(main).chain(subjects) {
         let is_tool = commands.tools.iter().any(|t| t == name);
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };

@@ -20,7 +20,7 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let spec = package
         .fill(include_str!("../rpm/plinth.spec"), str::to_owned)
         .replace("@EVENTS@", &SCRIPT_FUNCTIONS.replace('%', "%%"))
-        .replace("@NAMES@", &package.contested().collect::<Vec<_>>().join(" "))
+        .replace("@NAMES@", &package.conflicting_paths().collect::<Vec<_>>().join(" "))
         .replace("@FILES@", &entries.join("\n"));
     let build = |name: &str, spec: &str, tree: &StagingDir| -> Result<PathBuf> {
         let spec_file = work.join(format!("{name}.spec"));
@@ -33,7 +33,7 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
             format!("_dbpath {}", work.join("database").display()),
             format!("_rpmdir {}", out.display()),
             format!("_rpmfilename {file}"),
-            format!("_binary_payload w{}.gzdio", if package.is_plain { 0 } else { 9 }),
+            format!("_binary_payload w{}.gzdio", if package.is_uncompressed { 0 } else { 9 }),
         ] {
             rpmbuild.arg("--define").arg(definition);
         }

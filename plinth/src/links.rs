@@ -28,7 +28,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         eprintln!("plinth links: unknown option {}\n\n{USAGE}", dir.display());
         return 2;
     }
-    match make(Path::new(dir)) {
+    match create_links(Path::new(dir)) {
         Ok(created) => {
             for path in created {
                 println!("{}", path.display());
@@ -42,7 +42,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
 }
 
-fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
     let tools = crate::command_table::public().filter(|c| c.linked).map(|c| c.name);

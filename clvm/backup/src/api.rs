@@ -98,7 +98,8 @@ pub struct RestoreRequest {
     /// Read the volume back and compare it with this checksum.
     pub(crate) verify: Option<String>,
     /// Only check whether the request would be refused. No socket is opened.
-    pub(crate) is_trial: bool,
+    #[serde(rename = "is_trial")]
+    pub(crate) is_dry_run: bool,
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tool::size::Size;
 
 use crate::api::{Backup, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
 use crate::data_socket::{DataConnection, run_exchange};
-use crate::description::{ImageDescription, VERSION, beside, checksum_line};
+use crate::description::{ImageDescription, VERSION, checksum_line, with_suffix};
 use crate::freeze::FreezeGuard;
 use crate::image::{self, SparseImage, folder};
 use crate::output_paths::OutputPaths;
@@ -216,10 +216,10 @@ impl BackupArgs {
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
         let mut all = vec![write_small_file(
-            &beside(&self.to, ".sha256"),
+            &with_suffix(&self.to, ".sha256"),
             &checksum_line(&image_description.sha256, name),
         )?];
-        let path = self.description.clone().unwrap_or_else(|| beside(&self.to, ".json"));
+        let path = self.description.clone().unwrap_or_else(|| with_suffix(&self.to, ".json"));
         let description = write_small_file(&path, image_description.text()?.as_bytes())
             .with_context(|| path.display().to_string())?;
         if self.description.is_some() {

@@ -49,13 +49,13 @@ impl ImageDescription {
     }
 
     pub(crate) fn read(path: &Path) -> Result<ImageDescription> {
-        small(path)
+        read_small_file(path)
             .and_then(|text| ImageDescription::parse(&text))
             .with_context(|| format!("cannot read the description {}", path.display()))
     }
 }
 
-fn small(path: &Path) -> Result<Vec<u8>> {
+fn read_small_file(path: &Path) -> Result<Vec<u8>> {
     let mut text = Vec::new();
     std::fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     Ok(text)
@@ -71,7 +71,7 @@ pub fn checksum(text: &str) -> Result<String> {
 }
 
 /// Returns the path of `image` with `suffix` appended.
-pub fn beside(image: &Path, suffix: &str) -> PathBuf {
+pub fn with_suffix(image: &Path, suffix: &str) -> PathBuf {
     let mut name = image.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -98,7 +98,7 @@ fn parse_checksum(text: &[u8]) -> Result<String> {
 
 /// Reads the checksum from a file in `sha256sum` format.
 pub fn read_checksum(path: &Path) -> Result<String> {
-    small(path).and_then(|text| parse_checksum(&text)).with_context(|| path.display().to_string())
+    read_small_file(path).and_then(|text| parse_checksum(&text)).with_context(|| path.display().to_string())
 }
 
 /// Fuzzes the parsers of the description file and the checksum file.

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tool::Progress;
 
 use crate::api::PIECE_BYTES;
-use crate::description::beside;
+use crate::description::with_suffix;
 
 /// The smallest hole.
 const HOLE_BYTES: usize = 4096;
@@ -40,7 +40,7 @@ impl SparseImage {
         options.read(true).write(true).mode(0o600);
         let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(folder(path)) {
             Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                let partial = beside(path, ".partial");
+                let partial = with_suffix(path, ".partial");
                 let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial)?;
                 let busy = |_| io::Error::other(format!("another command is writing {}", partial.display()));
                 file.try_lock().map_err(busy)?;
@@ -85,7 +85,7 @@ impl SparseImage {
     /// Gives the file a temporary name next to `path`, unless it has one.
     pub fn link(&mut self, path: &Path) -> io::Result<()> {
         if self.partial.is_none() {
-            let partial = beside(path, ".partial");
+            let partial = with_suffix(path, ".partial");
             fs::remove_file(&partial)
                 .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
             let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -98,7 +98,7 @@ impl SparseImage {
     /// Renames the file to `path`, replacing any existing file.
     pub fn name(mut self, path: &Path) -> io::Result<()> {
         self.link(path)?;
-        fs::rename(beside(path, ".partial"), path)?;
+        fs::rename(with_suffix(path, ".partial"), path)?;
         self.partial = None;
         File::open(folder(path))?.sync_all()
     }

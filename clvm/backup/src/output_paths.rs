@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::description::{ImageDescription, beside, read_checksum};
+use crate::description::{ImageDescription, read_checksum, with_suffix};
 
 /// The output paths of a backup.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ impl OutputPaths<'_> {
         };
         self.description.iter().chain(&self.image).try_for_each(|path| check(path, false))?;
         let Some(image) = self.image else { return Ok(()) };
-        let (checksum_path, description_path) = (beside(image, ".sha256"), beside(image, ".json"));
+        let (checksum_path, description_path) = (with_suffix(image, ".sha256"), with_suffix(image, ".json"));
         let is_distinct = self.description.is_none_or(|path| path != image && path != checksum_path);
         ensure!(is_distinct, "the description cannot have the same path as the image or its checksum file");
         check(&checksum_path, checksum_path.is_file() && read_checksum(&checksum_path).is_ok())?;
@@ -53,7 +53,7 @@ impl OutputPaths<'_> {
     /// # Errors
     /// The file cannot be removed.
     pub fn remove_outdated(&self) -> Result<()> {
-        let description_path = self.description.and(self.image).map(|image| beside(image, ".json"));
+        let description_path = self.description.and(self.image).map(|image| with_suffix(image, ".json"));
         let Some(description_path) =
             description_path.filter(|description_path| is_description(description_path))
         else {

@@ -12,7 +12,7 @@ use tool::Progress;
 
 use crate::api::{PIECE_BYTES, Restore, RestoreRequest, VolumeName};
 use crate::data_socket::run_exchange;
-use crate::description::{ImageDescription, beside, checksum, read_checksum};
+use crate::description::{ImageDescription, checksum, read_checksum, with_suffix};
 use crate::image::{self, SparseImage};
 
 /// The timeout of the trial request. The daemon may have to wait for a failed node.
@@ -91,7 +91,7 @@ impl RestoreArgs {
             bytes: 512,
             create: self.create,
             verify: None,
-            is_trial: true,
+            is_dry_run: true,
         };
         request.bytes = expected_bytes.or(file.as_ref().map(length).transpose()?).unwrap_or(request.bytes);
         tool::request::<Restore>(root, &request, TRIAL_TIMEOUT)?;
@@ -113,8 +113,12 @@ impl RestoreArgs {
             found == sha256,
             "{shown} is corrupt: its SHA-256 is {found}, expected {sha256}; nothing was written"
         );
-        let request =
-            RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..request };
+        let request = RestoreRequest {
+            bytes,
+            verify: self.verify.then(|| sha256.clone()),
+            is_dry_run: false,
+            ..request
+        };
         let ((), remarks) = run_exchange::<Restore, _>(root, &request, |mut connection| {
             connection.await_start_signal()?;
             let partially_written =
@@ -133,8 +137,9 @@ impl RestoreArgs {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
         }
-        let existing_sibling =
-            |suffix| Some(beside(&self.from, suffix)).filter(|path| !self.is_streamed() && path.exists());
+        let existing_sibling = |suffix| {
+            Some(with_suffix(&self.from, suffix)).filter(|path| !self.is_streamed() && path.exists())
+        };
         match (self.description.clone().or_else(|| existing_sibling(".json")), existing_sibling(".sha256")) {
             (Some(path), _) => ImageDescription::read(&path)
                 .map(|description| (description.sha256.clone(), Some(description))),

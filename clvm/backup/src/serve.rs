@@ -169,15 +169,15 @@ pub fn restore(
         (false, true) => {
             let size = format!("{}b", request.bytes);
             let args = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
-            lvm(&args[..args.len() - usize::from(!request.is_trial)])?;
-            if request.is_trial {
+            lvm(&args[..args.len() - usize::from(!request.is_dry_run)])?;
+            if request.is_dry_run {
                 return Ok(Vec::new());
             }
         }
         (true, false) => {}
     }
     let mut restore = RestoreCoordinator::of(volumes, name.pair(), request.bytes)?;
-    if request.is_trial {
+    if request.is_dry_run {
         return Ok(Vec::new());
     }
     let done = meet(root, report_socket).and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));

@@ -41,7 +41,7 @@ pub enum BroadcastAction {
     /// Send this message to the process group.
     Send(Vec<u8>),
     /// Run this task, and then call [`Broadcaster::done`]. If there is no requester, no reply is expected.
-    Do(Option<BroadcastId>, VolumeTask),
+    RunTask(Option<BroadcastId>, VolumeTask),
     /// The request with this number has completed. The list holds the nodes that failed, with their error messages.
     Answered(u64, Vec<(NodeId, String)>),
     /// Other nodes may now use the volumes without this node. Release all volumes, and then call [`ha_node::Node::released`].
@@ -52,7 +52,7 @@ pub enum BroadcastAction {
 struct PendingBroadcast {
     /// The nodes that have not replied. Empty until the request is delivered in the group's total order.
     missing: BTreeSet<NodeId>,
-    troubles: Vec<(NodeId, String)>,
+    node_errors: Vec<(NodeId, String)>,
 }
 
 /// One node's state in the broadcast protocol: its outstanding requests, the members, and the suspended VGs.
@@ -66,7 +66,7 @@ pub struct Broadcaster {
     members: BTreeSet<NodeId>,
     /// Nodes that have left but are not fenced yet, and so may still write.
     feared: BTreeSet<NodeId>,
-    questions: BTreeMap<u64, PendingBroadcast>,
+    pending_requests: BTreeMap<u64, PendingBroadcast>,
     /// The VGs with suspended volumes, and the node that suspended each.
     suspended: BTreeMap<String, NodeId>,
 }
@@ -81,7 +81,7 @@ impl Broadcaster {
             is_active: false,
             members: BTreeSet::new(),
             feared: BTreeSet::new(),
-            questions: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             suspended: BTreeMap::new(),
         }
     }
@@ -93,7 +93,7 @@ impl Broadcaster {
 
     /// Returns the nodes that a request is still waiting for.
     pub fn missing(&self, number: u64) -> Vec<NodeId> {
-        self.questions.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
+        self.pending_requests.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
     }
 
     /// Asks all nodes to run a task. Returns the request number, which [`BroadcastAction::Answered`] reports on completion.
@@ -104,13 +104,13 @@ impl Broadcaster {
         if !self.is_active {
             return Err(BroadcastError::Inactive);
         }
-        if self.questions.len() == PENDING_REQUESTS_MAX {
+        if self.pending_requests.len() == PENDING_REQUESTS_MAX {
             return Err(BroadcastError::TooMany);
         }
         let (start, number) = (self.start, self.number + 1);
-        let bytes = BroadcastMessage::Ask { start, number, task: task.encode()? }.encode()?;
+        let bytes = BroadcastMessage::Request { start, number, task: task.encode()? }.encode()?;
         self.number = number;
-        self.questions.insert(number, PendingBroadcast::default());
+        self.pending_requests.insert(number, PendingBroadcast::default());
         Ok((number, BroadcastAction::Send(bytes)))
     }
 
@@ -118,7 +118,7 @@ impl Broadcaster {
     pub fn done(&self, requester: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
         let BroadcastId { node, start, number } = requester;
         let error = result.err().map(|reason| reason.chars().take(ERROR_CHARACTERS_MAX).collect());
-        let bytes = BroadcastMessage::Answer { to: node.0, start, number, trouble: error }.encode().ok()?;
+        let bytes = BroadcastMessage::Answer { to: node.0, start, number, error }.encode().ok()?;
         self.members.contains(&self.me).then_some(BroadcastAction::Send(bytes))
     }
 
@@ -139,7 +139,9 @@ impl Broadcaster {
                 None => Vec::new(),
             },
             GroupEvent::Harmless(incarnation) => self.is_harmless(incarnation.node),
-            GroupEvent::Evicted { why: reason } | GroupEvent::Ended { why: reason } => self.gone(reason),
+            GroupEvent::Evicted { why: reason } | GroupEvent::Ended { why: reason } => {
+                self.handle_removal(reason)
+            }
         }
     }
 
@@ -152,9 +154,9 @@ impl Broadcaster {
 
     fn heard(&mut self, from: NodeId, message: BroadcastMessage) -> Vec<BroadcastAction> {
         match message {
-            BroadcastMessage::Ask { start, number, task } => {
+            BroadcastMessage::Request { start, number, task } => {
                 if (from, start) == (self.me, self.start)
-                    && let Some(pending) = self.questions.get_mut(&number)
+                    && let Some(pending) = self.pending_requests.get_mut(&number)
                 {
                     pending.missing = self.members.union(&self.feared).copied().collect();
                 }
@@ -168,16 +170,16 @@ impl Broadcaster {
                     VolumeTask::Reload { group } => drop(self.suspended.remove(group)),
                     _ => {}
                 }
-                vec![BroadcastAction::Do(Some(requester), task)]
+                vec![BroadcastAction::RunTask(Some(requester), task)]
             }
-            BroadcastMessage::Answer { to, start, number, trouble: error } => {
+            BroadcastMessage::Answer { to, start, number, error } => {
                 if (to, start) != (self.me.0, self.start) {
                     return Vec::new();
                 }
-                if let Some(pending) = self.questions.get_mut(&number)
+                if let Some(pending) = self.pending_requests.get_mut(&number)
                     && pending.missing.contains(&from)
                 {
-                    pending.troubles.extend(error.map(|reason| (from, reason)));
+                    pending.node_errors.extend(error.map(|reason| (from, reason)));
                 }
                 self.answered(from, Some(number))
             }
@@ -187,11 +189,11 @@ impl Broadcaster {
     /// Stops waiting for `node` in the request `only`, or in all requests.
     fn answered(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
         let mut actions = Vec::new();
-        self.questions.retain(|&number, pending| {
+        self.pending_requests.retain(|&number, pending| {
             let is_selected = only.is_none_or(|only| only == number);
             let is_last = is_selected && pending.missing.remove(&node) && pending.missing.is_empty();
             if is_last {
-                actions.push(BroadcastAction::Answered(number, std::mem::take(&mut pending.troubles)));
+                actions.push(BroadcastAction::Answered(number, std::mem::take(&mut pending.node_errors)));
             }
             !is_last
         });
@@ -209,14 +211,14 @@ impl Broadcaster {
         let orphaned = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
         for group in orphaned.collect::<Vec<String>>() {
             self.suspended.remove(&group);
-            actions.push(BroadcastAction::Do(None, VolumeTask::Reload { group }));
+            actions.push(BroadcastAction::RunTask(None, VolumeTask::Reload { group }));
         }
         actions
     }
 
     /// Handles this node's removal from the group. No more replies will arrive.
-    fn gone(&mut self, reason: &str) -> Vec<BroadcastAction> {
-        let pending_requests = std::mem::take(&mut self.questions);
+    fn handle_removal(&mut self, reason: &str) -> Vec<BroadcastAction> {
+        let pending_requests = std::mem::take(&mut self.pending_requests);
         let fail = |number| BroadcastAction::Answered(number, vec![(self.me, reason.to_owned())]);
         let mut actions: Vec<BroadcastAction> = pending_requests.into_keys().map(fail).collect();
         (self.is_active, self.members, self.feared) = (false, BTreeSet::new(), BTreeSet::new());

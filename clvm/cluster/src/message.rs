@@ -75,7 +75,8 @@ pub enum BackupStep {
     /// Report any user of the volume.
     Unused,
     /// Take the volume out of use until [`BackupStep::Return`].
-    Lend,
+    #[serde(rename = "Lend")]
+    TakeOffline,
     /// Return the volume to its previous state.
     Return,
 }
@@ -84,9 +85,16 @@ pub enum BackupStep {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum BroadcastMessage {
     /// A request. `start` and `number` identify it among the sender's requests.
-    Ask { start: u64, number: u64, task: Vec<u8> },
-    /// A reply to a request from node `to`. `trouble` is `None` on success.
-    Answer { to: u32, start: u64, number: u64, trouble: Option<String> },
+    #[serde(rename = "Ask")]
+    Request { start: u64, number: u64, task: Vec<u8> },
+    /// A reply to a request from node `to`. `error` is `None` on success.
+    Answer {
+        to: u32,
+        start: u64,
+        number: u64,
+        #[serde(rename = "trouble")]
+        error: Option<String>,
+    },
 }
 
 impl VolumeTask {

@@ -139,7 +139,7 @@ impl Simulation {
         match act {
             BroadcastAction::Send(_) if node.is_lost => {}
             BroadcastAction::Send(bytes) => self.tell(&GroupEvent::Message { from: id, bytes: bytes.into() }),
-            BroadcastAction::Do(asker, task) => {
+            BroadcastAction::RunTask(asker, task) => {
                 match task {
                     VolumeTask::Suspend { .. } => node.waits = true,
                     _ => {
@@ -151,8 +151,8 @@ impl Simulation {
                     self.act(id, answer);
                 }
             }
-            BroadcastAction::Answered(number, troubles) => {
-                let is_ok = troubles.is_empty();
+            BroadcastAction::Answered(number, node_errors) => {
+                let is_ok = node_errors.is_empty();
                 match node.change {
                     Some(ChangePhase::Suspends(asked)) if asked == number => {
                         node.change = is_ok.then_some(ChangePhase::Writes);
@@ -311,7 +311,7 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
     let members =
         GroupMembers { all: vec![NodeId(1), NodeId(2)], joined: vec![life], ..GroupMembers::default() };
     machine.hear(&GroupEvent::Members(members));
-    let new = message::BroadcastMessage::Ask { start: 1, number: 1, task: vec![99] }.encode().unwrap();
+    let new = message::BroadcastMessage::Request { start: 1, number: 1, task: vec![99] }.encode().unwrap();
     let acts = machine.hear(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
     assert!(matches!(&acts[..], [BroadcastAction::Send(_)]), "{acts:?}");
     assert_eq!(

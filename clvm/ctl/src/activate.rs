@@ -100,7 +100,7 @@ fn confirm_origins(
         let prompt = format!(
             "Change of snapshot {vg}/{store} will also change its origin {vg}/{origin}{others}. Proceed? [y/n]: "
         );
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {vg}/{store} not changed.")));
         }
     }
@@ -147,7 +147,7 @@ pub fn check(inventory: &Inventory, what: &str) -> CommandResult {
         DaemonState::Silent(reason) => {
             Err(CommandError::failed(format!("Cannot activate {what}: {reason}.")))
         }
-        DaemonState::Unasked | DaemonState::Runs(_) => Ok(()),
+        DaemonState::NotQueried | DaemonState::Runs(_) => Ok(()),
     }
 }
 
@@ -176,7 +176,7 @@ pub fn activate(
         (_, true) => ClusterActivation::Exclusive,
         (Some("sy"), _) => ClusterActivation::Shared,
         (Some("ly"), _) => ClusterActivation::Local,
-        _ => ClusterActivation::Usual,
+        _ => ClusterActivation::Automatic,
     };
     activate_as(session, inventory, group, lvs, share)
 }
@@ -210,7 +210,7 @@ pub fn activate_as(
     lvs: &[String],
     share: ClusterActivation,
 ) -> CommandResult {
-    if lvs.is_empty() || session.is_test() || matches!(inventory.states.daemon, DaemonState::Unasked) {
+    if lvs.is_empty() || session.is_test() || matches!(inventory.states.daemon, DaemonState::NotQueried) {
         return Ok(());
     }
     check(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
@@ -270,14 +270,14 @@ pub fn deactivate(
 ) -> CommandResult {
     let mut named = group.lvs.iter().filter_map(|lv| Some((lv, inventory.states.left(group, lv)?)));
     if let Some((lv, attachment)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
-        return Err(crate::vg_commit::is_left(group, &lv.name, &attachment.path));
+        return Err(crate::vg_commit::stale_attachment_error(group, &lv.name, &attachment.path));
     }
     if lvs.is_empty() || session.is_test() {
         return Ok(());
     }
     match &inventory.states.daemon {
         DaemonState::Runs(_) => {}
-        DaemonState::Unasked => return Ok(()),
+        DaemonState::NotQueried => return Ok(()),
         DaemonState::Silent(reason) => return Err(deactivation_error(reason)),
         DaemonState::Absent => {
             let forgotten = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);

@@ -52,7 +52,7 @@ pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
 #[derive(Clone, Debug)]
 pub enum DaemonState {
     /// `--driverloaded n`: the daemon was not queried.
-    Unasked,
+    NotQueried,
     /// No daemon is running, or it has no volume engine. None of Plinth's volumes is active.
     Absent,
     /// The daemon responds.

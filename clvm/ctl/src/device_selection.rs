@@ -106,7 +106,7 @@ impl CommandSession<'_, '_> {
         let (daemon, active, registered) = if queries_daemon {
             DaemonState::find(&self.t.root)?
         } else {
-            (DaemonState::Unasked, Vec::new(), Vec::new())
+            (DaemonState::NotQueried, Vec::new(), Vec::new())
         };
         if let DaemonState::Silent(reason) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {

@@ -82,7 +82,7 @@ impl ActivationStates {
 
     /// Returns the state for the attribute letters of `lvs`.
     pub fn state(&self, group: &VolumeGroup, lv: &LogicalVolume) -> LvRuntimeState {
-        if matches!(self.daemon, DaemonState::Unasked | DaemonState::Silent(_)) {
+        if matches!(self.daemon, DaemonState::NotQueried | DaemonState::Silent(_)) {
             return LvRuntimeState::UNKNOWN;
         }
         let Some(active) = self.active(lv) else {

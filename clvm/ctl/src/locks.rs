@@ -279,9 +279,9 @@ impl CommandSession<'_, '_> {
         let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
         loop {
             let LockQuery { lockspace, name } = at.clone();
-            let patience_ms = limit.saturating_sub(started.elapsed()).as_millis() as u64;
+            let timeout_ms = limit.saturating_sub(started.elapsed()).as_millis() as u64;
             let wanted =
-                TakeLockRequest { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
+                TakeLockRequest { lockspace, name, mode: *mode, timeout_ms, pid: std::process::id() };
             let request = PolledLockRequest { wanted, pipes: liveness.pipes(), within: None, writes: false };
             let (reason, timeout) = match waiter.ask(&self.t.root, &request) {
                 Ok(PollResult::Held(held)) => {

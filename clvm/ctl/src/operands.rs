@@ -35,7 +35,7 @@ pub fn confirm_selection(
     }
     let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
         selected;
-    let is_selected = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
+    let is_selected = |group: &VolumeGroup| session.target_vg_uuid.is_none_or(|uuid| uuid == group.uuid);
     // The caller reports objects that no longer exist.
     let Some(found) = inventory.looked.named(name).find(|found| is_selected(&found.group)) else {
         return Ok(());

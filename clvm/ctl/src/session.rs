@@ -113,7 +113,7 @@ pub struct CommandSession<'s, 't> {
     /// Notices to print before any other output.
     pending_notices: Vec<&'static str>,
     /// The UUID of the VG to change, in case several VGs have the same name.
-    pub meant: Option<Uuid>,
+    pub target_vg_uuid: Option<Uuid>,
     /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
     pub selected: Option<SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
@@ -189,7 +189,7 @@ impl<'s, 't> CommandSession<'s, 't> {
             prefix,
             line: args.join(" "),
             pending_notices,
-            meant: None,
+            target_vg_uuid: None,
             selected: None,
             foreign: Vec::new(),
             deferred_warnings: Vec::new(),
@@ -277,7 +277,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
-    pub fn is_sure(&mut self, prompt: &str) -> bool {
+    pub fn confirm(&mut self, prompt: &str) -> bool {
         self.print_initial_notices();
         if self.given.has("yes") || self.given.count("quiet") > 1 {
             return self.given.has("yes");

@@ -27,12 +27,13 @@ impl CommandSession<'_, '_> {
     pub fn group<'w>(&mut self, inventory: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
         let named = inventory.looked.survey.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
-        let group = match (&found[..], self.meant) {
+        let group = match (&found[..], self.target_vg_uuid) {
             ([], _) => return Err(crate::operands::vg_not_found(self, name)),
             ([one], _) => *one,
-            (several, meant) => {
-                let is_match =
-                    |found: &&&clvm_metadata::assemble::AssembledGroup| Some(found.group.uuid) == meant;
+            (several, target_vg_uuid) => {
+                let is_match = |found: &&&clvm_metadata::assemble::AssembledGroup| {
+                    Some(found.group.uuid) == target_vg_uuid
+                };
                 let message = format!(
                     "Multiple VGs found with the same name: {name}. Specify the VG by its UUID instead."
                 );
@@ -153,7 +154,7 @@ impl CommandSession<'_, '_> {
         let change = MetadataChange { uuid: group.uuid, from, text: &text };
         // A running daemon must learn of the change, even if the command did not query the activation state.
         let daemon = match &inventory.states.daemon {
-            DaemonState::Unasked => DaemonState::find(&self.t.root)?.0,
+            DaemonState::NotQueried => DaemonState::find(&self.t.root)?.0,
             known => known.clone(),
         };
         check_daemon_responsive(&daemon, group)?;
@@ -286,11 +287,11 @@ fn check_no_waiting_users(
         Some((lv.name.clone(), left.path.clone()))
     };
     let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
-    Err(is_left(old, &name, &path))
+    Err(stale_attachment_error(old, &name, &path))
 }
 
 /// The error for an LV that cannot be changed because it was attached when its daemon exited.
-pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
+pub fn stale_attachment_error(group: &VolumeGroup, name: &str, path: &std::path::Path) -> CommandError {
     CommandError::failed(format!(
         "Logical volume {}/{name} is attached as {}, and its users are waiting for the node daemon. Start plinthd first.",
         group.name,

@@ -65,7 +65,7 @@ impl VolumeService {
                 Ok(self.suspended().map(|time| time.as_millis() as u64))
             }),
             api::AwaitCluster::NAME => {
-                request.serve::<api::AwaitCluster>(|(), _| engine.is_together().map_err(failure))
+                request.serve::<api::AwaitCluster>(|(), _| engine.await_cluster_membership().map_err(failure))
             }
             api::ListUnderlyingDevices::NAME => request
                 .serve::<api::ListUnderlyingDevices>(|(group, volume), _| Ok(engine.below(&group, &volume))),

@@ -63,7 +63,7 @@ fn summary(active: &ActiveVolume) -> String {
         .for_each(|sync| append(format!("{} copied", percent(sync))));
     active.data.into_iter().for_each(|data| append(format!("{} full", percent(data))));
     active.metadata.into_iter().for_each(|full| append(format!("metadata {} full", percent(full))));
-    active.outlook.iter().for_each(|outlook| append(outlook.clone()));
+    active.autoextend_summary.iter().for_each(|autoextend_summary| append(autoextend_summary.clone()));
     active.users.iter().for_each(|user| append(format!("used by {user}")));
     line
 }

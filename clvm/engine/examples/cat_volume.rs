@@ -20,7 +20,7 @@ impl VolumeHost for NoDaemon {
     fn stacked(&self) -> Vec<ReplicatedDevice> {
         Vec::new()
     }
-    fn promised(&self) -> Result<Vec<String>, HostError> {
+    fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
         Ok(Vec::new())
     }
 

@@ -147,7 +147,8 @@ pub struct ActivateRequest {
 pub enum ClusterActivation {
     /// `-ay`: on all nodes, or exclusively on this node if the volume's type cannot be shared.
     #[default]
-    Usual,
+    #[serde(rename = "usual")]
+    Automatic,
     /// `-aey`: exclusively on this node.
     Exclusive,
     /// `-asy`: on all nodes.
@@ -210,10 +211,12 @@ pub struct ActiveVolume {
     pub trouble: Option<String>,
     /// The kind of `trouble`. Older daemons do not report this, so read it through [`ActiveVolume::problem`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trouble_kind: Option<ProblemKind>,
+    #[serde(rename = "trouble_kind")]
+    pub health_problem_kind: Option<ProblemKind>,
     /// What will happen when a pool fills up.
     #[serde(default)]
-    pub outlook: Option<String>,
+    #[serde(rename = "outlook")]
+    pub autoextend_summary: Option<String>,
 }
 
 impl ActiveVolume {
@@ -228,7 +231,7 @@ impl ActiveVolume {
 
     /// Returns the kind of the volume's health problem, or `None` if the volume is healthy.
     pub fn problem(&self) -> Option<ProblemKind> {
-        self.trouble_kind.or_else(|| self.trouble.as_deref().map(problem_from_previous_release))
+        self.health_problem_kind.or_else(|| self.trouble.as_deref().map(problem_from_previous_release))
     }
 }
 
@@ -294,7 +297,7 @@ mod tests {
     fn reported_kind_overrides_the_message() {
         let volume = ActiveVolume {
             trouble: Some("snapshot is invalid".into()),
-            trouble_kind: Some(ProblemKind::Other),
+            health_problem_kind: Some(ProblemKind::Other),
             ..ActiveVolume::default()
         };
         assert_eq!(volume.problem(), Some(ProblemKind::Other));

@@ -59,7 +59,7 @@ pub(crate) struct AutoextendState {
     /// The last recorded usage step of each LV.
     told: BTreeMap<Uuid, u32>,
     /// The LVs that could not be extended, with the time of the last attempt.
-    stuck: BTreeMap<Uuid, Instant>,
+    failed_extensions: BTreeMap<Uuid, Instant>,
 }
 
 /// An LV that can fill up.
@@ -113,7 +113,7 @@ impl AutoextendState {
         let exists =
             |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
         self.told.retain(|uuid, _| exists(uuid));
-        self.stuck.retain(|uuid, _| exists(uuid));
+        self.failed_extensions.retain(|uuid, _| exists(uuid));
     }
 }
 
@@ -142,10 +142,10 @@ impl VolumeEngine {
             }
             *logged_step = step;
             let Some(size) = policy.size(extents, full) else {
-                state.stuck.remove(&lv.uuid);
+                state.failed_extensions.remove(&lv.uuid);
                 continue;
             };
-            if state.stuck.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
+            if state.failed_extensions.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
                 continue;
             }
             let mut random = reactor::SystemEntropy;
@@ -167,12 +167,12 @@ impl VolumeEngine {
             {
                 Ok(()) => {
                     tracing::info!(%usage, old_extents = extents, new_extents = %size, "extended the volume automatically");
-                    state.stuck.remove(&lv.uuid);
+                    state.failed_extensions.remove(&lv.uuid);
                     // Leave the other LVs to the next poll, which sees the new metadata.
                     return;
                 }
                 Err(e) => {
-                    if state.stuck.insert(lv.uuid, Instant::now()).is_none() {
+                    if state.failed_extensions.insert(lv.uuid, Instant::now()).is_none() {
                         tracing::error!(%usage, error = %e, "cannot extend the volume automatically");
                     }
                 }

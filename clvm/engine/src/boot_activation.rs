@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use state::Stored;
 
 use crate::api::ActivateRequest;
-use crate::clustered::here;
+use crate::clustered::local_activation_request;
 use crate::error::VolumeError;
 use crate::group::ActivationMode;
 use crate::persisted::{PersistedGroup, PersistedVolume};
@@ -104,8 +104,9 @@ impl VolumeEngine {
             .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
         for vg in scan.survey.groups.iter().map(|found| &found.group) {
             if vg.flags.has(&Flags::CLUSTERED) && !self.is_started(vg.uuid) {
-                done =
-                    here(&scan, vg).and_then(|request| self.boot_activate_vg(&conf, vg, &request)).and(done);
+                done = local_activation_request(&scan, vg)
+                    .and_then(|request| self.boot_activate_vg(&conf, vg, &request))
+                    .and(done);
             }
         }
         done

@@ -82,7 +82,7 @@ pub(crate) struct RemoteSuspension {
     /// All suspend requests up to this position in the cluster's message order have been processed.
     heard: u64,
     /// The positions of later changes that have already finished, by VG.
-    over: BTreeMap<Uuid, u64>,
+    finished_positions: BTreeMap<Uuid, u64>,
     /// The suspended volumes by VG, with the position of the suspend request.
     volumes: BTreeMap<Uuid, (u64, SuspendedVolumes, health::InFlight)>,
 }
@@ -195,7 +195,10 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
 ///
 /// # Errors
 /// A PV is on two disks, and nothing shows which one is the original.
-pub(crate) fn here(scan: &ScanResult, vg: &VolumeGroup) -> Result<ActivateRequest, VolumeError> {
+pub(crate) fn local_activation_request(
+    scan: &ScanResult,
+    vg: &VolumeGroup,
+) -> Result<ActivateRequest, VolumeError> {
     if scan.duplicates_of(vg).any(|duplicate| !duplicate.is_in_use) {
         return Err(VolumeError::duplicates(vg, scan));
     }
@@ -230,7 +233,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// The node is in a cluster, but its volume engine has not joined. The message says why.
-    pub fn is_together(&self) -> Result<bool, VolumeError> {
+    pub fn await_cluster_membership(&self) -> Result<bool, VolumeError> {
         self.meet(CLUSTER_JOIN_TIMEOUT)
             .map(|peers| peers.is_some())
             .map_err(|e| VolumeError::new(e.to_string()))
@@ -243,7 +246,7 @@ impl VolumeEngine {
         request: impl Fn() -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
         match request() {
-            Err(e) if e.is_early => {
+            Err(e) if e.needs_cluster => {
                 // If the node does not join, the second refusal says why.
                 drop(self.meet(CLUSTER_JOIN_TIMEOUT));
                 request()
@@ -265,7 +268,7 @@ impl VolumeEngine {
         }
         let peers = self.meet(Duration::ZERO).and_then(|peers| peers.ok_or(JoinError::NoCluster));
         peers.map(Some).map_err(|reason| VolumeError {
-            is_early: true,
+            needs_cluster: true,
             ..VolumeError::new(format!("VG {} is clustered, but {reason}", group.name))
         })
     }
@@ -300,7 +303,8 @@ impl VolumeEngine {
         }
         let mut held = lock(&self.held);
         // The change may have finished in the meantime.
-        if held.over.get(&group).is_none_or(|over| *over < position) {
+        if held.finished_positions.get(&group).is_none_or(|finished_positions| *finished_positions < position)
+        {
             held.volumes.insert(group, (position, suspended, self.remote_suspend_probe.begin()));
         }
         Ok(())
@@ -310,7 +314,7 @@ impl VolumeEngine {
     pub fn mark_holds_returned(&self, position: u64) {
         let mut held = lock(&self.held);
         held.heard = held.heard.max(position);
-        held.over.retain(|_, over| *over > position);
+        held.finished_positions.retain(|_, finished_positions| *finished_positions > position);
     }
 
     /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
@@ -322,7 +326,7 @@ impl VolumeEngine {
         {
             let mut held = lock(&self.held);
             if position > held.heard {
-                held.over.insert(group, position);
+                held.finished_positions.insert(group, position);
             }
         }
         let _guard = self.changes.lock();
@@ -343,7 +347,7 @@ impl VolumeEngine {
         let unknown = |reason| {
             VolumeError::new(format!("cannot determine the backing disks of replicated devices: {reason}"))
         };
-        let backing_disks = UnderlyingDevices::new(self.around.promised().map_err(unknown)?);
+        let backing_disks = UnderlyingDevices::new(self.around.configured_backing_disks().map_err(unknown)?);
         let registered = self.devices();
         // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
         // reachable in no other way.
@@ -388,7 +392,7 @@ impl VolumeEngine {
 
     /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
     /// still missing: the VG may have gained PVs, and other hosts use different device names.
-    pub(crate) fn look_at(&self, known: &ActiveGroup) -> ScanResult {
+    pub(crate) fn scan_active_vg(&self, known: &ActiveGroup) -> ScanResult {
         let is_complete = |scan: &ScanResult| {
             let mut pvs = scan.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
             pvs.all(|pv| scan.place(pv.uuid).is_some())
@@ -418,7 +422,7 @@ impl VolumeEngine {
         let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
         let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
-        let scan = self.look_at(&known);
+        let scan = self.scan_active_vg(&known);
         // Do not load a changed system ID: a takeover by another host is detected by comparison with the old one.
         let is_other = |found: &VolumeGroup| {
             let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
@@ -440,7 +444,7 @@ impl VolumeEngine {
 
     /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
     fn take_over(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
-        let scan = self.look_at(&known);
+        let scan = self.scan_active_vg(&known);
         let Some(vg) = scan.group(known.text.uuid).map(|found| found.group.clone()) else {
             if !known.pvs.is_empty() && known.pvs.keys().all(|pv| scan.place(*pv).is_some()) {
                 // The VG was removed.
@@ -489,7 +493,7 @@ impl VolumeEngine {
                 let problem = "is active only on this node: only linear and striped volumes without snapshots can be shared";
                 return Err(VolumeError::new(format!("{}/{} {problem}", vg.name, unshareable[0])));
             }
-            ClusterActivation::Shared | ClusterActivation::Usual => {}
+            ClusterActivation::Shared | ClusterActivation::Automatic => {}
         }
         if shared.is_empty() {
             return Ok(());
@@ -547,7 +551,7 @@ impl VolumeEngine {
         if volumes.is_empty() {
             return Ok(());
         }
-        self.activate(&ActivateRequest { volumes, ..here(&scan, vg)? })
+        self.activate(&ActivateRequest { volumes, ..local_activation_request(&scan, vg)? })
     }
 
     /// Handles another node's request to deactivate volumes on all nodes.

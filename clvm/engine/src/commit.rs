@@ -203,7 +203,7 @@ impl VolumeEngine {
         };
         let write = || match suspend().map(|()| commit_group(&scan, &change, next))? {
             // The last write may have succeeded despite the error.
-            Err(CommitError::Unsure { device, source }) => {
+            Err(CommitError::InDoubt { device, source }) => {
                 let now = self.devices.look(names.values());
                 let is_written = now.group(uuid).is_some_and(|now| now.group.seqno > request.from);
                 if is_written { Ok(Vec::new()) } else { Err(VolumeError::new(format!("{device}: {source}"))) }

@@ -12,7 +12,7 @@ pub struct VolumeError {
     /// The object is in use.
     pub is_busy: bool,
     /// The request needs the other nodes, which cannot be reached yet. Nothing was done.
-    pub is_early: bool,
+    pub needs_cluster: bool,
     /// The message: what failed, where, and what to do.
     pub words: String,
 }
@@ -20,12 +20,12 @@ pub struct VolumeError {
 impl VolumeError {
     /// Creates a refusal with this message.
     pub fn new(message: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: false, is_early: false, words: message.into() }
+        VolumeError { is_busy: false, needs_cluster: false, words: message.into() }
     }
 
     /// Creates a refusal because the object is in use.
     pub fn busy(message: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: true, is_early: false, words: message.into() }
+        VolumeError { is_busy: true, needs_cluster: false, words: message.into() }
     }
 
     pub(crate) fn kind(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> VolumeError {

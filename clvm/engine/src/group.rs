@@ -149,7 +149,7 @@ impl<'g> ObjectIndex<'g> {
     /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
     fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
         let states = self.images.get(&lv)?.first()?.copies.progress().images;
-        Some((0..states.len()).filter(|at| states[*at] == ImageState::Counts).collect())
+        Some((0..states.len()).filter(|at| states[*at] == ImageState::InSync).collect())
     }
 }
 
@@ -188,8 +188,8 @@ impl ActiveGroup {
                 held_bytes,
                 metadata,
                 trouble: problem,
-                trouble_kind: problem_kind,
-                outlook: None,
+                health_problem_kind: problem_kind,
+                autoextend_summary: None,
             }
         };
         self.parts.nodes.iter().map(active).collect()
@@ -299,7 +299,7 @@ fn trouble(images: &ImageSet) -> Option<(ProblemKind, String)> {
             Some((ProblemKind::Other, "the pvmove destination failed".to_owned()))
         }
         ImageState::Failed => Some((ProblemKind::Other, format!("image {number} failed"))),
-        ImageState::Counts | ImageState::Recovering => None,
+        ImageState::InSync | ImageState::Recovering => None,
     });
     let unreadable = (progress.unreadable > 0)
         .then(|| format!("{} regions cannot be read from any up-to-date image", progress.unreadable));

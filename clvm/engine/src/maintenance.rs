@@ -19,7 +19,7 @@ use reactor::BlockingDevice;
 
 use crate::api::{CommitRequest, ProblemKind};
 use crate::autoextend::AutoextendState;
-use crate::clustered::here;
+use crate::clustered::local_activation_request;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::probes::{self, PvWatch};
@@ -97,7 +97,7 @@ impl VolumeEngine {
         let is_due = |last: Option<Instant>, pause: Duration| last.is_none_or(|last| last.elapsed() >= pause);
         if is_due(state.tidied, DIRTY_CLEAR_DELAY) {
             state.tidied = Some(Instant::now());
-            self.keepers.tidy();
+            self.resync_thread.tidy();
         }
         if is_due(state.committed, POOL_COMMIT_INTERVAL) {
             state.committed = Some(Instant::now());
@@ -112,11 +112,11 @@ impl VolumeEngine {
             state.owners = Some(Instant::now());
             self.watch_vg_ownership();
         }
-        let has_new_devices = self.has_news(&mut state.known);
+        let has_new_devices = self.detect_new_devices(&mut state.known);
         let is_retry_due = is_due(state.tried, RETRY_INTERVAL);
         if has_new_devices || is_retry_due {
             state.tried = Some(Instant::now());
-            self.bring_back();
+            self.reactivate_persisted();
             self.complete();
             let groups = lock(&self.groups).clone();
             groups.iter().for_each(persist_invalid_snapshots);
@@ -124,7 +124,7 @@ impl VolumeEngine {
         }
         let groups = lock(&self.groups).clone();
         for group in &groups {
-            keep(group, &self.keepers);
+            keep(group, &self.resync_thread);
             self.merge(group);
             group.parts.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
             match due(group).filter(|_| has_new_devices || is_retry_due || group.commits_immediately()) {
@@ -135,7 +135,7 @@ impl VolumeEngine {
     }
 
     /// Whether new devices have appeared in the registry.
-    fn has_news(&self, known: &mut BTreeMap<String, Weak<dyn BlockDevice>>) -> bool {
+    fn detect_new_devices(&self, known: &mut BTreeMap<String, Weak<dyn BlockDevice>>) -> bool {
         let registry = self.devices.registry();
         let now = registry.names().into_iter().filter_map(|name| {
             let device = Arc::downgrade(&registry.get(&name)?);
@@ -164,11 +164,11 @@ impl VolumeEngine {
             }
         }
         self.devices.is_starting.store(true, Ordering::Relaxed);
-        self.bring_back();
+        self.reactivate_persisted();
         self.devices.is_starting.store(false, Ordering::Relaxed);
     }
 
-    fn bring_back(&self) {
+    fn reactivate_persisted(&self) {
         let awaited = lock(&self.awaited).clone();
         for mut persisted in awaited {
             let mut reactivated = Vec::new();
@@ -178,8 +178,9 @@ impl VolumeEngine {
                 && let Ok(scan) = self.scan_all_devices().inspect_err(log_scan_error)
             {
                 let found = persisted.uuid.parse().ok().and_then(|uuid| scan.group(uuid));
-                let request =
-                    found.and_then(|found| here(&scan, &found.group).inspect_err(log_scan_error).ok());
+                let request = found.and_then(|found| {
+                    local_activation_request(&scan, &found.group).inspect_err(log_scan_error).ok()
+                });
                 persisted.devices.extend(request.into_iter().flat_map(|request| request.devices));
             }
             let found = self.reactivation_requests(&persisted);
@@ -210,7 +211,7 @@ impl VolumeEngine {
     /// hold another host's names.
     fn scan_for_missing_pvs(&self, group: &ActiveGroup) -> ScanResult {
         if group.text.is_shared() {
-            return self.look_at(group);
+            return self.scan_active_vg(group);
         }
         let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
         names.extend(group.pvs.values().map(|pv| pv.name.clone()));
@@ -248,7 +249,7 @@ impl VolumeEngine {
     /// Continues merging snapshots into their origins.
     fn merge(&self, group: &ActiveGroup) {
         for merge in group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()) {
-            let result = merge.go_on(&self.keepers);
+            let result = merge.go_on(&self.resync_thread);
             let error = match &result {
                 Ok(Some(Err(e))) => e.to_string(),
                 Err(e) => e.words.clone(),
@@ -289,7 +290,7 @@ impl VolumeEngine {
         let peers = self.peers_if_clustered(&group.text)?;
         let _cluster_guard = peers.map(|peers| peers.lock(&group.text)).transpose()?;
         // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
-        let scan = self.look_at(group);
+        let scan = self.scan_active_vg(group);
         if scan.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
             return Err(VolumeError::duplicates(next, &scan));
         }
@@ -351,7 +352,7 @@ impl ActiveGroup {
             && self
                 .list(|_| Vec::new())
                 .iter()
-                .any(|active| active.trouble_kind == Some(ProblemKind::Missing))
+                .any(|active| active.health_problem_kind == Some(ProblemKind::Missing))
     }
 }
 

@@ -25,7 +25,7 @@ const DIRTY_CLEAR_PASSES: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 thread_local! {
-    static KEEPERS: RefCell<HashMap<u64, Rc<ResyncWorker>>> = RefCell::default();
+    static RESYNC_WORKERS: RefCell<HashMap<u64, Rc<ResyncWorker>>> = RefCell::default();
     static MERGERS: RefCell<HashMap<u64, Merger>> = RefCell::default();
 }
 
@@ -71,7 +71,7 @@ impl ResyncThread {
         let (number, mirror) = (number(), mirror.clone());
         let begun = thread.ask(WORKER_TIMEOUT, move |context| {
             let worker = mirror.keep(&context.ring().channel_context(), clock::now)?;
-            KEEPERS.with_borrow_mut(|workers| workers.insert(number, worker));
+            RESYNC_WORKERS.with_borrow_mut(|workers| workers.insert(number, worker));
             Ok::<(), IoError>(())
         });
         begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
@@ -99,7 +99,7 @@ impl ResyncThread {
         if let Some(thread) = &*self.home.lock().unwrap_or_else(PoisonError::into_inner) {
             // If the queue is full, the thread is busy enough, and this pass can be skipped.
             let _ = thread.run(|_| {
-                let all: Vec<_> = KEEPERS.with_borrow(|workers| workers.values().cloned().collect());
+                let all: Vec<_> = RESYNC_WORKERS.with_borrow(|workers| workers.values().cloned().collect());
                 all.iter().for_each(|worker| worker.tidy());
             });
         }
@@ -123,20 +123,20 @@ impl Handler for ResyncTimerHandler {
     fn turn(&mut self, now: Mono) -> bool {
         let is_due = |worker: &&Rc<ResyncWorker>| worker.due().is_some_and(|due| due <= now);
         let due: Vec<Rc<ResyncWorker>> =
-            KEEPERS.with_borrow(|workers| workers.values().filter(is_due).cloned().collect());
+            RESYNC_WORKERS.with_borrow(|workers| workers.values().filter(is_due).cloned().collect());
         due.iter().for_each(|worker| worker.turn());
         false
     }
 
     fn deadline(&self) -> Mono {
-        KEEPERS.with_borrow(|workers| {
+        RESYNC_WORKERS.with_borrow(|workers| {
             workers.values().filter_map(|worker| worker.due()).min().unwrap_or(Mono::NEVER)
         })
     }
 }
 
 fn of(number: u64) -> Option<Rc<ResyncWorker>> {
-    KEEPERS.with_borrow(|workers| workers.get(&number).cloned())
+    RESYNC_WORKERS.with_borrow(|workers| workers.get(&number).cloned())
 }
 
 impl ResyncHandle {
@@ -230,6 +230,7 @@ impl Drop for MergeHandle {
 impl Drop for ResyncHandle {
     fn drop(&mut self) {
         let number = self.number;
-        self.home.run_cleanup(move |_| drop(KEEPERS.with_borrow_mut(|workers| workers.remove(&number))));
+        self.home
+            .run_cleanup(move |_| drop(RESYNC_WORKERS.with_borrow_mut(|workers| workers.remove(&number))));
     }
 }

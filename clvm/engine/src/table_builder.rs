@@ -315,7 +315,7 @@ impl<'a> GroupBuilder<'a> {
         let seen = match known {
             Some(seen) => seen,
             None => {
-                let (device, merge) = see(&view, &on, &stores).map_err(named)?;
+                let (device, merge) = build_visible_device(&view, &on, &stores).map_err(named)?;
                 SnapshotLayer { lv, view, on, stores, device, merge }
             }
         };
@@ -340,7 +340,7 @@ impl<'a> GroupBuilder<'a> {
 /// A user-visible device, and the merge in progress on it.
 type VisibleDevice = (Arc<dyn BlockDevice>, Option<Arc<ActiveMerge>>);
 
-fn see(
+fn build_visible_device(
     view: &SnapshotRole,
     on: &Arc<dyn BlockDevice>,
     stores: &[Arc<CowStore>],

@@ -66,7 +66,7 @@ impl PoolHandles {
         Ok(PoolHandles { metadata: metadata.map_err(failed)?, data: data.map_err(failed)? })
     }
 
-    fn carry_out(&self, request: PoolIoRequest<'_>) -> Result<Buf, IoError> {
+    fn perform_io(&self, request: PoolIoRequest<'_>) -> Result<Buf, IoError> {
         match request {
             PoolIoRequest::Read(at, len) => return self.metadata.read(at, len),
             PoolIoRequest::Write(at, bytes) => self.metadata.write(at, bytes, false)?,
@@ -83,7 +83,7 @@ fn failed(failure: impl std::fmt::Display) -> VolumeError {
     VolumeError::new(format!("thin pool error: {failure}"))
 }
 
-fn beside(volume: &MappedVolume) -> Arc<MappedVolume> {
+fn ungated_copy(volume: &MappedVolume) -> Arc<MappedVolume> {
     MappedVolume::new((*volume.table()).clone())
 }
 
@@ -97,7 +97,7 @@ impl ActivePool {
     ) -> Result<Arc<ActivePool>, VolumeError> {
         let handles = PoolHandles::open(now)?;
         let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
-        let pool = Pool::open(metadata, data, of.options, &mut |request| handles.carry_out(request));
+        let pool = Pool::open(metadata, data, of.options, &mut |request| handles.perform_io(request));
         let pool = pool.map_err(|e| VolumeError::new(format!("cannot open the thin pool: {e}")))?;
         Ok(Arc::new(ActivePool { lv, of, pool, volumes, losses: Arc::default() }))
     }
@@ -107,8 +107,8 @@ impl ActivePool {
         work: impl FnOnce(&Pool, &mut clvm_thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> Result<T, VolumeError> {
         let [metadata, data] = &self.volumes;
-        let handles = PoolHandles::open([beside(metadata), beside(data)])?;
-        let done = work(&self.pool, &mut |request| handles.carry_out(request));
+        let handles = PoolHandles::open([ungated_copy(metadata), ungated_copy(data)])?;
+        let done = work(&self.pool, &mut |request| handles.perform_io(request));
         done.map_err(failed)
     }
 
@@ -135,7 +135,7 @@ impl ActivePool {
     /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
     pub fn commit_through_gates(&self) -> Result<(), VolumeError> {
         let handles = PoolHandles::open(self.volumes.clone())?;
-        self.pool.commit(&mut |request| handles.carry_out(request)).map_err(failed)
+        self.pool.commit(&mut |request| handles.perform_io(request)).map_err(failed)
     }
 
     /// Lists the pool's thin volumes.

@@ -41,7 +41,7 @@ pub trait VolumeHost: Send + Sync {
     ///
     /// # Errors
     /// The disks cannot be determined. The message says why.
-    fn promised(&self) -> Result<Vec<String>, HostError>;
+    fn configured_backing_disks(&self) -> Result<Vec<String>, HostError>;
     /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `timeout`.
     /// Returns false if this node is not in a cluster.
     ///
@@ -94,7 +94,7 @@ pub struct ReplicatedDevice {
 pub struct VolumeEngine {
     pub(crate) root: Root,
     pub(crate) devices: PvDevices,
-    pub(crate) keepers: ResyncThread,
+    pub(crate) resync_thread: ResyncThread,
     pub(crate) around: Arc<dyn VolumeHost>,
     /// Serializes changes. Queries are answered while it is held.
     pub(crate) changes: ChangeLock,
@@ -129,7 +129,7 @@ impl VolumeEngine {
             started: Mutex::new(BootActivatedGroups::load(&root)),
             root,
             devices: PvDevices::new(registry, Arc::clone(&host)),
-            keepers: ResyncThread::default(),
+            resync_thread: ResyncThread::default(),
             around: host,
             changes: ChangeLock::new(),
             groups: Mutex::default(),
@@ -410,7 +410,7 @@ impl VolumeEngine {
         let (old, vg) = (group.pvs.clone(), group.text.clone());
         let _reservations = self.reserve_new(&group, &desired)?;
         let uuid = group.text.uuid;
-        let result = exchange(&mut group, desired, &self.keepers, write)?;
+        let result = exchange(&mut group, desired, &self.resync_thread, write)?;
         self.release(&vg, &deactivated);
         let after = devices_of(&group);
         if group.wanted.is_empty() {
@@ -532,13 +532,13 @@ impl VolumeEngine {
         for one in &mut all {
             if let Some(message) = contested.get(&format!("{}/{}", one.group, one.name)) {
                 one.trouble = Some(message.clone());
-                one.trouble_kind = Some(api::ProblemKind::Contested);
+                one.health_problem_kind = Some(api::ProblemKind::Contested);
             }
         }
         // Only pools report metadata usage.
         all.iter_mut()
             .filter(|one| one.metadata.is_some())
-            .for_each(|pool| pool.outlook = Some(grows.clone()));
+            .for_each(|pool| pool.autoextend_summary = Some(grows.clone()));
         all
     }
 
@@ -606,7 +606,7 @@ impl VolumeEngine {
         }
         let pvs: Vec<OpenPv> = groups.iter().flat_map(|group| group.pvs.values().cloned()).collect();
         drop(groups);
-        self.keepers.stop();
+        self.resync_thread.stop();
         self.devices.put_away(pvs.into_iter());
     }
 }

@@ -33,8 +33,9 @@ fn go_on(machine: &SimHost, disks: &[DiskImage], found: &[VolumeGroup], line: &s
         }
         next = machine.after(next, &[&format!("vgchange --addtag next {}", group.name)]);
         // PVs that were being removed become free once `vgck --updatemetadata` confirms their removal.
-        let has_outcast =
-            |found: &AssembledGroup| found.findings.iter().any(|finding| finding.what == AreaFault::Outcast);
+        let has_outcast = |found: &AssembledGroup| {
+            found.findings.iter().any(|finding| finding.what == AreaFault::RemovedPv)
+        };
         if machine.look(&next).survey.groups.iter().any(has_outcast) {
             next = machine.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
         }

@@ -113,7 +113,7 @@ impl CompletionHandler for TargetChannel {
 pub(crate) struct TableView {
     number: u64,
     pub table: Arc<MappingTable>,
-    lanes: Box<[OnceCell<Rc<TargetChannel>>]>,
+    target_channels: Box<[OnceCell<Rc<TargetChannel>>]>,
     guard: Option<Arc<dyn WriteGuard>>,
 }
 
@@ -124,12 +124,16 @@ impl TableView {
         let table = current.table();
         let targets = table.below.iter().map(|_| OnceCell::new()).collect();
         let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        TableView { number, table, lanes: targets, guard }
+        TableView { number, table, target_channels: targets, guard }
     }
 
     /// Returns the channel to a device, and opens it on first use.
-    pub fn lane(&self, target: usize, context: &ChannelContext) -> Result<&Rc<TargetChannel>, IoError> {
-        let (known, below) = (&self.lanes[target], &self.table.below[target]);
+    pub fn target_index(
+        &self,
+        target: usize,
+        context: &ChannelContext,
+    ) -> Result<&Rc<TargetChannel>, IoError> {
+        let (known, below) = (&self.target_channels[target], &self.table.below[target]);
         if let Some(target) = known.get() {
             return Ok(target);
         }
@@ -150,7 +154,8 @@ pub(crate) struct TableChannel {
 impl TableChannel {
     pub fn open(current: &Arc<CurrentTable>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
         let view = TableView::new(current);
-        (0..view.lanes.len()).try_for_each(|target| view.lane(target, context).map(drop))?;
+        (0..view.target_channels.len())
+            .try_for_each(|target| view.target_index(target, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
         let channel =
             Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
@@ -160,7 +165,7 @@ impl TableChannel {
     }
 
     #[cold]
-    fn look(&self) {
+    fn reload_table(&self) {
         let view = Rc::new(TableView::new(&self.current));
         // Drop the old view outside the borrow, because closing its channels may have further effects.
         let old = self.view.replace(view);
@@ -179,7 +184,7 @@ impl TableChannel {
     /// Submits a request to the one target that covers all of it, or else splits it.
     fn pass(&self, view: &Rc<TableView>, mut request: Request) {
         let result = match view.table.contiguous_target(request.offset, request.len) {
-            Some((RangeTarget::Lane(target), below)) => match view.lane(target, &self.context) {
+            Some((RangeTarget::Device(target), below)) => match view.target_index(target, &self.context) {
                 Ok(target) => return target.submit(request, below),
                 Err(e) => Err(e),
             },
@@ -196,7 +201,7 @@ impl TableChannel {
 impl Notifiable for TableChannel {
     fn called(self: Rc<Self>) {
         if self.current.number() != self.view.borrow().number {
-            self.look();
+            self.reload_table();
         }
         for (request, bytes) in self.waiting.take() {
             self.submit_through_guard(&self.view.borrow(), request, bytes);
@@ -215,7 +220,7 @@ impl Drop for TableChannel {
 impl Channel for TableChannel {
     fn submit(&self, request: Request) {
         if self.current.number() != self.view.borrow().number {
-            self.look();
+            self.reload_table();
         }
         let view = self.view.borrow();
         if request.op == Op::Flush {

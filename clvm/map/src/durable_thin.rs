@@ -29,26 +29,31 @@ struct PersistedChunks {
     chunk_bytes: u64,
     chunks: u32,
     /// Incremented whenever chunks may lose their mappings.
-    losses: Arc<AtomicU64>,
-    /// The chunks with persisted mappings, and the value of `losses` for which this is valid.
-    lasting: Mutex<(u64, RegionBitmap)>,
+    unmap_generation: Arc<AtomicU64>,
+    /// The chunks with persisted mappings, and the value of `unmap_generation` for which this is valid.
+    persisted_bitmap: Mutex<(u64, RegionBitmap)>,
 }
 
 impl DurableThin {
     /// Wraps `below`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
-    /// them with a snapshot, must increment `losses` before and after doing so.
-    pub fn new(below: Arc<dyn BlockDevice>, chunk_bytes: u64, losses: Arc<AtomicU64>) -> DurableThin {
+    /// them with a snapshot, must increment `unmap_generation` before and after doing so.
+    pub fn new(
+        below: Arc<dyn BlockDevice>,
+        chunk_bytes: u64,
+        unmap_generation: Arc<AtomicU64>,
+    ) -> DurableThin {
         let chunks = below.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
         // Every write beyond the tracked chunks is flushed.
         let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
-        let persisted = Mutex::new((losses.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
+        let persisted =
+            Mutex::new((unmap_generation.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
         DurableThin {
             below,
             known: Arc::new(PersistedChunks {
                 chunk_bytes: chunk_bytes.max(1),
                 chunks,
-                losses,
-                lasting: persisted,
+                unmap_generation,
+                persisted_bitmap: persisted,
             }),
         }
     }
@@ -58,11 +63,11 @@ impl DurableThin {
 const CHUNKS_MAX: u32 = 1 << 28;
 
 impl PersistedChunks {
-    fn lasting(&self) -> MutexGuard<'_, (u64, RegionBitmap)> {
-        let mut persisted = self.lasting.lock().unwrap_or_else(PoisonError::into_inner);
-        let losses = self.losses.load(Ordering::SeqCst);
-        if persisted.0 != losses {
-            *persisted = (losses, RegionBitmap::new(self.chunks, false));
+    fn persisted_bitmap(&self) -> MutexGuard<'_, (u64, RegionBitmap)> {
+        let mut persisted = self.persisted_bitmap.lock().unwrap_or_else(PoisonError::into_inner);
+        let unmap_generation = self.unmap_generation.load(Ordering::SeqCst);
+        if persisted.0 != unmap_generation {
+            *persisted = (unmap_generation, RegionBitmap::new(self.chunks, false));
         }
         persisted
     }
@@ -72,14 +77,14 @@ impl PersistedChunks {
     }
 
     fn is_mapping_durable(&self, request: &Request) -> bool {
-        let persisted = self.lasting();
+        let persisted = self.persisted_bitmap();
         self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| persisted.1.get(chunk)))
     }
 
-    /// Marks a request's chunks as persisted, unless the counter has changed from `losses`.
-    fn settle(&self, request: &Request, losses: u64) {
-        let mut persisted = self.lasting();
-        if persisted.0 == losses {
+    /// Marks a request's chunks as persisted, unless the counter has changed from `unmap_generation`.
+    fn settle(&self, request: &Request, unmap_generation: u64) {
+        let mut persisted = self.persisted_bitmap();
+        if persisted.0 == unmap_generation {
             let chunks = self.chunks(request).filter_map(|chunk| u32::try_from(chunk).ok());
             chunks.for_each(|chunk| _ = persisted.1.set(chunk, true));
         }
@@ -120,14 +125,14 @@ struct Inner {
     below: Rc<dyn Channel>,
     known: Arc<PersistedChunks>,
     completions: CompletionQueue,
-    /// Finished writes that wait for the next flush, each with the value of `losses` at its submission.
+    /// Finished writes that wait for the next flush, each with the value of `unmap_generation` at its submission.
     waiting: RefCell<Vec<(u64, Request)>>,
     /// The writes that the flush in flight covers.
     flushed: RefCell<Vec<(u64, Request)>>,
     is_flushing: Cell<bool>,
 }
 
-/// Special completion tokens. Any other token is a value of `losses`.
+/// Special completion tokens. Any other token is a value of `unmap_generation`.
 const FLUSH_TOKEN: u64 = u64::MAX;
 const ZEROES_TOKEN: u64 = u64::MAX - 1;
 
@@ -135,16 +140,16 @@ impl Channel for DurableThinChannel {
     fn submit(&self, mut request: Request) {
         match request.op {
             Op::Write { .. } => {
-                let losses = self.0.known.losses.load(Ordering::SeqCst);
-                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, losses);
+                let unmap_generation = self.0.known.unmap_generation.load(Ordering::SeqCst);
+                request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, unmap_generation);
             }
             // Zeroing may unmap chunks, and the old data must not reappear.
             Op::WriteZeroes { .. } => {
-                self.0.known.losses.fetch_add(1, Ordering::SeqCst);
+                self.0.known.unmap_generation.fetch_add(1, Ordering::SeqCst);
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, ZEROES_TOKEN);
             }
             // A discard unmaps its chunks.
-            Op::Discard => _ = self.0.known.losses.fetch_add(1, Ordering::SeqCst),
+            Op::Discard => _ = self.0.known.unmap_generation.fetch_add(1, Ordering::SeqCst),
             Op::Read | Op::Flush | Op::Map => {}
         }
         self.0.below.submit(request);
@@ -167,9 +172,9 @@ impl Inner {
 impl CompletionHandler for Inner {
     fn complete(&self, token: u64, request: Request) {
         if token == FLUSH_TOKEN {
-            for (losses, write) in self.flushed.take() {
+            for (unmap_generation, write) in self.flushed.take() {
                 if request.result.is_ok() {
-                    self.known.settle(&write, losses);
+                    self.known.settle(&write, unmap_generation);
                 }
                 self.completions.push(write, request.result);
             }

@@ -38,7 +38,7 @@ pub fn fuzz(input: &[u8]) {
     let Ok(copies) = MirrorDevice::raid1(vec![image(), image()], &said.map(Some), about) else { return };
     let progress = copies.progress();
     assert!(
-        progress.images.contains(&ImageState::Counts) && progress.stale <= progress.regions,
+        progress.images.contains(&ImageState::InSync) && progress.stale <= progress.regions,
         "{progress:?}"
     );
     assert!(progress.share() <= 10_000, "{progress:?}");

@@ -24,7 +24,7 @@ pub(crate) struct TargetRange {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RangeTarget {
-    Lane(usize),
+    Device(usize),
     Error,
     Zero,
 }
@@ -73,14 +73,14 @@ impl MappingTable {
             return None;
         }
         match &part.place {
-            IndexedTarget::Linear { lane: device, offset } => {
-                Some((RangeTarget::Lane(*device), offset + within))
+            IndexedTarget::Linear { target_index: device, offset } => {
+                Some((RangeTarget::Device(*device), offset + within))
             }
             IndexedTarget::Striped { chunk, stripes } => {
                 let (number, in_chunk) = (within / chunk, within % chunk);
                 let (device, first) = stripes[(number % stripes.len() as u64) as usize];
                 let below = first + number / stripes.len() as u64 * chunk + in_chunk;
-                (len <= chunk - in_chunk).then_some((RangeTarget::Lane(device), below))
+                (len <= chunk - in_chunk).then_some((RangeTarget::Device(device), below))
             }
             IndexedTarget::Error => Some((RangeTarget::Error, 0)),
             IndexedTarget::Zero => Some((RangeTarget::Zero, 0)),
@@ -96,9 +96,9 @@ impl MappingTable {
             let (from, to) = (offset.max(part.start), end.min(part.start + part.bytes));
             let (at, within) = (from - offset, from - part.start);
             match &part.place {
-                IndexedTarget::Linear { lane: device, offset } => {
+                IndexedTarget::Linear { target_index: device, offset } => {
                     pieces.push(TargetRange::whole(
-                        RangeTarget::Lane(*device),
+                        RangeTarget::Device(*device),
                         offset + within,
                         at,
                         to - from,
@@ -139,7 +139,7 @@ fn stripe_piece(
     let below = |byte: u64, of: u64| offset + of / stripes * chunk + (byte - of * chunk);
     let run = end.min((first + 1) * chunk) - start;
     Some(TargetRange {
-        to: RangeTarget::Lane(device),
+        to: RangeTarget::Device(device),
         below: below(start, first),
         len: below(end, last) - below(start, first),
         at: at + (start - from),

@@ -48,7 +48,7 @@ impl SplitRequest {
             }
             request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, number as u64);
             let result = match piece.to {
-                RangeTarget::Lane(target) => match view.lane(target, context) {
+                RangeTarget::Device(target) => match view.target_index(target, context) {
                     Ok(target) => {
                         target.submit(request, piece.below);
                         continue;
@@ -68,7 +68,7 @@ impl SplitRequest {
         let completions = &context.completions;
         match targets[..] {
             [] => completions.push(whole, Ok(())),
-            [target] => match view.lane(target, context) {
+            [target] => match view.target_index(target, context) {
                 Ok(target) => {
                     if let Some(done) = target.flush(whole) {
                         completions.push(done, Ok(()));
@@ -81,7 +81,7 @@ impl SplitRequest {
                 for target in targets {
                     let mut request = Request::flush();
                     request.push_frame(Rc::clone(&join) as Rc<dyn CompletionHandler>, 0);
-                    match view.lane(target, context) {
+                    match view.target_index(target, context) {
                         Ok(target) => {
                             if let Some(done) = target.flush(request) {
                                 completions.push(done, Ok(()));

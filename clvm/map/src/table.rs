@@ -66,7 +66,7 @@ pub enum TableError {
     #[error(
         "the segment of {bytes} bytes at offset {start} is not aligned to its stripe size or to its devices' block size"
     )]
-    Uneven {
+    Misaligned {
         /// The segment's offset.
         start: u64,
         /// The segment's length.
@@ -77,7 +77,7 @@ pub enum TableError {
 /// A segment's mapping, with devices identified by their index in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum IndexedTarget {
-    Linear { lane: usize, offset: u64 },
+    Linear { target_index: usize, offset: u64 },
     Striped { chunk: u64, stripes: Box<[(usize, u64)]> },
     Error,
     Zero,
@@ -151,7 +151,7 @@ impl MappingTable {
             .iter()
             .find(|part| !part.bytes.is_multiple_of(block) || !part.is_block_aligned(block))
         {
-            Some(part) => Err(TableError::Uneven { start: part.start, bytes: part.bytes }),
+            Some(part) => Err(TableError::Misaligned { start: part.start, bytes: part.bytes }),
             None => Ok(table),
         }
     }
@@ -162,16 +162,17 @@ impl MappingTable {
         part: &TableSegment,
         sizes: &DeviceSizeFn<'_>,
     ) -> Result<IndexedTarget, TableError> {
-        let uneven = TableError::Uneven { start, bytes: part.bytes };
+        let uneven = TableError::Misaligned { start, bytes: part.bytes };
         if part.bytes == 0 {
             return Err(uneven);
         }
         Ok(match &part.kind {
             SegmentTarget::Error => IndexedTarget::Error,
             SegmentTarget::Zero => IndexedTarget::Zero,
-            SegmentTarget::Linear(at) => {
-                IndexedTarget::Linear { lane: self.lane(at, part.bytes, sizes)?, offset: at.offset }
-            }
+            SegmentTarget::Linear(at) => IndexedTarget::Linear {
+                target_index: self.target_index(at, part.bytes, sizes)?,
+                offset: at.offset,
+            },
             SegmentTarget::Striped { chunk_bytes, stripes } => {
                 if stripes.len() > STRIPES_MAX {
                     return Err(TableError::TooLarge);
@@ -181,14 +182,19 @@ impl MappingTable {
                     return Err(uneven);
                 }
                 let each = part.bytes / stripes.len() as u64;
-                let placed = stripes.iter().map(|at| Ok((self.lane(at, each, sizes)?, at.offset)));
+                let placed = stripes.iter().map(|at| Ok((self.target_index(at, each, sizes)?, at.offset)));
                 IndexedTarget::Striped { chunk: *chunk_bytes, stripes: placed.collect::<Result<_, _>>()? }
             }
         })
     }
 
     /// Returns the index of a device, and checks that it has `bytes` from the offset in `at`.
-    fn lane(&mut self, at: &DeviceOffset, bytes: u64, sizes: &DeviceSizeFn<'_>) -> Result<usize, TableError> {
+    fn target_index(
+        &mut self,
+        at: &DeviceOffset,
+        bytes: u64,
+        sizes: &DeviceSizeFn<'_>,
+    ) -> Result<usize, TableError> {
         let needed = at.offset.checked_add(bytes).ok_or(TableError::TooLarge)?;
         let size = sizes(&at.device);
         if needed > size {

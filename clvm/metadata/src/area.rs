@@ -179,7 +179,7 @@ impl TextLocation {
     }
 
     /// Whether two texts share a sector.
-    pub(crate) fn meets(&self, other: &TextLocation, area: &Area) -> bool {
+    pub(crate) fn shares_sector_with(&self, other: &TextLocation, area: &Area) -> bool {
         let sectors = |location: &TextLocation| {
             let parts = location.parts(area).unwrap_or([0..u64::MAX, 0..0]);
             parts.map(|part| part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES))
@@ -227,7 +227,7 @@ mod tests {
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
             wraps += u32::from(!parts[1].is_empty());
             assert!(
-                !before.is_some_and(|b: TextLocation| b.meets(&location, &area)),
+                !before.is_some_and(|b: TextLocation| b.shares_sector_with(&location, &area)),
                 "{before:?} {location:?}"
             );
             before = Some(location);

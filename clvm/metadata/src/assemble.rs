@@ -3,7 +3,7 @@
 //! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, wherever it is. A
 //! commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used only if
 //! no area has an intact committed one. Discrepancies are reported as [`AreaFinding`]s. The next commit repairs them, and so does
-//! [`AssembledGroup::repair`] without a change. Removed PVs are handled by [`AssembledGroup::outcasts`].
+//! [`AssembledGroup::repair`] without a change. Removed PVs are handled by [`AssembledGroup::removed_pv_areas`].
 
 use std::collections::HashMap;
 use std::fmt;
@@ -52,7 +52,7 @@ pub enum AreaFault {
     /// The area or its text is unreadable or corrupt.
     Damaged(AreaCorruption),
     /// The text has a valid checksum, but invalid contents.
-    Senseless(TextError),
+    InvalidText(TextError),
     /// The PV was missing when the VG was changed.
     Stale {
         /// The seqno of this copy.
@@ -71,14 +71,14 @@ pub enum AreaFault {
         seqno: u32,
     },
     /// The PV was removed from the VG while it was missing.
-    Outcast,
+    RemovedPv,
 }
 
 impl fmt::Display for AreaFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AreaFault::Damaged(corruption) => write!(f, "{corruption}"),
-            AreaFault::Senseless(error) => write!(f, "invalid metadata text: {error}"),
+            AreaFault::InvalidText(error) => write!(f, "invalid metadata text: {error}"),
             AreaFault::Stale { seqno, newest } => {
                 write!(f, "stale metadata with seqno {seqno}; the newest is {newest}")
             }
@@ -88,7 +88,7 @@ impl fmt::Display for AreaFault {
             AreaFault::Unfinished { seqno } => {
                 write!(f, "the commit of seqno {seqno} was interrupted and never took effect")
             }
-            AreaFault::Outcast => f.write_str("the PV was removed from its VG while it was missing"),
+            AreaFault::RemovedPv => f.write_str("the PV was removed from its VG while it was missing"),
         }
     }
 }
@@ -125,7 +125,8 @@ impl AssembledGroups {
                     None => by_group.push((group.uuid, vec![candidate])),
                 },
                 Err(error) if candidate.is_committed => {
-                    corrupt.push(AreaFinding { at: candidate.at, what: AreaFault::Senseless(error.clone()) });
+                    corrupt
+                        .push(AreaFinding { at: candidate.at, what: AreaFault::InvalidText(error.clone()) });
                 }
                 Err(_) => {}
             }
@@ -211,7 +212,7 @@ fn choose<'c>(
         let what = match candidate.is_committed {
             false if seqno > group.seqno => AreaFault::Unfinished { seqno },
             false => continue,
-            true if !group.pvs.iter().any(|pv| Some(pv.uuid) == uuid) => AreaFault::Outcast,
+            true if !group.pvs.iter().any(|pv| Some(pv.uuid) == uuid) => AreaFault::RemovedPv,
             true if seqno == group.seqno => AreaFault::Conflict { seqno },
             true => AreaFault::Stale { seqno, newest: group.seqno },
         };
@@ -228,8 +229,8 @@ impl AssembledGroup {
 
     /// Returns the areas of PVs that were removed from this VG while they were missing. Wiping them ([`crate::commit::wipe`])
     /// frees those PVs.
-    pub fn outcasts(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
-        let removed = self.findings.iter().filter(|finding| finding.what == AreaFault::Outcast);
+    pub fn removed_pv_areas(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
+        let removed = self.findings.iter().filter(|finding| finding.what == AreaFault::RemovedPv);
         let area = |finding: &AreaFinding| {
             let found = devices.get(finding.at.device)?.as_ref()?.areas.get(finding.at.area)?;
             Some(CommitTarget { device: finding.at.device, area: found.area, kept: None })

@@ -141,7 +141,7 @@ impl MetadataCommit {
             let max_bytes = text_bytes_max(target.area.bytes);
             let is_smaller = target.kept.is_some_and(|previous| location.bytes < previous.bytes);
             let fits = location.parts(&target.area).is_ok()
-                && !target.kept.is_some_and(|previous| previous.meets(&location, &target.area));
+                && !target.kept.is_some_and(|previous| previous.shares_sector_with(&location, &target.area));
             if (location.bytes <= max_bytes || is_smaller) && fits {
                 return Ok((target, location));
             }

@@ -49,7 +49,7 @@ pub enum AreaCorruption {
     Unreadable,
     /// The data is corrupt.
     #[error(transparent)]
-    Wrong(#[from] AreaError),
+    Corrupt(#[from] AreaError),
 }
 
 impl FoundArea {
@@ -69,7 +69,7 @@ impl FoundArea {
 
 /// Converts a text to UTF-8. Only a command line or a device name can hold invalid bytes, and validation is much faster than
 /// lossy conversion.
-fn letters(text: &[u8]) -> Arc<str> {
+fn to_utf8_lossy(text: &[u8]) -> Arc<str> {
     str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
 }
 
@@ -152,7 +152,7 @@ impl DeviceScan {
                 } else {
                     Err(AreaCorruption::Unreadable)
                 };
-                let copy = checked.map(|text| TextCopy { place: location, text: letters(text) });
+                let copy = checked.map(|text| TextCopy { place: location, text: to_utf8_lossy(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
                 self.request_next_read(at, is_committed);

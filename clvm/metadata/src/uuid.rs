@@ -28,7 +28,7 @@ pub enum UuidError {
     Length(usize),
     /// It contains an invalid character.
     #[error("invalid character {0:?} in UUID: expected letters, digits, ! or #")]
-    Letter(char),
+    InvalidCharacter(char),
 }
 
 impl Uuid {
@@ -47,7 +47,9 @@ impl Uuid {
         if bytes.iter().fold(true, |all, byte| all & is_uuid_char(*byte)) {
             return Ok(Uuid(bytes));
         }
-        Err(UuidError::Letter(bytes.into_iter().find(|byte| !is_uuid_char(*byte)).unwrap_or_default().into()))
+        Err(UuidError::InvalidCharacter(
+            bytes.into_iter().find(|byte| !is_uuid_char(*byte)).unwrap_or_default().into(),
+        ))
     }
 
     /// Returns the bytes as stored in an on-disk header.
@@ -130,11 +132,11 @@ mod tests {
         assert_eq!(uuid.to_string(), text);
         assert_eq!(uuid.as_bytes(), b"nYeGDOkCQEauLPJzmsHEWeJuPiGUp0xU");
         assert_eq!("nYeGDO".parse::<Uuid>(), Err(UuidError::Length(6)));
-        assert_eq!(text.replace('n', "_").parse::<Uuid>(), Err(UuidError::Letter('_')));
+        assert_eq!(text.replace('n', "_").parse::<Uuid>(), Err(UuidError::InvalidCharacter('_')));
         assert_eq!(text.replace("O-k", "-Ok").parse(), Ok(uuid));
         assert_eq!(text.replace("O-k", "Oxk").parse::<Uuid>(), Err(UuidError::Length(33)));
         assert!((0..=255).all(|byte| is_uuid_char(byte) == ALPHABET.contains(&byte)));
-        assert_eq!(Uuid::from_bytes([0; 32]), Err(UuidError::Letter('\0')));
+        assert_eq!(Uuid::from_bytes([0; 32]), Err(UuidError::InvalidCharacter('\0')));
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl BlockDevice for OriginDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
         let gate = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
-        Ok(Rc::new(OriginChannel { below, door: gate, completions: context.completions.clone() }))
+        Ok(Rc::new(OriginChannel { below, cow_gate: gate, completions: context.completions.clone() }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -71,7 +71,7 @@ impl BlockDevice for OriginDevice {
 
 struct OriginChannel {
     below: Rc<dyn Channel>,
-    door: Rc<CowGate>,
+    cow_gate: Rc<CowGate>,
     completions: CompletionQueue,
 }
 
@@ -81,7 +81,7 @@ impl Channel for OriginChannel {
             Op::Read | Op::Flush | Op::Map => self.below.submit(request),
             // A discard is only a hint. Users that opened the volume before its first snapshot still send discards.
             Op::Discard => self.completions.push(request, Ok(())),
-            Op::Write { .. } | Op::WriteZeroes { .. } => self.door.submit(request),
+            Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
         }
     }
 }
@@ -130,7 +130,7 @@ impl BlockDevice for SnapshotDevice {
         let stores = std::slice::from_ref(&self.store);
         let below: Rc<RemapChannel> = Rc::clone(&pieces);
         Ok(Rc::new(SnapshotChannel {
-            door: CowGate::new(stores, CopyCause::Snapshot, (&origin, below), context)?,
+            cow_gate: CowGate::new(stores, CopyCause::Snapshot, (&origin, below), context)?,
             device,
             pieces,
             geometry: self.geometry(),
@@ -144,7 +144,7 @@ impl BlockDevice for SnapshotDevice {
 }
 
 struct SnapshotChannel {
-    door: Rc<CowGate>,
+    cow_gate: Rc<CowGate>,
     device: Rc<dyn Channel>,
     pieces: Rc<RemapChannel>,
     geometry: Geometry,
@@ -160,7 +160,7 @@ impl Channel for SnapshotChannel {
         match request.op {
             Op::Read => self.pieces.submit(request),
             Op::Flush => self.device.submit(request),
-            Op::Write { .. } | Op::WriteZeroes { .. } => self.door.submit(request),
+            Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
             Op::Map | Op::Discard => self.completions.push(request, Err(IoErrorKind::Unsupported.into())),
         }
     }

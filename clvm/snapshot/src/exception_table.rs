@@ -204,7 +204,7 @@ impl ExceptionTable {
     }
 
     /// Loads the area that [`ExceptionTable::last_area`] asked for. Returns whether it matches the table.
-    pub fn go_back(&mut self, bytes: &[u8]) -> bool {
+    pub fn load_last_area(&mut self, bytes: &[u8]) -> bool {
         let is_known = |at| {
             let (old, new) = pair(bytes, at);
             self.find(old).0 == Some(new)
@@ -241,7 +241,7 @@ impl ExceptionTable {
     }
 
     /// Removes the last `len` exceptions, after they have been removed on stable storage.
-    pub fn take_back(&mut self, len: u64) {
+    pub fn remove_last(&mut self, len: u64) {
         let Some((old, _, found)) = self.last_run(len) else { return };
         let area = self.without(found).1;
         (old..old + found).for_each(|old| self.remove(old));
@@ -287,10 +287,10 @@ mod tests {
         assert_eq!((again.runs.clone(), again.next_free), (table.runs.clone(), table.next_free));
         // Remove all exceptions again.
         while let Some((_, _, len)) = table.last_run(100) {
-            table.take_back(len);
+            table.remove_last(len);
             if let Some(at) = table.last_area() {
                 assert_eq!(at, 4096);
-                assert!(!table.go_back(&later) && table.go_back(&now));
+                assert!(!table.load_last_area(&later) && table.load_last_area(&now));
             }
         }
         assert!(table.count == 0 && table.runs.is_empty());

@@ -42,6 +42,6 @@ pub fn fuzz(input: &[u8]) {
         if store.with_table(|table| table.last_area()).is_some() {
             break;
         }
-        store.with_table(|table| table.take_back(len));
+        store.with_table(|table| table.remove_last(len));
     }
 }

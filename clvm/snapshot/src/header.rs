@@ -22,7 +22,7 @@ pub struct CowHeader {
 pub enum CowStoreError {
     /// The magic number is wrong.
     #[error("not a snapshot store: found magic number {0:#010x}; a new store must start with zeroes")]
-    Foreign(u32),
+    BadMagic(u32),
     /// The format version is unknown.
     #[error("unsupported version {0}: expected {VERSION}")]
     Version(u32),
@@ -74,7 +74,7 @@ impl CowHeader {
             (0, _) => return Ok(None),
             (MAGIC, VERSION) => {}
             (MAGIC, version) => return Err(CowStoreError::Version(version)),
-            (magic, _) => return Err(CowStoreError::Foreign(magic)),
+            (magic, _) => return Err(CowStoreError::BadMagic(magic)),
         }
         let header = CowHeader { is_valid: word(4) != 0, chunk_sectors: word(12) };
         header.check().map(Some)

@@ -19,7 +19,7 @@ struct RangeLockState {
     waiting: Vec<ChannelNotifier>,
 }
 
-fn meet(one: &Range<u64>, other: &Range<u64>) -> bool {
+fn ranges_overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start < other.end && other.start < one.end
 }
 
@@ -31,7 +31,7 @@ impl MergeRangeLock {
     /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
     pub fn enter(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
         let mut state = self.now();
-        if meet(&state.held, &bytes) {
+        if ranges_overlap(&state.held, &bytes) {
             state.waiting.push(caller.clone());
             return None;
         }
@@ -42,7 +42,7 @@ impl MergeRangeLock {
     pub fn leave(&self, change: usize) {
         let mut state = self.now();
         let bytes = state.changes.try_remove(change);
-        let awaited = bytes.is_some_and(|bytes| meet(&state.held, &bytes));
+        let awaited = bytes.is_some_and(|bytes| ranges_overlap(&state.held, &bytes));
         let waiting = if awaited { std::mem::take(&mut state.waiting) } else { Vec::new() };
         drop(state);
         waiting.iter().for_each(ChannelNotifier::call);
@@ -53,7 +53,7 @@ impl MergeRangeLock {
     pub fn hold(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
         let mut state = self.now();
         state.held = bytes.clone();
-        let is_free = !state.changes.iter().any(|(_, change)| meet(change, bytes));
+        let is_free = !state.changes.iter().any(|(_, change)| ranges_overlap(change, bytes));
         if !is_free {
             state.waiting.push(caller.clone());
         }

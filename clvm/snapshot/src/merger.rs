@@ -33,7 +33,7 @@ type MergeCallback = Box<dyn Fn(Result<(), IoError>)>;
 struct Inner {
     me: Weak<Inner>,
     store: Arc<CowStore>,
-    holds: Arc<MergeRangeLock>,
+    range_lock: Arc<MergeRangeLock>,
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     pool: Pool,
@@ -41,7 +41,7 @@ struct Inner {
     run: Cell<Option<ExceptionRun>>,
     step: Cell<MergeStep>,
     is_stopped: Cell<bool>,
-    tell: RefCell<Option<MergeCallback>>,
+    on_done: RefCell<Option<MergeCallback>>,
 }
 
 /// A run of exceptions that is contiguous both on the origin and in the store.
@@ -55,7 +55,7 @@ struct ExceptionRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MergeStep {
     /// Reading the area that holds the last exceptions.
-    Look,
+    ReadArea,
     /// Waiting for in-flight writes to the range of the next exceptions.
     Hold,
     Read,
@@ -74,15 +74,15 @@ impl Merger {
         let inner = Rc::new_cyclic(|me| Inner {
             me: Weak::clone(me),
             store: Arc::clone(&merging.store),
-            holds: Arc::clone(&merging.holds),
+            range_lock: Arc::clone(&merging.range_lock),
             origin,
             device,
             pool: context.pool.clone(),
             caller: context.calls.caller(),
             run: Cell::default(),
-            step: Cell::new(MergeStep::Look),
+            step: Cell::new(MergeStep::ReadArea),
             is_stopped: Cell::new(false),
-            tell: RefCell::new(Some(callback)),
+            on_done: RefCell::new(Some(callback)),
         });
         let called = Rc::downgrade(&inner);
         context.calls.add(called);
@@ -94,7 +94,7 @@ impl Merger {
 impl Drop for Merger {
     fn drop(&mut self) {
         self.0.is_stopped.set(true);
-        self.0.tell.take();
+        self.0.on_done.take();
     }
 }
 
@@ -108,7 +108,7 @@ impl Inner {
     }
 
     fn end(&self, result: Result<(), IoError>) {
-        if let Some(callback) = self.tell.take() {
+        if let Some(callback) = self.on_done.take() {
             callback(result);
         }
     }
@@ -118,7 +118,7 @@ impl Inner {
         let size = self.store.chunk_bytes;
         if let Some(at) = self.store.with_table(|table| table.last_area()) {
             let area = Bufs::from_iter([self.pool.get(size as usize)]);
-            return self.send(MergeStep::Look, &self.device, Request::read(at, area));
+            return self.send(MergeStep::ReadArea, &self.device, Request::read(at, area));
         }
         let most = (STEP_BYTES / size).max(1);
         let run = self.store.with_table(|table| table.last_run(most));
@@ -127,7 +127,7 @@ impl Inner {
         match run {
             Some(run) => self.hold(run),
             None => {
-                self.holds.let_go();
+                self.range_lock.let_go();
                 self.end(Ok(()));
             }
         }
@@ -141,7 +141,7 @@ impl Inner {
     fn hold(&self, run: ExceptionRun) {
         self.step.set(MergeStep::Hold);
         let bytes = self.bytes(run);
-        if !self.holds.hold(&bytes, &self.caller) {
+        if !self.range_lock.hold(&bytes, &self.caller) {
             return;
         }
         let len = bytes.end - bytes.start;
@@ -168,9 +168,9 @@ impl CompletionHandler for Inner {
         if self.is_stopped.get() && self.step.get() != MergeStep::Commit {
             return;
         }
-        let Some(run) = self.run.get().filter(|_| self.step.get() != MergeStep::Look) else {
+        let Some(run) = self.run.get().filter(|_| self.step.get() != MergeStep::ReadArea) else {
             let area = request.bufs.first().map_or(&[][..], |buf| buf);
-            if !self.store.with_table(|table| table.go_back(area)) {
+            if !self.store.with_table(|table| table.load_last_area(area)) {
                 return self.end(Err(IoErrorKind::Medium.into()));
             }
             return self.choose();
@@ -183,13 +183,13 @@ impl CompletionHandler for Inner {
             MergeStep::Write => self.send(MergeStep::Flush, &self.origin, Request::flush()),
             MergeStep::Flush => self.commit(run),
             MergeStep::Commit => {
-                self.store.with_table(|table| table.take_back(run.chunks));
-                self.holds.let_go();
+                self.store.with_table(|table| table.remove_last(run.chunks));
+                self.range_lock.let_go();
                 if !self.is_stopped.get() {
                     self.choose();
                 }
             }
-            MergeStep::Look | MergeStep::Hold => self.end(Err(IoErrorKind::Other.into())),
+            MergeStep::ReadArea | MergeStep::Hold => self.end(Err(IoErrorKind::Other.into())),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::store::{CowStore, StoreValidity};
 pub struct MergingOrigin {
     pub(crate) origin: Arc<dyn BlockDevice>,
     pub(crate) store: Arc<CowStore>,
-    pub(crate) holds: Arc<MergeRangeLock>,
+    pub(crate) range_lock: Arc<MergeRangeLock>,
 }
 
 impl MergingOrigin {
@@ -33,7 +33,7 @@ impl MergingOrigin {
     /// The snapshot is invalid.
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> Result<MergingOrigin, IoError> {
         match store.health() {
-            StoreValidity::Valid => Ok(MergingOrigin { origin, store, holds: Arc::default() }),
+            StoreValidity::Valid => Ok(MergingOrigin { origin, store, range_lock: Arc::default() }),
             StoreValidity::Invalid { why: error, .. } => Err(error.unwrap_or(IoErrorKind::Medium.into())),
         }
     }
@@ -71,7 +71,7 @@ impl BlockDevice for MergingOrigin {
             pieces: RemapChannel::new(&self.store, channels, context, false),
             origin,
             device,
-            holds: Arc::clone(&self.holds),
+            range_lock: Arc::clone(&self.range_lock),
             caller: context.calls.caller(),
             completions: context.completions.clone(),
             waiting: RefCell::default(),
@@ -97,7 +97,7 @@ struct Inner {
     pieces: Rc<RemapChannel>,
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
-    holds: Arc<MergeRangeLock>,
+    range_lock: Arc<MergeRangeLock>,
     caller: ChannelNotifier,
     completions: CompletionQueue,
     waiting: RefCell<VecDeque<Request>>,
@@ -133,7 +133,7 @@ impl Inner {
         let (Some(end), Some(me)) = (request.end(), self.me.upgrade()) else {
             return self.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
         };
-        match self.holds.enter(request.offset..end, &self.caller) {
+        match self.range_lock.enter(request.offset..end, &self.caller) {
             Some(change) => {
                 request.push_frame(me, change as u64);
                 self.pieces.submit(request);
@@ -147,7 +147,7 @@ impl CompletionHandler for Inner {
     fn complete(&self, token: u64, request: Request) {
         let result = request.result;
         if token != STORE_FLUSH_TOKEN {
-            self.holds.leave(token as usize);
+            self.range_lock.leave(token as usize);
         } else if result.is_ok() {
             return self.origin.submit(request);
         }

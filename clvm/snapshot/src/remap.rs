@@ -26,7 +26,7 @@ pub(crate) struct RemapChannel {
     completions: CompletionQueue,
     /// Set for a snapshot, as opposed to a merge: exceptions are only added, so data read from the origin may have been
     /// overwritten during the read.
-    is_kept: bool,
+    is_snapshot: bool,
     split: RefCell<Slab<SplitRequest>>,
 }
 
@@ -58,7 +58,7 @@ impl RemapChannel {
             device,
             pool: context.pool.clone(),
             completions: context.completions.clone(),
-            is_kept: is_snapshot,
+            is_snapshot,
             split: RefCell::default(),
         })
     }
@@ -118,7 +118,7 @@ impl RemapChannel {
     /// Whether this range still maps to the origin, as it did when the read started.
     fn still_maps_to_origin(&self, offset: u64, len: u64) -> bool {
         let all_on_origin = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
-        !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| all_on_origin(&pieces))
+        !self.is_snapshot || self.store.pieces(offset, len).is_ok_and(|pieces| all_on_origin(&pieces))
     }
 }
 
@@ -146,7 +146,7 @@ impl Channel for RemapChannel {
             Err(error) => self.completions.push(request, Err(error)),
             Ok(pieces) => match pieces[..] {
                 [] => self.completions.push(request, Ok(())),
-                _ if self.is_kept
+                _ if self.is_snapshot
                     && request.op != Op::Read
                     && pieces.iter().any(|piece| piece.place.is_none()) =>
                 {

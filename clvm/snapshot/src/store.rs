@@ -30,7 +30,7 @@ struct CowStoreState {
     table: ExceptionTable,
     health: StoreValidity,
     /// A thread is copying into the store.
-    is_at_work: bool,
+    is_copying: bool,
     /// A thread exited in the middle of a copy, so the on-disk state is unknown.
     is_in_doubt: bool,
 }
@@ -139,7 +139,7 @@ impl CowStore {
         } else {
             StoreValidity::Invalid { why: None, is_noted: true }
         };
-        let state = RwLock::new(CowStoreState { table, health, is_at_work: false, is_in_doubt: false });
+        let state = RwLock::new(CowStoreState { table, health, is_copying: false, is_in_doubt: false });
         Ok(Arc::new(CowStore { device, chunk_bytes, size_bytes, state, waiting: Mutex::default() }))
     }
 
@@ -212,7 +212,7 @@ impl CowStore {
         if state.health != StoreValidity::Valid {
             return CopyAdmission::Settled;
         }
-        if state.is_at_work {
+        if state.is_copying {
             self.waiting().push(caller.clone());
             return CopyAdmission::Wait;
         }
@@ -231,7 +231,7 @@ impl CowStore {
         if missing.is_empty() {
             return CopyAdmission::Settled;
         }
-        state.is_at_work = true;
+        state.is_copying = true;
         match state.table.plan(missing.into_iter(), total) {
             Some(plan) if !state.is_in_doubt => CopyAdmission::Copy(plan),
             _ => CopyAdmission::Full,
@@ -244,7 +244,7 @@ impl CowStore {
         if let Some(plan) = done {
             state.table.adopt(plan);
         }
-        state.is_at_work = false;
+        state.is_copying = false;
         drop(state);
         self.notify_all_waiters();
     }
@@ -255,7 +255,7 @@ impl CowStore {
         if state.health == StoreValidity::Valid {
             state.health = StoreValidity::Invalid { why: Some(error), is_noted: is_recorded };
         }
-        state.is_at_work = false;
+        state.is_copying = false;
         drop(state);
         self.notify_all_waiters();
     }

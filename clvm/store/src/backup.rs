@@ -277,7 +277,7 @@ impl<'d> ArchiveQueues<'d> {
         Ok(())
     }
 
-    fn row(&self, group: &str) -> io::Result<QueueFile> {
+    fn open_queue(&self, group: &str) -> io::Result<QueueFile> {
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(self.dir.join(group))?;
@@ -294,7 +294,7 @@ impl<'d> ArchiveQueues<'d> {
     }
 
     fn next(&self, group: &str) -> io::Result<u32> {
-        let queue = self.row(group)?;
+        let queue = self.open_queue(group)?;
         if queue.end == RECORD_BYTES {
             return Ok(0);
         }
@@ -302,13 +302,13 @@ impl<'d> ArchiveQueues<'d> {
     }
 
     fn push(&self, group: &str, entry: ArchiveId) -> io::Result<()> {
-        let queue = self.row(group)?;
+        let queue = self.open_queue(group)?;
         queue.file.write_all_at(&entry.bytes(), queue.end)
     }
 
     /// Removes the oldest archives that are from before `oldest`, keeping at least `retain_min`.
     fn expire(&self, group: &str, retain_min: u64, oldest: u64) -> io::Result<()> {
-        let mut queue = self.row(group)?;
+        let mut queue = self.open_queue(group)?;
         for _ in 0..PRUNED_ARCHIVES_MAX {
             if (queue.end - queue.first) / RECORD_BYTES <= retain_min.max(1) {
                 break;

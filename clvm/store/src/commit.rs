@@ -32,7 +32,7 @@ pub struct MetadataChange<'a> {
     pub text: &'a str,
 }
 
-/// Why a commit failed. Nothing was changed, except possibly with [`CommitError::Unsure`].
+/// Why a commit failed. Nothing was changed, except possibly with [`CommitError::InDoubt`].
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// The text is not valid VG metadata.
@@ -79,7 +79,7 @@ pub enum CommitError {
     },
     /// The final writes failed on all devices, so the change may or may not have taken effect. Reread the VG to find out.
     #[error("the change may or may not have been committed: {device}: {source}")]
-    Unsure {
+    InDoubt {
         /// The last device that failed.
         device: String,
         /// Its error.
@@ -128,7 +128,7 @@ pub fn commit_group(
             next.name
         ));
     }
-    bring(scan, text, targets, &mut warnings)?;
+    write_metadata(scan, text, targets, &mut warnings)?;
     let joined = next.pvs.iter().filter_map(|pv| scan.place(pv.uuid));
     for at in joined {
         mark(scan, at, true, &mut warnings);
@@ -175,7 +175,7 @@ pub fn check(
 }
 
 /// Writes the text and its headers, step by step.
-fn bring(
+fn write_metadata(
     scan: &ScanResult,
     text: &str,
     targets: Vec<CommitTarget>,
@@ -192,7 +192,7 @@ fn bring(
             let name = scan.devices[device].name().to_owned();
             if commit.lose(device).is_err() {
                 return Err(if is_last {
-                    CommitError::Unsure { device: name, source }
+                    CommitError::InDoubt { device: name, source }
                 } else {
                     CommitError::Io { device: name, source }
                 });
@@ -290,12 +290,13 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
             for (device, source) in write_all(scan, &writes) {
                 if commit.lose(device).is_err() {
                     let device = scan.devices[device].name().to_owned();
-                    return Err(CommitError::Unsure { device, source });
+                    return Err(CommitError::InDoubt { device, source });
                 }
             }
         }
     }
-    let removed_pvs: Vec<usize> = found.outcasts(&scan.found).iter().map(|target| target.device).collect();
+    let removed_pvs: Vec<usize> =
+        found.removed_pv_areas(&scan.found).iter().map(|target| target.device).collect();
     free(scan, &removed_pvs)?;
     written.extend(removed_pvs);
     written.sort_unstable();

@@ -114,7 +114,7 @@ pub enum ScanWarning {
     Label(String, LabelError),
     /// Two devices claim to be the same PV: the ignored device, the UUID, and the chosen device.
     #[error("Not using device {0} for PV {1}: {2} has the same UUID.")]
-    Twice(String, Uuid, String),
+    Duplicate(String, Uuid, String),
 }
 
 /// The read error of a device for which no scan thread could start.
@@ -128,7 +128,7 @@ type DeviceScanResult = Result<Result<FoundPv, LabelError>, std::io::Error>;
 type ScanQueue = Mutex<VecDeque<(usize, Arc<dyn Device>)>>;
 
 enum ScanEvent {
-    Begun(usize),
+    Started(usize),
     Read(usize, Box<DeviceScanResult>),
 }
 
@@ -198,7 +198,7 @@ fn read_all(
         }
         let next = open.values().min().map_or(timeout, |started| timeout.saturating_sub(started.elapsed()));
         match receiver.recv_timeout(next) {
-            Ok(ScanEvent::Begun(at)) => drop(open.insert(at, Instant::now())),
+            Ok(ScanEvent::Started(at)) => drop(open.insert(at, Instant::now())),
             Ok(ScanEvent::Read(at, result)) => {
                 // Ignore a late result from a device that has timed out.
                 if open.remove(&at).is_some() {
@@ -239,7 +239,7 @@ fn scan_queued(queue: &ScanQueue, events: &Sender<ScanEvent>, arrays: ArrayCheck
     loop {
         let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
         let Some((at, device)) = next else { return };
-        let sent = events.send(ScanEvent::Begun(at)).and_then(|()| {
+        let sent = events.send(ScanEvent::Started(at)).and_then(|()| {
             events.send(ScanEvent::Read(at, Box::new(scan_unless_raid_member(&*device, arrays))))
         });
         if sent.is_err() {
@@ -307,7 +307,7 @@ impl ScanResult {
                     continue;
                 };
                 let [chosen, ignored] = [first, at].map(|at| self.devices[at].name().to_owned());
-                self.remarks.push(ScanWarning::Twice(ignored.clone(), uuid, chosen.clone()));
+                self.remarks.push(ScanWarning::Duplicate(ignored.clone(), uuid, chosen.clone()));
                 self.duplicates.push(DuplicatePv { label, ignored, chosen, is_in_use: used == Some(first) });
             }
         }
@@ -448,7 +448,9 @@ mod tests {
         devices.truncate(1);
         devices.push(crate::open(&copy).unwrap());
         let scanned = look(devices, DEVICE_SCAN_TIMEOUT);
-        assert!(matches!(&scanned.remarks[..], [ScanWarning::Twice(name, ..)] if name.ends_with("/copy")));
+        assert!(
+            matches!(&scanned.remarks[..], [ScanWarning::Duplicate(name, ..)] if name.ends_with("/copy"))
+        );
         let group = &scanned.named("vgx").next().unwrap().group;
         assert_eq!(group.pvs[0].device, scanned.devices[0].name());
         assert!(!group.pvs[0].flags.has(&Flags::MISSING) && group.pvs[1].flags.has(&Flags::MISSING));

@@ -138,10 +138,10 @@ impl Pool {
                 new_blocks(total, options.chunk_sectors).map_err(|_| IoError::new(IoErrorKind::NoSpace))?
             }
         };
-        let chunk_bytes = u64::from(blocks.top.chunk_sectors) * 512;
+        let chunk_bytes = u64::from(blocks.superblock.chunk_sectors) * 512;
         let found = data.geometry().size_bytes;
-        if found / chunk_bytes < blocks.top.data.blocks {
-            return small("data", found, blocks.top.data.blocks.saturating_mul(chunk_bytes));
+        if found / chunk_bytes < blocks.superblock.data.blocks {
+            return small("data", found, blocks.superblock.data.blocks.saturating_mul(chunk_bytes));
         }
         let pool = Arc::new(Pool::new((metadata, data), options, PoolState::new(blocks)));
         let watcher: Weak<Pool> = Arc::downgrade(&pool);
@@ -182,7 +182,7 @@ impl Pool {
                         self.load(at, kind, bytes, generation)?;
                     }
                 }
-                Err(WaitReason::Called) => drop(io(PoolIoRequest::Pause)?),
+                Err(WaitReason::Wakeup) => drop(io(PoolIoRequest::Pause)?),
                 Err(WaitReason::Commit) => self.commit(io)?,
                 Err(WaitReason::Failed(kind)) => {
                     let cause = self.read().read_only.clone();
@@ -198,7 +198,7 @@ impl Pool {
     /// A device failed, or the metadata has become read-only.
     pub fn commit(&self, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
-        let result = self.carry_out(&commit, io);
+        let result = self.write_commit(&commit, io);
         if result.is_err() {
             let superblock = self.read().blocks.needs_check_superblock();
             // If this fails too, the next open finds the last commit.
@@ -212,7 +212,7 @@ impl Pool {
         Ok(result?)
     }
 
-    fn carry_out(&self, commit: &CommitWrites, io: &mut PoolIoFn<'_>) -> Result<(), IoError> {
+    fn write_commit(&self, commit: &CommitWrites, io: &mut PoolIoFn<'_>) -> Result<(), IoError> {
         io(PoolIoRequest::Flush(PoolDevice::Data))?;
         for (at, bytes) in &commit.blocks {
             io(PoolIoRequest::Write(at * BLOCK_BYTES as u64, &bytes[..]))?;
@@ -220,7 +220,7 @@ impl Pool {
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
         io(PoolIoRequest::Write(0, &commit.first[..]))?;
         io(PoolIoRequest::Flush(PoolDevice::Metadata))?;
-        while !commit.freed.is_empty() && !self.is_over(commit.old_phase) {
+        while !commit.freed.is_empty() && !self.is_phase_drained(commit.old_phase) {
             io(PoolIoRequest::Pause)?;
         }
         for (at, len) in self.discards(commit) {
@@ -282,10 +282,10 @@ impl Pool {
     /// per second is enough.
     pub fn tick(&self, now: Mono) {
         let mut state = self.write();
-        state.starved = match state.starved {
+        state.no_space_timer = match state.no_space_timer {
             Some(NoSpaceTimer::New) => Some(NoSpaceTimer::Since(now)),
             Some(NoSpaceTimer::Since(since)) if now.since(since) >= self.options.out_of_space_timeout => {
-                Some(NoSpaceTimer::GivenUp)
+                Some(NoSpaceTimer::Expired)
             }
             other => other,
         };

@@ -29,7 +29,7 @@ pub(crate) enum MetadataError {
 
 pub(crate) type MetadataResult<T> = Result<T, MetadataError>;
 
-pub(crate) fn damaged<T>(block: u64, what: &'static str) -> MetadataResult<T> {
+pub(crate) fn corruption_error<T>(block: u64, what: &'static str) -> MetadataResult<T> {
     Err(MetadataError::Damaged(PoolCorruption { block, what }))
 }
 
@@ -47,7 +47,7 @@ struct MetadataBlock {
 /// The current in-memory state of the metadata.
 #[derive(Debug)]
 pub(crate) struct BlockManager {
-    pub top: Superblock,
+    pub superblock: Superblock,
     /// The superblock as it is on stable storage.
     saved: Superblock,
     /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
@@ -74,20 +74,20 @@ impl BlockSource for BlockManager {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
         match self.cached.get(at as usize) {
             Some(Some(block)) if block.kind == kind => Ok(&block.bytes),
-            Some(Some(_)) => damaged(at, "referenced as two different block types"),
+            Some(Some(_)) => corruption_error(at, "referenced as two different block types"),
             Some(None) if at > 0 => Err(MetadataError::Missing(vec![(at, kind)])),
-            _ => damaged(at, "referenced, but out of range"),
+            _ => corruption_error(at, "referenced, but out of range"),
         }
     }
 }
 
 impl BlockManager {
-    pub fn new(top: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
+    pub fn new(superblock: Superblock, counts: Vec<u32>, bitmaps: Vec<IndexEntry>) -> BlockManager {
         let free = counts.iter().filter(|count| **count == 0).count() as u64;
         let (cached, fresh, before) = (vec![None; counts.len()], BTreeSet::new(), BTreeMap::new());
         BlockManager {
-            saved: top.clone(),
-            top,
+            saved: superblock.clone(),
+            superblock,
             cached,
             cached_count: 0,
             is_eviction_suspended: false,
@@ -114,7 +114,7 @@ impl BlockManager {
             self.cached_count += 1;
         }
         if self.cached_count > CACHED_MAX * 2 {
-            self.tidy();
+            self.evict_cached();
         }
         Ok(())
     }
@@ -136,7 +136,7 @@ impl BlockManager {
 
     /// Whether a commit would change anything.
     pub fn is_changed(&self) -> bool {
-        !self.before.is_empty() || !self.fresh.is_empty() || self.top != self.saved
+        !self.before.is_empty() || !self.fresh.is_empty() || self.superblock != self.saved
     }
 
     /// Returns the number of blocks reserved for commits. The kernel reserves as many, and counts them as used.
@@ -158,9 +158,9 @@ impl BlockManager {
 
     pub fn change(&mut self) -> MetadataUpdate<'_> {
         MetadataUpdate {
-            top: self.top.clone(),
+            superblock: self.superblock.clone(),
             bitmaps: None,
-            made: HashMap::new(),
+            new_blocks_by_number: HashMap::new(),
             counts: BTreeMap::new(),
             freed: Vec::new(),
             free: self.free,
@@ -195,12 +195,12 @@ impl BlockManager {
         self.free += self.pending_free_blocks();
         self.fresh.clear();
         self.before.clear();
-        self.saved = self.top.clone();
-        self.tidy();
+        self.saved = self.superblock.clone();
+        self.evict_cached();
     }
 
     /// Evicts blocks that can be read again.
-    fn tidy(&mut self) {
+    fn evict_cached(&mut self) {
         if self.cached_count <= CACHED_MAX || self.is_eviction_suspended {
             return;
         }
@@ -219,10 +219,10 @@ impl BlockManager {
 /// One atomic step of a transaction.
 pub(crate) struct MetadataUpdate<'a> {
     base: &'a mut BlockManager,
-    pub top: Superblock,
+    pub superblock: Superblock,
     /// The new locations of the bitmaps.
     pub bitmaps: Option<Vec<IndexEntry>>,
-    made: HashMap<u64, MetadataBlock>,
+    new_blocks_by_number: HashMap<u64, MetadataBlock>,
     counts: BTreeMap<u64, u32>,
     /// The data blocks that are no longer referenced.
     pub freed: Vec<u64>,
@@ -234,9 +234,9 @@ pub(crate) struct MetadataUpdate<'a> {
 
 impl BlockSource for MetadataUpdate<'_> {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
-        match self.made.get(&at) {
+        match self.new_blocks_by_number.get(&at) {
             Some(block) if block.kind == kind => Ok(&block.bytes),
-            Some(_) => damaged(at, "referenced as two different block types"),
+            Some(_) => corruption_error(at, "referenced as two different block types"),
             None => self.base.block(at, kind),
         }
     }
@@ -245,19 +245,29 @@ impl BlockSource for MetadataUpdate<'_> {
 impl MetadataUpdate<'_> {
     /// Applies the step. Returns the data blocks that are no longer referenced.
     pub fn finish(self) -> Vec<u64> {
-        let MetadataUpdate { base, top, bitmaps, made, counts, freed, free, cursor, .. } = self;
+        let MetadataUpdate {
+            base,
+            superblock,
+            bitmaps,
+            new_blocks_by_number,
+            counts,
+            freed,
+            free,
+            cursor,
+            ..
+        } = self;
         for (at, count) in counts {
             let old = std::mem::replace(&mut base.counts[at as usize], count);
             base.before.entry(at).or_insert(old);
         }
-        for (at, block) in made {
+        for (at, block) in new_blocks_by_number {
             base.fresh.insert(at);
             if let Some(slot) = base.cached.get_mut(at as usize) {
                 base.cached_count += usize::from(slot.is_none());
                 *slot = Some(block);
             }
         }
-        (base.top, base.free, base.cursor) = (top, free, cursor);
+        (base.superblock, base.free, base.cursor) = (superblock, free, cursor);
         if let Some(bitmaps) = bitmaps {
             base.bitmaps = bitmaps;
         }
@@ -268,7 +278,7 @@ impl MetadataUpdate<'_> {
     pub fn count(&self, at: u64) -> MetadataResult<u32> {
         match self.counts.get(&at).or_else(|| self.base.counts.get(at as usize)) {
             Some(count) => Ok(*count),
-            None => damaged(at, "referenced, but out of range"),
+            None => corruption_error(at, "referenced, but out of range"),
         }
     }
 
@@ -294,7 +304,7 @@ impl MetadataUpdate<'_> {
     /// Increments a block's reference count.
     pub fn add(&mut self, at: u64) -> MetadataResult<()> {
         match self.count(at)? {
-            0 => damaged(at, "in use, but its reference count is zero"),
+            0 => corruption_error(at, "in use, but its reference count is zero"),
             count => self.set_count(at, count.saturating_add(1)),
         }
     }
@@ -302,7 +312,7 @@ impl MetadataUpdate<'_> {
     /// Decrements a block's reference count, and returns the new count.
     pub fn release(&mut self, at: u64) -> MetadataResult<u32> {
         match self.count(at)? {
-            0 => damaged(at, "in use, but its reference count is zero"),
+            0 => corruption_error(at, "in use, but its reference count is zero"),
             count => self.set_count(at, count - 1).map(|()| count - 1),
         }
     }
@@ -317,7 +327,7 @@ impl MetadataUpdate<'_> {
             if self.count(at)? == 0 && self.committed_ref_count(at) == 0 {
                 self.cursor = at + 1;
                 self.set_count(at, 1)?;
-                self.made.insert(at, MetadataBlock { kind, bytes });
+                self.new_blocks_by_number.insert(at, MetadataBlock { kind, bytes });
                 return Ok(at);
             }
         }
@@ -326,19 +336,19 @@ impl MetadataUpdate<'_> {
 
     /// Whether this transaction created the block and it is not shared, so that it may be modified in place.
     pub fn is_own(&self, at: u64) -> MetadataResult<bool> {
-        let is_fresh = self.made.contains_key(&at) || self.base.fresh.contains(&at);
+        let is_fresh = self.new_blocks_by_number.contains_key(&at) || self.base.fresh.contains(&at);
         Ok(is_fresh && self.count(at)? == 1)
     }
 
     /// Returns such a block's contents for modification in place.
     pub fn edit(&mut self, at: u64, kind: BlockKind) -> MetadataResult<&mut BlockBytes> {
-        if !self.made.contains_key(&at) {
+        if !self.new_blocks_by_number.contains_key(&at) {
             let bytes = Arc::new(*self.base.block(at, kind)?);
-            self.made.insert(at, MetadataBlock { kind, bytes });
+            self.new_blocks_by_number.insert(at, MetadataBlock { kind, bytes });
         }
-        match self.made.get_mut(&at) {
+        match self.new_blocks_by_number.get_mut(&at) {
             Some(block) if block.kind == kind => Ok(Arc::make_mut(&mut block.bytes)),
-            _ => damaged(at, "referenced as two different block types"),
+            _ => corruption_error(at, "referenced as two different block types"),
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::block_manager::{BlockSource, MetadataError, MetadataResult, MetadataUpdate, damaged};
+use crate::block_manager::{BlockSource, MetadataError, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree_node::{BtreeNode, BtreeNodeMut};
 use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
 use crate::{data_space_map, mapping};
@@ -64,7 +64,7 @@ impl BtreeKind {
             }
             at = node.word(node.child(key));
         }
-        damaged(root, "B-tree exceeds the maximum depth")
+        corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
     /// Returns the first key in the range, with its value.
@@ -91,7 +91,7 @@ impl BtreeKind {
             return Ok(in_range.then(|| (node.key(entry), node.value(entry))));
         }
         if depth == 0 {
-            return damaged(at, "B-tree exceeds the maximum depth");
+            return corruption_error(at, "B-tree exceeds the maximum depth");
         }
         let first = node.child(range.start);
         for entry in first..node.len() {
@@ -196,7 +196,7 @@ impl BtreeKind {
             }
             at = self.node(change, at)?.word(entry);
         }
-        damaged(root, "B-tree exceeds the maximum depth")
+        corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
     fn shadow_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
@@ -261,7 +261,7 @@ impl BtreeKind {
             }
             at = below;
         }
-        damaged(root, "B-tree exceeds the maximum depth")
+        corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
     /// Refills a minimally filled child from a sibling, or merges the two.
@@ -272,7 +272,7 @@ impl BtreeKind {
         let (one, other) = (self.node(change, left)?, self.node(change, right)?);
         let total = one.len() + other.len();
         if one.is_leaf() != other.is_leaf() {
-            return damaged(above, "child nodes have different depths");
+            return corruption_error(above, "child nodes have different depths");
         }
         if total <= one.max() {
             self.share(change, left, right, total)?;
@@ -322,13 +322,17 @@ impl BtreeKind {
             let is_data = self.holds == ValueReferences::Data;
             return (0..node.len()).filter(|_| is_data).try_for_each(|entry| {
                 note(
-                    data_space_map::count(change, &change.top.data, mapping::unpack(node.word(entry)).0)
-                        .map(drop),
+                    data_space_map::count(
+                        change,
+                        &change.superblock.data,
+                        mapping::unpack(node.word(entry)).0,
+                    )
+                    .map(drop),
                 )
             });
         }
         if depth == 0 {
-            return damaged(at, "B-tree exceeds the maximum depth");
+            return corruption_error(at, "B-tree exceeds the maximum depth");
         }
         for entry in 0..node.len() {
             if change.count(node.word(entry))? != 1 {
@@ -357,7 +361,11 @@ impl BtreeKind {
         let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
         let is_valid =
             below.len() > 0 && below.key(0) >= node.key(entry) && below.key(below.len() - 1) < until;
-        if is_valid { Ok(()) } else { damaged(node.word(entry), "keys are outside the parent's key range") }
+        if is_valid {
+            Ok(())
+        } else {
+            corruption_error(node.word(entry), "keys are outside the parent's key range")
+        }
     }
 
     fn release_subtree(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
@@ -365,7 +373,7 @@ impl BtreeKind {
             return change.release(at).map(drop);
         }
         if depth == 0 {
-            return damaged(at, "B-tree exceeds the maximum depth");
+            return corruption_error(at, "B-tree exceeds the maximum depth");
         }
         let bytes: BlockBytes = *self.node(change, at)?.0;
         change.release(at)?;

@@ -35,7 +35,7 @@ pub(crate) struct Inner {
     me: Weak<Inner>,
     pub pool: Arc<Pool>,
     pub volume: u32,
-    pub flights: Arc<InFlightCounts>,
+    pub in_flight_counts: Arc<InFlightCounts>,
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
     pub buffers: Buffers,
@@ -59,7 +59,7 @@ pub(crate) struct SplitRequest {
     open: usize,
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
-    is_forced: bool,
+    is_fua: bool,
 }
 
 /// The part of a request that falls within one block.
@@ -119,7 +119,7 @@ impl Inner {
             me: Weak::clone(me),
             pool: Arc::clone(pool),
             volume,
-            flights: pool.join(volume),
+            in_flight_counts: pool.join(volume),
             data,
             metadata,
             buffers: context.pool.clone(),
@@ -144,7 +144,10 @@ impl Inner {
         let is_fua = request.op == Op::Write { fua: true };
         let writes = request.op != Op::Read;
         let range = request.offset..request.offset + request.len;
-        match (self.pool.route(self.volume, range, (writes, is_fua), &self.flights), self.me.upgrade()) {
+        match (
+            self.pool.route(self.volume, range, (writes, is_fua), &self.in_flight_counts),
+            self.me.upgrade(),
+        ) {
             (Some((at, phase)), Some(me)) => {
                 request.push_frame(me, request.offset | FAST_PATH_FLAG | phase as u64);
                 request.offset = at;
@@ -160,12 +163,8 @@ impl Inner {
         let chunk = self.pool.chunk_bytes;
         let is_fua = op == Op::Write { fua: true };
         // Count one extra part, so that the request cannot complete while parts are still being created.
-        let split = self.splits.borrow_mut().insert(SplitRequest {
-            request,
-            open: 1,
-            result: Ok(()),
-            is_forced: is_fua,
-        });
+        let split =
+            self.splits.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()), is_fua });
         let parts = |from: u64, to: u64| {
             let mut at = from;
             while at < to {
@@ -214,8 +213,8 @@ impl Inner {
         if split.open > 0 {
             return;
         }
-        if split.is_forced && split.result.is_ok() {
-            (split.is_forced, split.open) = (false, 1);
+        if split.is_fua && split.result.is_ok() {
+            (split.is_fua, split.open) = (false, 1);
             return self.jobs.borrow_mut().push_back(MetadataJob::Commit { split: key });
         }
         let split = splits.remove(key);
@@ -229,7 +228,7 @@ impl Inner {
         loop {
             let Some(job) = self.jobs.borrow_mut().pop_front() else { break };
             let mut step = self.step(job);
-            if step == Err(WaitReason::Called) {
+            if step == Err(WaitReason::Wakeup) {
                 // Register for a wakeup and then retry, so that an event in between is not missed.
                 self.listen();
                 step = self.step(job);
@@ -237,7 +236,7 @@ impl Inner {
             match step {
                 Ok(()) => {}
                 Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
-                Err(WaitReason::Missing(blocks)) => self.lacks(job, blocks, &mut later),
+                Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut later),
                 Err(WaitReason::Commit) => {
                     self.listen();
                     // The request completes only after the commit that it triggered, so that its thread cannot go idle before
@@ -249,7 +248,7 @@ impl Inner {
                     }
                     match started {
                         Err(WaitReason::Failed(kind)) => self.fail(job, kind.into()),
-                        Err(WaitReason::Missing(blocks)) => self.lacks(job, blocks, &mut later),
+                        Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut later),
                         Ok(false) => {
                             // Another thread has already committed.
                             self.caller.call();
@@ -258,7 +257,7 @@ impl Inner {
                         _ => later.push_back(job),
                     }
                 }
-                Err(WaitReason::Called) => later.push_back(job),
+                Err(WaitReason::Wakeup) => later.push_back(job),
             }
         }
         self.unread.set(None);
@@ -266,7 +265,12 @@ impl Inner {
     }
 
     /// Makes a job wait for metadata blocks, or fails it if they could not be read.
-    fn lacks(&self, job: MetadataJob, blocks: Vec<(u64, BlockKind)>, later: &mut VecDeque<MetadataJob>) {
+    fn wait_for_blocks(
+        &self,
+        job: MetadataJob,
+        blocks: Vec<(u64, BlockKind)>,
+        later: &mut VecDeque<MetadataJob>,
+    ) {
         if let Some(error) = self.unread.get() {
             return self.fail(job, error);
         }

@@ -39,11 +39,11 @@ enum CommitStep {
     Data,
     Blocks,
     Metadata,
-    First,
+    WriteSuperblock,
     Drain,
     Discards,
     /// The commit failed, so set `needs_check` in the superblock.
-    Doubt,
+    SetNeedsCheck,
     Over,
 }
 
@@ -69,7 +69,7 @@ impl Committer {
         let Some(work) = &mut *slot else { return };
         work.open -= 1;
         // Ignore failures of discards, which leave the data as it is, and of the `needs_check` write.
-        if work.step != CommitStep::Discards && work.step != CommitStep::Doubt {
+        if work.step != CommitStep::Discards && work.step != CommitStep::SetNeedsCheck {
             work.result = work.result.and(result);
         }
         let is_step_done = work.open == 0;
@@ -93,7 +93,7 @@ impl Committer {
             if work.step == CommitStep::Drain && !work.commit.freed.is_empty() {
                 // Register first, so that a request that finishes after the check causes a wakeup.
                 inner.listen();
-                if !inner.pool.is_over(work.commit.old_phase) {
+                if !inner.pool.is_phase_drained(work.commit.old_phase) {
                     return;
                 }
             }
@@ -131,12 +131,12 @@ impl Committer {
 impl CommitJob {
     fn after(&self) -> CommitStep {
         match self.step {
-            CommitStep::Discards | CommitStep::Doubt | CommitStep::Over => CommitStep::Over,
-            _ if self.result.is_err() => CommitStep::Doubt,
+            CommitStep::Discards | CommitStep::SetNeedsCheck | CommitStep::Over => CommitStep::Over,
+            _ if self.result.is_err() => CommitStep::SetNeedsCheck,
             CommitStep::Data => CommitStep::Blocks,
             CommitStep::Blocks => CommitStep::Metadata,
-            CommitStep::Metadata => CommitStep::First,
-            CommitStep::First => CommitStep::Drain,
+            CommitStep::Metadata => CommitStep::WriteSuperblock,
+            CommitStep::WriteSuperblock => CommitStep::Drain,
             CommitStep::Drain => CommitStep::Discards,
         }
     }
@@ -147,8 +147,8 @@ impl CommitJob {
             CommitStep::Data | CommitStep::Drain | CommitStep::Over => Vec::new(),
             CommitStep::Blocks => self.writes(),
             CommitStep::Metadata => vec![Request::flush()],
-            CommitStep::First => first(&self.commit.first[..]),
-            CommitStep::Doubt => first(&pool.read().blocks.needs_check_superblock()[..]),
+            CommitStep::WriteSuperblock => first(&self.commit.first[..]),
+            CommitStep::SetNeedsCheck => first(&pool.read().blocks.needs_check_superblock()[..]),
             CommitStep::Discards => pool
                 .discards(&self.commit)
                 .into_iter()

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::block_manager::{BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::block_manager::{BlockSource, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree::{BITMAPS_TREE, REFCOUNT_TREE};
 use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, u32_at, u64_at};
 
@@ -53,14 +53,14 @@ pub(crate) fn set_bits(bitmap: &mut BlockBytes, at: u64, count: u32) {
 fn entry(view: &impl BlockSource, map: &SpaceMap, bitmap: u64) -> MetadataResult<IndexEntry> {
     match BITMAPS_TREE.find(view, map.bitmaps, bitmap)? {
         Some(bytes) => Ok(IndexEntry::decode(bytes)),
-        None => damaged(map.bitmaps, "a bitmap of the data space map is missing"),
+        None => corruption_error(map.bitmaps, "a bitmap of the data space map is missing"),
     }
 }
 
 /// Returns the reference count of a data block.
 pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> MetadataResult<u32> {
     if at >= map.blocks {
-        return damaged(map.bitmaps, "a referenced data block is out of range");
+        return corruption_error(map.bitmaps, "a referenced data block is out of range");
     }
     let entry = entry(view, map, at / BITMAP_ENTRIES)?;
     let count = bits(view.block(entry.block, BlockKind::Bitmap)?, at % BITMAP_ENTRIES);
@@ -69,7 +69,7 @@ pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> Metadat
     }
     match REFCOUNT_TREE.find(view, map.counts, at)? {
         Some(count) => Ok(u32_at(count, 0)),
-        None => damaged(map.counts, "the reference count of a data block is missing"),
+        None => corruption_error(map.counts, "the reference count of a data block is missing"),
     }
 }
 
@@ -85,52 +85,58 @@ fn own(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
 
 fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
     let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
-    let mut entry = entry(change, &change.top.data, bitmap)?;
+    let mut entry = entry(change, &change.superblock.data, bitmap)?;
     let block = own(change, entry.block)?;
     set_bits(change.edit(block, BlockKind::Bitmap)?, index, new);
     if new > 2 {
-        change.top.data.counts =
-            REFCOUNT_TREE.insert(change, change.top.data.counts, at, &new.to_le_bytes())?;
+        change.superblock.data.counts =
+            REFCOUNT_TREE.insert(change, change.superblock.data.counts, at, &new.to_le_bytes())?;
     } else if old > 2 {
-        change.top.data.counts = REFCOUNT_TREE.remove(change, change.top.data.counts, at)?;
+        change.superblock.data.counts = REFCOUNT_TREE.remove(change, change.superblock.data.counts, at)?;
     }
     if old == 0 {
         entry.free = entry.free.saturating_sub(1);
         entry.first_free += u32::from(u64::from(entry.first_free) == index);
-        change.top.data.used = change.top.data.used.saturating_add(1);
+        change.superblock.data.used = change.superblock.data.used.saturating_add(1);
     } else if new == 0 {
         entry.free = entry.free.saturating_add(1);
         entry.first_free = entry.first_free.min(index as u32);
-        change.top.data.used = change.top.data.used.saturating_sub(1);
+        change.superblock.data.used = change.superblock.data.used.saturating_sub(1);
     } else if block == entry.block {
         return Ok(());
     }
     entry.block = block;
-    change.top.data.bitmaps =
-        BITMAPS_TREE.insert(change, change.top.data.bitmaps, bitmap, &entry.encode())?;
+    change.superblock.data.bitmaps =
+        BITMAPS_TREE.insert(change, change.superblock.data.bitmaps, bitmap, &entry.encode())?;
     Ok(())
 }
 
 /// Allocates a free data block.
 pub(crate) fn take(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.top.data, at)? {
+    match count(change, &change.superblock.data, at)? {
         0 => set(change, at, 0, 1),
-        _ => damaged(change.top.data.bitmaps, "a data block that should be free is in use"),
+        _ => corruption_error(change.superblock.data.bitmaps, "a data block that should be free is in use"),
     }
 }
 
 /// Increments a data block's reference count.
 pub(crate) fn add(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.top.data, at)? {
-        0 => damaged(change.top.data.bitmaps, "a data block is in use, but its reference count is zero"),
+    match count(change, &change.superblock.data, at)? {
+        0 => corruption_error(
+            change.superblock.data.bitmaps,
+            "a data block is in use, but its reference count is zero",
+        ),
         old => set(change, at, old, old.saturating_add(1)),
     }
 }
 
 /// Decrements a data block's reference count.
 pub(crate) fn release(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
-    match count(change, &change.top.data, at)? {
-        0 => damaged(change.top.data.bitmaps, "a data block is in use, but its reference count is zero"),
+    match count(change, &change.superblock.data, at)? {
+        0 => corruption_error(
+            change.superblock.data.bitmaps,
+            "a data block is in use, but its reference count is zero",
+        ),
         old => {
             if old == 1 {
                 change.freed.push(at);
@@ -169,13 +175,13 @@ pub(crate) fn find_free(
 
 /// Extends the space map to `blocks` blocks.
 pub(crate) fn grow(change: &mut MetadataUpdate<'_>, blocks: u64) -> MetadataResult<()> {
-    let known = change.top.data.blocks.div_ceil(BITMAP_ENTRIES);
+    let known = change.superblock.data.blocks.div_ceil(BITMAP_ENTRIES);
     for bitmap in known..blocks.div_ceil(BITMAP_ENTRIES) {
         let block = change.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
         let entry = IndexEntry { block, free: BITMAP_ENTRIES as u32, first_free: 0 };
-        change.top.data.bitmaps =
-            BITMAPS_TREE.insert(change, change.top.data.bitmaps, bitmap, &entry.encode())?;
+        change.superblock.data.bitmaps =
+            BITMAPS_TREE.insert(change, change.superblock.data.bitmaps, bitmap, &entry.encode())?;
     }
-    change.top.data.blocks = change.top.data.blocks.max(blocks);
+    change.superblock.data.blocks = change.superblock.data.blocks.max(blocks);
     Ok(())
 }

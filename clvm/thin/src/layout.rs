@@ -147,7 +147,7 @@ pub enum PoolOpenError {
     Damaged(#[from] PoolCorruption),
     /// The device holds another format, or an unsupported version.
     #[error("{what} is {found}, expected {right}")]
-    Foreign {
+    Unsupported {
         /// The name of the field.
         what: &'static str,
         /// The actual value.
@@ -176,7 +176,8 @@ impl Superblock {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let foreign = |what, found, expected| Err(PoolOpenError::Foreign { what, found, right: expected });
+        let foreign =
+            |what, found, expected| Err(PoolOpenError::Unsupported { what, found, right: expected });
         if u64_at(bytes, 32) != MAGIC {
             return foreign("the magic number", u64_at(bytes, 32), "27022010, or zeroes for new metadata");
         }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree::{DETAILS_TREE, MAPPING_TREE, VOLUMES_TREE};
 use crate::data_space_map;
 use crate::layout::{u32_at, u64_at};
@@ -101,14 +101,14 @@ pub(crate) fn details(
 
 /// Returns the first volume whose device ID is at least `from`.
 pub(crate) fn next_volume(blocks: &BlockManager, from: u32) -> MetadataResult<Option<(u32, DeviceDetails)>> {
-    let found = DETAILS_TREE.next(blocks, blocks.top.details, from.into()..u64::from(TIME_MAX) + 1)?;
+    let found = DETAILS_TREE.next(blocks, blocks.superblock.details, from.into()..u64::from(TIME_MAX) + 1)?;
     Ok(found.map(|(volume, details)| (volume as u32, DeviceDetails::decode(details))))
 }
 
 fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u64> {
     match VOLUMES_TREE.find(view, volumes, volume.into())? {
         Some(root) => Ok(u64_at(root, 0)),
-        None => damaged(volumes, "a thin device has no mapping tree"),
+        None => corruption_error(volumes, "a thin device has no mapping tree"),
     }
 }
 
@@ -123,11 +123,16 @@ pub(crate) struct MappingView<'a> {
 impl<'a> MappingView<'a> {
     /// Returns `None` if the volume does not exist.
     pub fn new(blocks: &'a BlockManager, volume: u32) -> MetadataResult<Option<MappingView<'a>>> {
-        let Some(DeviceDetails { snapshotted_time, .. }) = details(blocks, blocks.top.details, volume)?
+        let Some(DeviceDetails { snapshotted_time, .. }) =
+            details(blocks, blocks.superblock.details, volume)?
         else {
             return Ok(None);
         };
-        Ok(Some(MappingView { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted_time }))
+        Ok(Some(MappingView {
+            blocks,
+            root: root(blocks, blocks.superblock.mappings, volume)?,
+            snapshotted_time,
+        }))
     }
 
     /// Returns the root of the volume's mapping tree.
@@ -138,8 +143,8 @@ impl<'a> MappingView<'a> {
 
     fn mapped(&self, value: &[u8]) -> MetadataResult<BlockMapping> {
         let (data, time) = unpack(u64_at(value, 0));
-        if data >= self.blocks.top.data.blocks {
-            return damaged(self.root, "a mapped data block is out of range");
+        if data >= self.blocks.superblock.data.blocks {
+            return corruption_error(self.root, "a mapped data block is out of range");
         }
         Ok(BlockMapping { data, is_shared: self.snapshotted_time > time })
     }
@@ -158,7 +163,8 @@ impl<'a> MappingView<'a> {
 
 impl MetadataUpdate<'_> {
     fn set_details(&mut self, volume: u32, details: &DeviceDetails) -> MetadataResult<()> {
-        self.top.details = DETAILS_TREE.insert(self, self.top.details, volume.into(), &details.encode())?;
+        self.superblock.details =
+            DETAILS_TREE.insert(self, self.superblock.details, volume.into(), &details.encode())?;
         Ok(())
     }
 
@@ -170,19 +176,19 @@ impl MetadataUpdate<'_> {
     ) -> MetadataResult<()> {
         // The path may be shared with a held metadata snapshot. Copying it first counts that reference to the mappings before
         // they change.
-        let old = root(self, self.top.mappings, volume)?;
-        self.top.mappings =
-            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &old.to_le_bytes())?;
+        let old = root(self, self.superblock.mappings, volume)?;
+        self.superblock.mappings =
+            VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &old.to_le_bytes())?;
         let new = change(self, old)?;
-        self.top.mappings =
-            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &new.to_le_bytes())?;
+        self.superblock.mappings =
+            VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &new.to_le_bytes())?;
         Ok(())
     }
 
     /// Maps a block to a free data block, replacing any old mapping. Returns false if the volume no longer exists.
     pub fn map(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
-        let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(false) };
-        let time = self.top.time;
+        let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(false) };
+        let time = self.superblock.time;
         data_space_map::take(self, data)?;
         let mut old = None;
         self.with_root(volume, |change, root| {
@@ -201,9 +207,9 @@ impl MetadataUpdate<'_> {
 
     /// Removes a batch of mappings in a range. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, range: Range<u64>) -> MetadataResult<Option<u64>> {
-        let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(None) };
+        let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(None) };
         let (mut next, mut removed) = (range.start, 0);
-        let first = root(self, self.top.mappings, volume)?;
+        let first = root(self, self.superblock.mappings, volume)?;
         if MAPPING_TREE.next(self, first, range.clone())?.is_none() {
             return Ok(None);
         }
@@ -230,14 +236,14 @@ impl MetadataUpdate<'_> {
         if volume > TIME_MAX {
             return Ok(Err(MessageRefusal::Number(volume)));
         }
-        let exists = details(self, self.top.details, volume)?.is_some();
+        let exists = details(self, self.superblock.details, volume)?.is_some();
         Ok(if exists { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
     }
 
     fn insert_thin_device(&mut self, volume: u32, root: u64, mapped: u64) -> MetadataResult<()> {
-        self.top.mappings =
-            VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &root.to_le_bytes())?;
-        let (transaction_id, created) = (self.top.transaction_id, self.top.time);
+        self.superblock.mappings =
+            VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &root.to_le_bytes())?;
+        let (transaction_id, created) = (self.superblock.transaction_id, self.superblock.time);
         self.set_details(
             volume,
             &DeviceDetails { mapped, transaction_id, created, snapshotted_time: created },
@@ -258,42 +264,42 @@ impl MetadataUpdate<'_> {
         if let Err(refused) = self.check_new_device_id(volume)? {
             return Ok(Err(refused));
         }
-        let Some(mut details) = details(self, self.top.details, origin)? else {
+        let Some(mut details) = details(self, self.superblock.details, origin)? else {
             return Ok(Err(MessageRefusal::Unknown(origin)));
         };
-        if self.top.time == TIME_MAX {
+        if self.superblock.time == TIME_MAX {
             return Ok(Err(MessageRefusal::Time));
         }
-        self.top.time += 1;
-        let root = root(self, self.top.mappings, origin)?;
+        self.superblock.time += 1;
+        let root = root(self, self.superblock.mappings, origin)?;
         // Copy a shared path to the volume first, which adds its own reference to the root. Only then add the snapshot's
         // reference.
-        self.top.mappings =
-            VOLUMES_TREE.insert(self, self.top.mappings, origin.into(), &root.to_le_bytes())?;
+        self.superblock.mappings =
+            VOLUMES_TREE.insert(self, self.superblock.mappings, origin.into(), &root.to_le_bytes())?;
         self.add(root)?;
-        details.snapshotted_time = self.top.time;
+        details.snapshotted_time = self.superblock.time;
         self.set_details(origin, &details)?;
         self.insert_thin_device(volume, root, details.mapped).map(Ok)
     }
 
     /// Deletes a volume.
     pub fn delete(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
-        if details(self, self.top.details, volume)?.is_none() {
+        if details(self, self.superblock.details, volume)?.is_none() {
             return Ok(Err(MessageRefusal::Unknown(volume)));
         }
-        let root = root(self, self.top.mappings, volume)?;
-        self.top.details = DETAILS_TREE.remove(self, self.top.details, volume.into())?;
-        self.top.mappings = VOLUMES_TREE.remove(self, self.top.mappings, volume.into())?;
+        let root = root(self, self.superblock.mappings, volume)?;
+        self.superblock.details = DETAILS_TREE.remove(self, self.superblock.details, volume.into())?;
+        self.superblock.mappings = VOLUMES_TREE.remove(self, self.superblock.mappings, volume.into())?;
         MAPPING_TREE.release(self, root).map(Ok)
     }
 
     /// Advances the transaction ID, from which the VG can tell which messages the pool has processed.
     pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), MessageRefusal> {
-        let found = self.top.transaction_id;
+        let found = self.superblock.transaction_id;
         if found != expected {
             return Err(MessageRefusal::Transaction { found, expected });
         }
-        self.top.transaction_id = new;
+        self.superblock.transaction_id = new;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, damaged};
+use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE, VOLUMES_TREE};
 use crate::data_space_map::{IndexEntry, bits, set_bits};
 use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, Superblock, u32_at};
@@ -19,20 +19,21 @@ impl MetadataUpdate<'_> {
     pub fn settle(&mut self) -> MetadataResult<()> {
         self.is_commit = true;
         for (at, before) in self.changed_counts() {
-            let (now, counts) = (self.count(at)?, self.top.metadata.counts);
+            let (now, counts) = (self.count(at)?, self.superblock.metadata.counts);
             if now > 2 && now != before {
-                self.top.metadata.counts = REFCOUNT_TREE.insert(self, counts, at, &now.to_le_bytes())?;
+                self.superblock.metadata.counts =
+                    REFCOUNT_TREE.insert(self, counts, at, &now.to_le_bytes())?;
             } else if now <= 2 && before > 2 {
-                self.top.metadata.counts = REFCOUNT_TREE.remove(self, counts, at)?;
+                self.superblock.metadata.counts = REFCOUNT_TREE.remove(self, counts, at)?;
             }
         }
         let mut bitmaps = self.current_bitmap_locations();
         let mut index = Box::new([0; BLOCK_BYTES]);
-        let old_index = self.top.metadata.bitmaps;
+        let old_index = self.superblock.metadata.bitmaps;
         if old_index != 0 {
             self.release(old_index)?;
         }
-        self.top.metadata.bitmaps = self.make(BlockKind::Index, Arc::new(*index))?;
+        self.superblock.metadata.bitmaps = self.make(BlockKind::Index, Arc::new(*index))?;
         // Relocating a bitmap changes counts, which may change another bitmap.
         let mut moved = BTreeSet::new();
         loop {
@@ -57,10 +58,10 @@ impl MetadataUpdate<'_> {
         for (entry, out) in bitmaps.iter().zip(index[INDEX_HEADER_BYTES..].chunks_exact_mut(16)) {
             out.copy_from_slice(&entry.encode());
         }
-        let location = self.top.metadata.bitmaps;
+        let location = self.superblock.metadata.bitmaps;
         *self.edit(location, BlockKind::Index)? = *index;
         let counted = bitmaps.len() as u64 * BITMAP_ENTRIES;
-        (self.top.metadata.blocks, self.top.metadata.used) = (self.total(), counted - free);
+        (self.superblock.metadata.blocks, self.superblock.metadata.used) = (self.total(), counted - free);
         self.bitmaps = Some(bitmaps);
         Ok(())
     }
@@ -84,7 +85,7 @@ impl MetadataUpdate<'_> {
 
 /// Creates the metadata of a new pool.
 pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
-    let top = Superblock {
+    let superblock = Superblock {
         needs_check: false,
         uuid: [0; 16],
         time: 0,
@@ -99,14 +100,14 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
         compatible: 0,
         ro_compat_flags: 0,
     };
-    let mut blocks = BlockManager::new(top, vec![0; total as usize], Vec::new());
+    let mut blocks = BlockManager::new(superblock, vec![0; total as usize], Vec::new());
     let mut change = blocks.change();
     change.reserve_superblock()?;
-    change.top.data.bitmaps = BITMAPS_TREE.make(&mut change)?;
-    change.top.data.counts = REFCOUNT_TREE.make(&mut change)?;
-    change.top.metadata.counts = REFCOUNT_TREE.make(&mut change)?;
-    change.top.mappings = VOLUMES_TREE.make(&mut change)?;
-    change.top.details = DETAILS_TREE.make(&mut change)?;
+    change.superblock.data.bitmaps = BITMAPS_TREE.make(&mut change)?;
+    change.superblock.data.counts = REFCOUNT_TREE.make(&mut change)?;
+    change.superblock.metadata.counts = REFCOUNT_TREE.make(&mut change)?;
+    change.superblock.mappings = VOLUMES_TREE.make(&mut change)?;
+    change.superblock.details = DETAILS_TREE.make(&mut change)?;
     change.finish();
     Ok(blocks)
 }
@@ -114,10 +115,10 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
 /// Loads the reference counts of all metadata blocks. Like any step, it stops and names the blocks that are not in memory.
 pub(crate) fn load_counts(
     view: &impl BlockSource,
-    top: &Superblock,
+    superblock: &Superblock,
 ) -> MetadataResult<(Vec<u32>, Vec<IndexEntry>)> {
-    let total = top.metadata.blocks;
-    let index = view.block(top.metadata.bitmaps, BlockKind::Index)?;
+    let total = superblock.metadata.blocks;
+    let index = view.block(superblock.metadata.bitmaps, BlockKind::Index)?;
     let (mut counts, mut bitmaps) = (Vec::with_capacity(total as usize), Vec::new());
     for bitmap in 0..total.div_ceil(BITMAP_ENTRIES) {
         let at = INDEX_HEADER_BYTES + bitmap as usize * 16;
@@ -129,14 +130,14 @@ pub(crate) fn load_counts(
     }
     for at in 0..total {
         if counts[at as usize] == 3 {
-            let Some(count) = REFCOUNT_TREE.find(view, top.metadata.counts, at)? else {
-                return damaged(at, "reference count is missing");
+            let Some(count) = REFCOUNT_TREE.find(view, superblock.metadata.counts, at)? else {
+                return corruption_error(at, "reference count is missing");
             };
             counts[at as usize] = u32_at(count, 0);
         }
     }
     if counts.first().is_none_or(|count| *count == 0) {
-        return damaged(0, "the superblock is marked as free");
+        return corruption_error(0, "the superblock is marked as free");
     }
     Ok((counts, bitmaps))
 }

@@ -57,7 +57,7 @@ impl InFlightCounts {
         self.0[phase & 1].fetch_sub(1, Ordering::SeqCst) == 1
     }
 
-    fn is_over(&self, phase: usize) -> bool {
+    fn is_phase_drained(&self, phase: usize) -> bool {
         self.0[phase & 1].load(Ordering::SeqCst) == 0
     }
 }
@@ -68,9 +68,9 @@ pub(crate) enum BlockLookup {
     /// The block is at this offset on the data device, and the request is counted in this phase.
     At(u64, usize),
     /// The block is unmapped, and reads as zeroes.
-    Nowhere,
+    Unmapped,
     /// The block is shared, so a write needs a new data block first.
-    Elsewhere,
+    Shared,
 }
 
 /// A thin pool.
@@ -84,7 +84,7 @@ pub struct Pool {
     waiting: Mutex<Vec<ChannelNotifier>>,
     /// A commit is waiting for requests to drain.
     is_awaited: AtomicBool,
-    flights: Mutex<Vec<(u32, Weak<InFlightCounts>)>>,
+    in_flight_counts: Mutex<Vec<(u32, Weak<InFlightCounts>)>>,
 }
 
 impl fmt::Debug for Pool {
@@ -103,16 +103,16 @@ impl Pool {
         options: PoolOptions,
         mut state: PoolState,
     ) -> Pool {
-        state.is_strict = options.out_of_space_timeout.is_zero();
+        state.error_if_no_space = options.out_of_space_timeout.is_zero();
         Pool {
             metadata,
             data,
             options,
-            chunk_bytes: u64::from(state.blocks.top.chunk_sectors) * 512,
+            chunk_bytes: u64::from(state.blocks.superblock.chunk_sectors) * 512,
             state: RwLock::new(state),
             waiting: Mutex::default(),
             is_awaited: AtomicBool::new(false),
-            flights: Mutex::default(),
+            in_flight_counts: Mutex::default(),
         }
     }
 
@@ -142,35 +142,39 @@ impl Pool {
 
     /// Creates and registers the in-flight counters of a channel to `volume`.
     pub(crate) fn join(&self, volume: u32) -> Arc<InFlightCounts> {
-        let flights: Arc<InFlightCounts> = Arc::default();
-        let mut all = lock(&self.flights);
-        all.retain(|(_, flights)| flights.strong_count() > 0);
-        all.push((volume, Arc::downgrade(&flights)));
-        flights
+        let in_flight_counts: Arc<InFlightCounts> = Arc::default();
+        let mut all = lock(&self.in_flight_counts);
+        all.retain(|(_, in_flight_counts)| in_flight_counts.strong_count() > 0);
+        all.push((volume, Arc::downgrade(&in_flight_counts)));
+        in_flight_counts
     }
 
     /// Whether a volume has requests in flight. The state must be locked.
     pub(crate) fn is_busy(&self, volume: u32) -> bool {
-        let flights = lock(&self.flights);
-        let mut counters =
-            flights.iter().filter(|(of, _)| *of == volume).filter_map(|(_, flights)| flights.upgrade());
-        counters.any(|flights| !(flights.is_over(0) && flights.is_over(1)))
+        let in_flight_counts = lock(&self.in_flight_counts);
+        let mut counters = in_flight_counts
+            .iter()
+            .filter(|(of, _)| *of == volume)
+            .filter_map(|(_, in_flight_counts)| in_flight_counts.upgrade());
+        counters.any(|in_flight_counts| {
+            !(in_flight_counts.is_phase_drained(0) && in_flight_counts.is_phase_drained(1))
+        })
     }
 
     /// Records that a request of this phase has finished.
-    pub(crate) fn complete_in_flight(&self, flights: &InFlightCounts, phase: usize) {
-        if flights.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
+    pub(crate) fn complete_in_flight(&self, in_flight_counts: &InFlightCounts, phase: usize) {
+        if in_flight_counts.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
             self.notify_all_waiters();
         }
     }
 
     /// Whether all requests of this phase have finished. If not, waiters are woken when they have.
-    pub(crate) fn is_over(&self, phase: usize) -> bool {
+    pub(crate) fn is_phase_drained(&self, phase: usize) -> bool {
         self.is_awaited.store(true, Ordering::SeqCst);
-        let is_drained = lock(&self.flights)
+        let is_drained = lock(&self.in_flight_counts)
             .iter()
-            .filter_map(|(_, flights)| flights.upgrade())
-            .all(|flights| flights.is_over(phase));
+            .filter_map(|(_, in_flight_counts)| in_flight_counts.upgrade())
+            .all(|in_flight_counts| in_flight_counts.is_phase_drained(phase));
         self.is_awaited.store(!is_drained, Ordering::SeqCst);
         is_drained
     }
@@ -188,7 +192,7 @@ impl Pool {
         volume: u32,
         bytes: Range<u64>,
         (writes, is_fua): (bool, bool),
-        flights: &InFlightCounts,
+        in_flight_counts: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
         let view = MappingView::new(&state.blocks, volume).ok()??;
@@ -205,7 +209,7 @@ impl Pool {
             return None;
         }
         let target = target?;
-        flights.begin(state.phase);
+        in_flight_counts.begin(state.phase);
         Some((target * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
     }
 
@@ -215,16 +219,16 @@ impl Pool {
         volume: u32,
         block: u64,
         writes: bool,
-        flights: &InFlightCounts,
+        in_flight_counts: &InFlightCounts,
     ) -> StepResult<BlockLookup> {
         let state = self.read();
         Ok(match state.find(volume, block)? {
             Some(mapped) if !(writes && mapped.is_shared) => {
-                flights.begin(state.phase);
+                in_flight_counts.begin(state.phase);
                 BlockLookup::At(mapped.data * self.chunk_bytes, state.phase)
             }
-            Some(_) => BlockLookup::Elsewhere,
-            None => BlockLookup::Nowhere,
+            Some(_) => BlockLookup::Shared,
+            None => BlockLookup::Unmapped,
         })
     }
 
@@ -234,16 +238,16 @@ impl Pool {
         &self,
         volume: u32,
         block: u64,
-        flights: &InFlightCounts,
+        in_flight_counts: &InFlightCounts,
     ) -> StepResult<Option<(PendingMapping, usize)>> {
         let mut is_retry = false;
         loop {
             let mut state = self.write();
             match state.reserve(volume, block) {
-                Err(WaitReason::Called | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
+                Err(WaitReason::Wakeup | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
                 target => {
                     return Ok(target?.map(|target| {
-                        flights.begin(state.phase);
+                        in_flight_counts.begin(state.phase);
                         (target, state.phase)
                     }));
                 }

@@ -41,9 +41,9 @@ impl Inner {
     pub fn step_part(&self, part: RequestPart) -> Result<(), WaitReason> {
         let (chunk, op) = (self.pool.chunk_bytes, self.op(part.split));
         let (block, within) = (part.at / chunk, part.at % chunk);
-        match self.pool.locate(self.volume, block, op != Op::Read, &self.flights)? {
+        match self.pool.locate(self.volume, block, op != Op::Read, &self.in_flight_counts)? {
             BlockLookup::At(data, phase) => self.part(part, phase, op, data + within),
-            BlockLookup::Nowhere if op == Op::Read => {
+            BlockLookup::Unmapped if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
                 self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
                     user_buf.copy_from_slice(part_buf)
@@ -51,9 +51,9 @@ impl Inner {
                 self.part_done(part.split, Ok(()));
             }
             // An unmapped block already reads as zeroes.
-            BlockLookup::Nowhere if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
-            BlockLookup::Nowhere | BlockLookup::Elsewhere => {
-                match self.pool.reserve(self.volume, block, &self.flights)? {
+            BlockLookup::Unmapped if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
+            BlockLookup::Unmapped | BlockLookup::Shared => {
+                match self.pool.reserve(self.volume, block, &self.in_flight_counts)? {
                     Some((pending, phase)) => self.fill(BlockFill { part, place: pending, phase, done: 0 }),
                     None => self.jobs.borrow_mut().push_back(MetadataJob::Part(part)),
                 }
@@ -132,7 +132,7 @@ impl Inner {
 
     fn filled(&self, mut fill: BlockFill, request: Request) {
         if let Err(error) = request.result {
-            self.pool.complete_in_flight(&self.flights, fill.phase);
+            self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
             self.pool.write().give_back(&fill.place);
             self.pool.notify_all_waiters();
             return self.part_done(fill.part.split, Err(error));
@@ -144,7 +144,7 @@ impl Inner {
         if fill.done < self.pool.chunk_bytes {
             return self.fill(fill);
         }
-        self.pool.complete_in_flight(&self.flights, fill.phase);
+        self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
         self.jobs.borrow_mut().push_back(MetadataJob::Map(fill));
     }
 
@@ -196,7 +196,7 @@ fn with_volume_offset(result: Result<(), IoError>, offset: u64) -> Result<(), Io
 impl CompletionHandler for Inner {
     fn complete(&self, token: u64, mut request: Request) {
         if token & FAST_PATH_FLAG != 0 {
-            self.pool.complete_in_flight(&self.flights, (token & PHASE_FLAG) as usize);
+            self.pool.complete_in_flight(&self.in_flight_counts, (token & PHASE_FLAG) as usize);
             request.offset = token >> LOW_BITS << LOW_BITS;
             let result = with_volume_offset(request.result, request.offset);
             return request.complete(result);
@@ -204,7 +204,7 @@ impl CompletionHandler for Inner {
         let Some(purpose) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
         match purpose {
             IoPurpose::Part(part, phase) => {
-                self.pool.complete_in_flight(&self.flights, phase);
+                self.pool.complete_in_flight(&self.in_flight_counts, phase);
                 if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
                 {
                     self.copy(part.split, part.at, buf, |user_buf, part_buf| {
@@ -251,7 +251,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         for (_, purpose) in self.asked.take() {
             if let IoPurpose::Fill(fill) = purpose {
-                self.pool.complete_in_flight(&self.flights, fill.phase);
+                self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
                 self.pool.write().forget(&fill.place);
             }
         }

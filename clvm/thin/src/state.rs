@@ -65,16 +65,16 @@ pub(crate) struct PoolState {
     /// The block at which the search for a free block starts.
     cursor: u64,
     /// A commit is in progress, so the metadata must not change.
-    pub is_at_work: bool,
+    pub is_committing: bool,
     /// The phase in which new requests are counted.
     pub phase: usize,
     /// Incremented by each commit.
     pub generation: u64,
     pub read_only: Option<ReadOnlyCause>,
     /// Writes fail immediately instead of waiting for space.
-    pub is_strict: bool,
+    pub error_if_no_space: bool,
     /// The state of the out-of-space timer, if a write is waiting for space or has timed out.
-    pub starved: Option<NoSpaceTimer>,
+    pub no_space_timer: Option<NoSpaceTimer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub(crate) enum NoSpaceTimer {
     /// The timer will start at the next tick.
     New,
     Since(Mono),
-    GivenUp,
+    Expired,
 }
 
 /// Why a step has to wait or has failed.
@@ -91,7 +91,7 @@ pub(crate) enum WaitReason {
     /// These blocks must be read first.
     Missing(Vec<(u64, BlockKind)>),
     /// Another thread is working, or there is no space. The caller must wait for a wakeup.
-    Called,
+    Wakeup,
     /// A commit is needed first, to free space.
     Commit,
     /// The step has failed.
@@ -123,9 +123,9 @@ pub(crate) struct CommitWrites {
 
 impl PoolState {
     pub fn new(blocks: BlockManager) -> PoolState {
-        let top = &blocks.top;
-        let read_only = match top.ro_compat_flags {
-            _ if top.needs_check => Some(ReadOnlyCause::NeedsCheck),
+        let superblock = &blocks.superblock;
+        let read_only = match superblock.ro_compat_flags {
+            _ if superblock.needs_check => Some(ReadOnlyCause::NeedsCheck),
             0 => None,
             features => Some(ReadOnlyCause::Features(features)),
         };
@@ -136,23 +136,23 @@ impl PoolState {
             freed: BlockRangeSet::default(),
             changed: HashSet::new(),
             cursor: 0,
-            is_at_work: false,
+            is_committing: false,
             phase: 0,
             generation: 0,
             read_only,
-            is_strict: false,
-            starved: None,
+            error_if_no_space: false,
+            no_space_timer: None,
         }
     }
 
     pub fn figures(&self) -> PoolStatus {
-        let top = &self.blocks.top;
+        let superblock = &self.blocks.superblock;
         PoolStatus {
-            transaction_id: top.transaction_id,
-            data: (top.data.used, top.data.blocks),
+            transaction_id: superblock.transaction_id,
+            data: (superblock.data.used, superblock.data.blocks),
             metadata: (self.blocks.used() + self.blocks.reserve(), self.blocks.total()),
             read_only: self.read_only.clone(),
-            is_full: self.starved.is_some(),
+            is_full: self.no_space_timer.is_some(),
         }
     }
 
@@ -178,8 +178,8 @@ impl PoolState {
         if self.read_only.as_ref().is_some_and(|cause| *cause != ReadOnlyCause::Full) {
             return Err(WaitReason::Failed(IoErrorKind::ReadOnly));
         }
-        if self.is_at_work {
-            return Err(WaitReason::Called);
+        if self.is_committing {
+            return Err(WaitReason::Wakeup);
         }
         if self.freed.len() > FREED_MAX {
             return Err(WaitReason::Commit);
@@ -220,10 +220,10 @@ impl PoolState {
             }));
         }
         if self.moving.contains(&(volume, block)) {
-            return Err(WaitReason::Called);
+            return Err(WaitReason::Wakeup);
         }
         let is_taken = |at: u64| self.reserved.contains(&at) || self.freed.contains(at);
-        let map = &self.blocks.top.data;
+        let map = &self.blocks.superblock.data;
         let mut found = self.looked(data_space_map::find_free(&self.blocks, map, self.cursor, is_taken))?;
         if found.is_none() {
             found = self.looked(data_space_map::find_free(&self.blocks, map, 0, is_taken))?;
@@ -232,17 +232,17 @@ impl PoolState {
             if !self.freed.is_empty() {
                 return Err(WaitReason::Commit);
             }
-            if self.is_strict {
-                self.starved = Some(NoSpaceTimer::GivenUp);
+            if self.error_if_no_space {
+                self.no_space_timer = Some(NoSpaceTimer::Expired);
             }
-            if self.starved == Some(NoSpaceTimer::GivenUp) {
+            if self.no_space_timer == Some(NoSpaceTimer::Expired) {
                 return Err(WaitReason::Failed(IoErrorKind::NoSpace));
             }
-            self.starved.get_or_insert(NoSpaceTimer::New);
-            return Err(WaitReason::Called);
+            self.no_space_timer.get_or_insert(NoSpaceTimer::New);
+            return Err(WaitReason::Wakeup);
         };
         self.cursor = data + 1;
-        self.starved = None;
+        self.no_space_timer = None;
         self.reserved.insert(data);
         self.moving.insert((volume, block));
         Ok(Some(PendingMapping { volume, block, data, old }))
@@ -254,7 +254,7 @@ impl PoolState {
         if done.is_ok() {
             self.changed.insert(pending.volume);
         }
-        if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Called | WaitReason::Commit)) {
+        if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Wakeup | WaitReason::Commit)) {
             self.give_back(pending);
         }
         if done? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
@@ -264,7 +264,7 @@ impl PoolState {
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
         if self.moving.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
             // Wait for the block that is being filled, or it would be mapped again with its old contents.
-            return Err(WaitReason::Called);
+            return Err(WaitReason::Wakeup);
         }
         let next = self.change(|change| change.unmap(volume, blocks))?;
         self.changed.insert(volume);
@@ -289,8 +289,8 @@ impl PoolState {
 
     /// Starts a commit. Returns `None` if there is nothing to commit.
     pub fn begin_commit(&mut self) -> StepResult<Option<CommitWrites>> {
-        if self.is_at_work {
-            return Err(WaitReason::Called);
+        if self.is_committing {
+            return Err(WaitReason::Wakeup);
         }
         match &self.read_only {
             // Everything is already on stable storage, or never will be.
@@ -311,7 +311,7 @@ impl PoolState {
                 return Err(WaitReason::Failed(IoErrorKind::Medium));
             }
         }
-        self.is_at_work = true;
+        self.is_committing = true;
         let old_phase = self.phase;
         let freed = std::mem::take(&mut self.freed);
         if !freed.is_empty() {
@@ -319,13 +319,13 @@ impl PoolState {
             self.freed = freed.clone();
             self.phase ^= 1;
         }
-        let (blocks, first) = (self.blocks.unwritten(), self.blocks.top.encode());
+        let (blocks, first) = (self.blocks.unwritten(), self.blocks.superblock.encode());
         Ok(Some(CommitWrites { blocks, first, old_phase, freed }))
     }
 
     /// Ends a commit. On success, it must be on stable storage, and the blocks that it freed must have no requests in flight.
     pub fn end_commit(&mut self, result: Result<(), IoError>) {
-        self.is_at_work = false;
+        self.is_committing = false;
         match result {
             Ok(()) => {
                 self.blocks.committed();
@@ -340,19 +340,19 @@ impl PoolState {
     /// Grows the pool to these device sizes, in blocks. Returns whether new space may be available.
     pub fn grow(&mut self, data: u64, metadata: u64) -> StepResult<bool> {
         let grows_metadata = metadata > self.blocks.total();
-        if data <= self.blocks.top.data.blocks && !grows_metadata {
+        if data <= self.blocks.superblock.data.blocks && !grows_metadata {
             return Ok(false);
         }
-        if grows_metadata && !self.is_at_work {
+        if grows_metadata && !self.is_committing {
             self.blocks.grow(metadata);
             if self.read_only == Some(ReadOnlyCause::Full) {
                 self.read_only = None;
             }
         }
-        if data > self.blocks.top.data.blocks {
+        if data > self.blocks.superblock.data.blocks {
             self.change(|change| data_space_map::grow(change, data))?;
         }
-        self.starved = None;
+        self.no_space_timer = None;
         Ok(true)
     }
 }

@@ -84,7 +84,7 @@ struct Allocator<'w> {
     is_same_site: Option<&'w dyn Fn(usize, usize) -> bool>,
     /// The free areas of each PV, largest first.
     pvs: Vec<(usize, Vec<FreeArea>)>,
-    given: Vec<AllocatedAreas>,
+    allocated_areas: Vec<AllocatedAreas>,
     /// The number of LV extents that remain to be allocated.
     missing: u32,
 }
@@ -112,10 +112,15 @@ pub(crate) fn allocate(
     let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, areas(*pv, ranges))).collect();
     let same_site = |one, other| choice.is_same_site(group, one, other);
     let is_same_site = (!choice.sites.is_empty()).then_some(&same_site as &dyn Fn(usize, usize) -> bool);
-    let mut allocator =
-        Allocator { wanted: request, is_same_site, pvs, given: Vec::new(), missing: request.extents };
+    let mut allocator = Allocator {
+        wanted: request,
+        is_same_site,
+        pvs,
+        allocated_areas: Vec::new(),
+        missing: request.extents,
+    };
     allocator.run()?;
-    Ok(allocator.given)
+    Ok(allocator.allocated_areas)
 }
 
 /// Inserts an area before the first one that is smaller than `size`, and returns its index.
@@ -149,7 +154,7 @@ impl Allocator<'_> {
         let kind = if policy == Allocation::Contiguous { "contiguous " } else { "" };
         match self.missing {
             0 => Ok(()),
-            _ if self.wanted.is_at_most && !self.given.is_empty() => Ok(()),
+            _ if self.wanted.is_at_most && !self.allocated_areas.is_empty() => Ok(()),
             _ if self.wanted.is_at_most => Err(VgChangeError::NoneSuitable(kind, name)),
             missing => {
                 let more = u64::from(missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
@@ -180,7 +185,7 @@ impl Allocator<'_> {
         let mut is_by_leg = true;
         while self.missing > 0 {
             let candidates = if is_by_leg {
-                let allocated = self.given.clone();
+                let allocated = self.allocated_areas.clone();
                 let is_near = |leg: usize, pv: usize| match &request.before {
                     Some(before) => before[leg].first == pv,
                     None => allocated.iter().any(|allocated| allocated.at[leg].0 == pv),
@@ -216,7 +221,7 @@ impl Allocator<'_> {
         while self.missing > 0 {
             let near: Option<Vec<usize>> = is_near.then(|| {
                 let allocated =
-                    self.given.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
+                    self.allocated_areas.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
                 first_pvs(self.wanted).into_iter().chain(allocated).collect()
             });
             let candidates = self.select_area_per_pv(near.as_deref(), false, None);
@@ -281,7 +286,7 @@ impl Allocator<'_> {
                     break;
                 }
                 best = Some(CandidateArea { pv: *pv, id: area.id, count: area.left.min(needed) });
-                at = look(areas, at, needed);
+                at = reserve_tentatively(areas, at, needed);
             }
             candidates.extend(best);
         }
@@ -317,7 +322,7 @@ impl Allocator<'_> {
                     // Areas beyond the number of legs are examined, but not reserved.
                     let reserved = if candidates.len() < legs { needed } else { 0 };
                     candidates.push(CandidateArea { pv: *pv, id: area.id, count: area.left.min(reserved) });
-                    at = look(areas, at, reserved);
+                    at = reserve_tentatively(areas, at, reserved);
                 }
                 if candidates.len() >= legs {
                     break;
@@ -368,7 +373,7 @@ impl Allocator<'_> {
             }
         }
         self.missing -= count * self.wanted.multiple;
-        self.given.push(AllocatedAreas { count, at });
+        self.allocated_areas.push(AllocatedAreas { count, at });
         true
     }
 }
@@ -379,7 +384,7 @@ fn first_pvs(request: &AllocationRequest<'_>) -> Vec<usize> {
 }
 
 /// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
-fn look(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
+fn reserve_tentatively(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
     let area = &mut areas[at];
     area.left -= area.left.min(needed);
     if area.left == 0 {
@@ -390,10 +395,10 @@ fn look(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
 }
 
 /// Returns the locations of an LV's legs.
-pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
+pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
     let (first, last) = (lv.segments.first()?, lv.segments.last()?);
     if let SegmentKind::Raid(raid) = &last.kind {
-        let of_image = |name: &str| trails(group, group.lv(name)?)?.first().copied();
+        let of_image = |name: &str| leg_locations(group, group.lv(name)?)?.first().copied();
         return raid.legs.iter().map(|leg| of_image(&leg.image)).collect();
     }
     let pv = |part: &SegmentArea| {
@@ -407,6 +412,6 @@ pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegL
         let first = first.get(leg).map_or(Some(usize::MAX), |part| pv(part).map(|(pv, _)| pv))?;
         Some(LegLocation { first, end: (pv_of_end, extent + count) })
     };
-    let trails: Vec<LegLocation> = last.iter().enumerate().map(location).collect::<Option<_>>()?;
-    if trails.is_empty() { None } else { Some(trails) }
+    let leg_locations: Vec<LegLocation> = last.iter().enumerate().map(location).collect::<Option<_>>()?;
+    if leg_locations.is_empty() { None } else { Some(leg_locations) }
 }

@@ -3,7 +3,7 @@
 use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Striped};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, trails};
+use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, leg_locations};
 use crate::change_context::{done, next};
 use crate::names::{check_tag, name_for};
 use crate::pv_selection::PvSelection;
@@ -214,7 +214,7 @@ impl GrowRequest<'_> {
             multiple: if self.is_striped { u32::try_from(self.legs).unwrap_or(1) } else { 1 },
             extents: self.extents,
             policy: if policy == Allocation::Inherit { Allocation::Normal } else { policy },
-            before: trails(group, self.lv).filter(|trails| trails.len() == self.legs),
+            before: leg_locations(group, self.lv).filter(|leg_locations| leg_locations.len() == self.legs),
             is_at_most: self.is_at_most,
         };
         allocate(group, choice, &request)
@@ -239,14 +239,14 @@ pub(crate) fn merge(lv: &mut LogicalVolume) {
     let mut merged: Vec<Segment> = Vec::with_capacity(lv.segments.len());
     for segment in lv.segments.drain(..) {
         match merged.last_mut() {
-            Some(last) if goes_on(last, &segment) => last.extent_count += segment.extent_count,
+            Some(last) if is_contiguous_with(last, &segment) => last.extent_count += segment.extent_count,
             _ => merged.push(segment),
         }
     }
     lv.segments = merged;
 }
 
-fn goes_on(first: &Segment, second: &Segment) -> bool {
+fn is_contiguous_with(first: &Segment, second: &Segment) -> bool {
     let (SegmentKind::Striped(one), SegmentKind::Striped(other)) = (&first.kind, &second.kind) else {
         return false;
     };

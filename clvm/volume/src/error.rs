@@ -62,7 +62,7 @@ pub enum VgChangeError {
     NoOrigin(String),
     /// The thin pool has not yet created a pending snapshot of the volume. The fields are the pool and the volume.
     #[error("Thin pool {0} has not created a pending snapshot of {1} yet: activate the pool first.")]
-    Untold(String, String),
+    SnapshotPending(String, String),
     /// The tag is invalid.
     #[error("Tag \"{0}\" is invalid.")]
     Tag(String),
@@ -72,10 +72,10 @@ pub enum VgChangeError {
     TooLarge(String, String, String),
     /// The size is zero, or a percentage of no free extents.
     #[error("Calculated size of logical volume is 0 extents. Needs to be larger.")]
-    NothingAsked,
+    CalculatedSizeZero,
     /// There are fewer extents than stripes.
     #[error("Adjusted size of logical volume is 0 extents. Needs to be larger.")]
-    NothingLeft,
+    AdjustedSizeZero,
     /// The VG has too few free extents. The fields are the VG, the free extents and the needed extents.
     #[error("Volume group \"{0}\" has insufficient free space ({1} extents): {2} required.")]
     GroupFull(String, u64, u64),
@@ -207,7 +207,7 @@ pub enum VgChangeError {
     PvUsed(String),
     /// The PV is already in the VG. The fields are its path and UUID.
     #[error("Physical volume '{0} ({1})' already in the VG.")]
-    PvThere(String, Uuid),
+    PvAlreadyInGroup(String, Uuid),
     /// The VG has reached its limit on the number of PVs. The fields are the PV, the VG and the limit.
     #[error("No space for '{0}' - volume group '{1}' holds max {2} physical volume(s).")]
     MaxPv(String, String, u32),

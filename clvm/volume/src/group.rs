@@ -149,7 +149,7 @@ fn extents_between(group: &VolumeGroup, start: u64, end: u64) -> u32 {
 
 fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), VgChangeError> {
     if group.pvs.iter().any(|other| other.uuid == pv.uuid || other.device == pv.device) {
-        return Err(VgChangeError::PvThere(pv.device.clone(), pv.uuid));
+        return Err(VgChangeError::PvAlreadyInGroup(pv.device.clone(), pv.uuid));
     }
     let max_pvs = if group.max_pv == 0 { PVS_MAX as u32 } else { group.max_pv };
     if group.pvs.len() >= max_pvs as usize {
@@ -180,7 +180,7 @@ fn find(group: &VolumeGroup, pv: &str) -> Result<usize, VgChangeError> {
 }
 
 /// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
-fn take_out(group: &mut VolumeGroup, removed: &[usize]) {
+fn remove_pvs(group: &mut VolumeGroup, removed: &[usize]) {
     let moved = |pv: usize| pv - removed.iter().filter(|removed| **removed < pv).count();
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
         if let SegmentArea::Pv { pv, .. } = part {
@@ -207,7 +207,7 @@ pub fn reduce_group(group: &VolumeGroup, pv: &str) -> ChangeResult {
         return Err(VgChangeError::LastPv(device, group.name.clone()));
     }
     check_pvs_renumberable(group)?;
-    take_out(&mut next, &[at]);
+    remove_pvs(&mut next, &[at]);
     done(next)
 }
 
@@ -283,7 +283,7 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
             parts.filter(|part| is_lost(part) || is_lost(&leg.image)).for_each(|part| lose(&mut next, part));
         }
     }
-    take_out(&mut next, &missing);
+    remove_pvs(&mut next, &missing);
     done(next)
 }
 

@@ -139,7 +139,7 @@ pub fn begin(
     let is_selected = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
     ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
     let policy = request.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
-    let choice = request.choice.clone().without(&twins(group, *from));
+    let choice = request.choice.clone().without(&sibling_image_pvs(group, *from));
     let choice = match policy {
         Allocation::Anywhere => choice.without_extents(*from, ranges),
         _ => choice.without(&[*from]),
@@ -212,7 +212,7 @@ fn lv_with_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
 
 /// Returns the PVs that hold the other images of any raid with an image on `from`. They are excluded as destinations, because two
 /// images on one PV would fail together.
-fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
+fn sibling_image_pvs(group: &VolumeGroup, from: usize) -> Vec<usize> {
     let on = |name: &str| {
         let mut pvs = Vec::new();
         let segments = group.lv(name).into_iter().flat_map(|lv| &lv.segments);

@@ -111,8 +111,8 @@ fn queue_thin_deletion(
     device: u32,
 ) -> Result<(), VgChangeError> {
     // A snapshot that the pool has not created yet would end up empty.
-    if crate::thin::awaited(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
-        return Err(VgChangeError::Untold(pool.to_owned(), name.to_owned()));
+    if crate::thin::pending_thin_volumes(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
+        return Err(VgChangeError::SnapshotPending(pool.to_owned(), name.to_owned()));
     }
     for segment in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments) {
         if let SegmentKind::Thin(thin) = &mut segment.kind {

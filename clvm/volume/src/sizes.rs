@@ -77,7 +77,7 @@ impl SizeSpec {
             SizeSpec::PercentGroup(p) => percent(p, group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()),
         };
         match u32::try_from(extents) {
-            Ok(0) => Err(VgChangeError::NothingAsked),
+            Ok(0) => Err(VgChangeError::CalculatedSizeZero),
             Ok(extents) if extents < u32::MAX => Ok(extents),
             _ => {
                 let max_size = display_size(u64::from(u32::MAX) * size);

@@ -124,7 +124,7 @@ pub fn create_pool_with(
         (part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, true)?, metadata)
     } else {
         let data = part(&mut next, data_name, (data_extents, layout.stripes), &request.choice, false)?;
-        let apart = beside(&next, &request.choice, &data, metadata_extents);
+        let apart = select_metadata_area(&next, &request.choice, &data, metadata_extents);
         (data, part(&mut next, metadata_name, (metadata_extents, 1), &apart, false)?)
     };
     let mut pool = context.new_lv(name, hidden.with(&Flags::VISIBLE));
@@ -145,7 +145,12 @@ pub fn create_pool_with(
 
 /// Selects where a pool's metadata goes. It prefers a PV without the pool's data that has a large enough free area, and among
 /// those the one with the least space for data.
-fn beside(group: &VolumeGroup, choice: &PvSelection, data: &LogicalVolume, extents: u32) -> PvSelection {
+fn select_metadata_area(
+    group: &VolumeGroup,
+    choice: &PvSelection,
+    data: &LogicalVolume,
+    extents: u32,
+) -> PvSelection {
     let space = ExtentMap::of(group);
     let mut taken = Vec::new();
     data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
@@ -256,7 +261,7 @@ pub fn create_thin(
 }
 
 /// Returns the thin volumes that a pool has not created yet.
-pub(crate) fn awaited<'g>(group: &'g VolumeGroup, pool: &str) -> impl Iterator<Item = &'g Thin> {
+pub(crate) fn pending_thin_volumes<'g>(group: &'g VolumeGroup, pool: &str) -> impl Iterator<Item = &'g Thin> {
     let pool = group.lv(pool).and_then(|pool| pool.segments.first()).map(|segment| &segment.kind);
     let messages = if let Some(SegmentKind::ThinPool(pool)) = pool { &pool.messages[..] } else { &[] };
     messages.iter().filter_map(|message| match message {

@@ -38,7 +38,7 @@ const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct BackendResources {
     pub dir: PathBuf,
-    pub keeper: HolderClient,
+    pub holder: HolderClient,
     pub resizes: ResizeThread,
     pub fuse: HandlerRef<fuse::FuseServer>,
     pub nbd: HandlerRef<nbd::NbdServer>,
@@ -65,8 +65,8 @@ pub trait AttachedDevice: fmt::Debug + Send {
 
 #[derive(Debug)]
 pub struct AttacherShared {
-    home: ReactorThread,
-    tools: BackendResources,
+    reactor: ReactorThread,
+    resources: BackendResources,
     table: Mutex<AttachmentTable>,
     changed: Condvar,
 }
@@ -93,29 +93,30 @@ struct AttachmentClaim<'a> {
 }
 
 impl AttacherShared {
-    pub fn start(home: &ReactorThread, root: &Root) -> io::Result<AttacherShared> {
+    pub fn start(reactor: &ReactorThread, root: &Root) -> io::Result<AttacherShared> {
         let dir = root.join(DIR);
         state::make_dir(&dir)?;
         crate::namespace::pin()?;
         // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
-        let flusher = home.ask(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
+        let flusher =
+            reactor.ask(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {
             tracing::info!(error = %e, "cannot mark the reactor thread as an I/O flusher; attached devices may stall under memory pressure");
         }
-        let tools = BackendResources {
-            keeper: HolderClient::new(&dir),
+        let resources = BackendResources {
+            holder: HolderClient::new(&dir),
             dir,
             resizes: ResizeThread::start()?,
-            fuse: fuse::start(home)?,
-            nbd: nbd::start(home)?,
+            fuse: fuse::start(reactor)?,
+            nbd: nbd::start(reactor)?,
         };
-        let mut inherited = tools.keeper.inherited()?;
+        let mut inherited = resources.holder.inherited()?;
         let mut table = AttachmentTable::default();
-        for record in AttachmentRecord::load_all(&tools.dir)? {
+        for record in AttachmentRecord::load_all(&resources.dir)? {
             let fds = inherited.remove(&record.id);
             let live: Option<Box<dyn AttachedDevice>> = match record.backend {
-                Backend::Fuse => fuse::LoopDevice::inherit(&tools, record, fds).map(|d| Box::new(d) as _),
-                Backend::Nbd => nbd::NbdDevice::inherit(&tools, record).map(|d| Box::new(d) as _),
+                Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),
+                Backend::Nbd => nbd::NbdDevice::inherit(&resources, record).map(|d| Box::new(d) as _),
                 Backend::Ublk => None,
             };
             if let Some(live) = live {
@@ -124,8 +125,13 @@ impl AttacherShared {
             }
         }
         // Descriptors without a record belong to an attach that was abandoned early, so nothing depends on them.
-        inherited.keys().for_each(|key| tools.keeper.forget(key));
-        Ok(AttacherShared { home: home.clone(), tools, table: Mutex::new(table), changed: Condvar::new() })
+        inherited.keys().for_each(|key| resources.holder.forget(key));
+        Ok(AttacherShared {
+            reactor: reactor.clone(),
+            resources,
+            table: Mutex::new(table),
+            changed: Condvar::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, AttachmentTable> {
@@ -170,7 +176,7 @@ impl AttacherShared {
         options: AttachOptions,
     ) -> Result<Attachment, AttachError> {
         debug_assert!(
-            !self.home.is_here(),
+            !self.reactor.is_here(),
             "attach called on the reactor thread, which must serve the kernel's requests to the device"
         );
         let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
@@ -196,15 +202,15 @@ impl AttacherShared {
         let record = AttachmentRecord {
             id: new_id()?,
             name: name.to_owned(),
-            backend: options.backend.unwrap_or_else(best),
+            backend: options.backend.unwrap_or_else(best_backend),
             read_only: options.read_only || device.features().read_only,
             block,
             path: None,
             resends: false,
         };
         let live: Box<dyn AttachedDevice> = match record.backend {
-            Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.tools, record, device)?),
-            Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.tools, record, device)?),
+            Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.resources, record, device)?),
+            Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.resources, record, device)?),
             Backend::Ublk => {
                 return Err(AttachError::Unsupported("ublk is not supported: use nbd or fuse".into()));
             }
@@ -296,11 +302,11 @@ fn view(live: &dyn AttachedDevice) -> Attachment {
 
 /// Selects the best backend for this kernel. If FUSE can resend requests (Linux 6.9), a daemon restart costs nothing and every
 /// error is passed through. On older kernels, NBD survives a restart, although slowly, whereas FUSE fails requests.
-fn best() -> Backend {
+fn best_backend() -> Backend {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0u32));
     let version = (numbers.next(), numbers.next());
-    if version >= (Some(6), Some(9)) || !nbd::is_there() { Backend::Fuse } else { Backend::Nbd }
+    if version >= (Some(6), Some(9)) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
 }
 
 /// Fails if the device is in use. If the device is merely open, waits up to `grace` for it to be closed.

@@ -94,7 +94,7 @@ pub fn abandon(root: &Root) -> Result<(), AttachError> {
 }
 
 /// Lists the block devices whose I/O fails while no daemon is running: those on FUSE before Linux 6.9.
-pub fn fragile(root: &Root) -> Vec<PathBuf> {
+pub fn fragile_devices(root: &Root) -> Vec<PathBuf> {
     let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
     let is_fragile = |record: &record::AttachmentRecord| record.backend == Backend::Fuse && !record.resends;
     records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
@@ -151,10 +151,10 @@ impl AttachError {
 pub struct Attacher(Arc<attacher::AttacherShared>);
 
 impl Attacher {
-    /// Starts on the reactor `home`, with state below `root`, and takes over an earlier daemon's attachments. Each is listed as
+    /// Starts on the reactor `reactor`, with state below `root`, and takes over an earlier daemon's attachments. Each is listed as
     /// waiting until its device is attached again under the same name.
-    pub fn start(home: &ReactorThread, root: &Root) -> io::Result<Attacher> {
-        attacher::AttacherShared::start(home, root).map(|shared| Attacher(Arc::new(shared)))
+    pub fn start(reactor: &ReactorThread, root: &Root) -> io::Result<Attacher> {
+        attacher::AttacherShared::start(reactor, root).map(|shared| Attacher(Arc::new(shared)))
     }
 
     /// Attaches `device` as `name`. An existing attachment is returned unchanged, and a waiting attachment resumes.

@@ -33,7 +33,8 @@ struct LinkTable {
     /// The names below /dev/disk of each block device.
     names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     /// The created links and their targets.
-    made: BTreeMap<PathBuf, PathBuf>,
+    #[serde(rename = "made")]
+    created: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Stored for LinkTable {
@@ -74,7 +75,7 @@ impl DiskLinks {
             let mut event = vec![0; EVENT_BYTES_MAX];
             loop {
                 match retry_on_intr(|| recv(&socket, &mut event[..], RecvFlags::empty())) {
-                    Ok((n, _)) => follower.heard(&event[..n]),
+                    Ok((n, _)) => follower.on_uevent(&event[..n]),
                     // Events were lost, so check all devices.
                     Err(rustix::io::Errno::NOBUFS) => follower.refresh(),
                     Err(e) => {
@@ -132,7 +133,7 @@ impl DiskLinks {
             (to.file_name() == device.file_name() && fs::read_link(link).is_ok_and(|now| now == *to))
                 .then(|| link.clone())
         };
-        self.table().made.iter().filter_map(existing).collect()
+        self.table().created.iter().filter_map(existing).collect()
     }
 
     fn refresh(&self) {
@@ -140,7 +141,7 @@ impl DiskLinks {
     }
 
     /// Handles a uevent, which starts with a header such as `add@/devices/virtual/block/loop3/loop3p1`.
-    fn heard(&self, event: &[u8]) {
+    fn on_uevent(&self, event: &[u8]) {
         let header = event.split(|b| *b == 0).next().and_then(|text| std::str::from_utf8(text).ok());
         let whole = header.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
         let mut table = self.table();
@@ -169,37 +170,38 @@ impl DiskLinks {
                 wanted.insert(link, target(device));
             }
         }
-        let made = &mut table.made;
-        let stale: Vec<PathBuf> = made
+        let created = &mut table.created;
+        let stale: Vec<PathBuf> = created
             .iter()
             .filter(|(link, to)| wanted.get(*link) != Some(to))
             .map(|(link, _)| link.clone())
             .collect();
         for link in &stale {
-            if made.get(link).is_some_and(|to| fs::read_link(link).is_ok_and(|current| current == *to)) {
+            if created.get(link).is_some_and(|to| fs::read_link(link).is_ok_and(|current| current == *to)) {
                 remove(link);
             }
-            made.remove(link);
+            created.remove(link);
         }
-        for link in
-            wanted.keys().filter(|link| !made.contains_key(*link) && self.is_stale_link(link, &table.names))
+        for link in wanted
+            .keys()
+            .filter(|link| !created.contains_key(*link) && self.is_stale_link(link, &table.names))
         {
             tracing::info!(link = %link.display(), "removing a stale link left by an earlier daemon");
             remove(link);
         }
-        wanted.retain(|link, _| !made.contains_key(link) && fs::symlink_metadata(link).is_err());
+        wanted.retain(|link, _| !created.contains_key(link) && fs::symlink_metadata(link).is_err());
         if stale.is_empty() && wanted.is_empty() {
             return;
         }
-        made.extend(wanted.clone());
+        created.extend(wanted.clone());
         if let Err(e) = state::write(&self.0.file, table, 0o600) {
             tracing::error!(directory = %self.0.disk.display(), error = %e, "cannot save the list of links; they would not be cleaned up after a daemon crash");
         }
         for (link, to) in wanted {
-            let made = link.parent().map_or(Ok(()), state::make_dir);
-            if let Err(e) = made.and_then(|()| std::os::unix::fs::symlink(&to, &link)) {
+            let created = link.parent().map_or(Ok(()), state::make_dir);
+            if let Err(e) = created.and_then(|()| std::os::unix::fs::symlink(&to, &link)) {
                 tracing::warn!(link = %link.display(), device = %to.display(), error = %e, "cannot create the link");
-                table.made.remove(&link);
+                table.created.remove(&link);
             }
         }
     }
@@ -337,7 +339,7 @@ mod tests {
         links.set(device, [ID]);
         assert_eq!(rig.there(), all[1..]);
         rig.partition(2);
-        links.heard(b"add@/devices/virtual/block/loop3/loop3p2\0ACTION=add\0");
+        links.on_uevent(b"add@/devices/virtual/block/loop3/loop3p2\0ACTION=add\0");
         assert!(rig.there().contains(&format!("{}-part2 ../../loop3p2", &ID[16..])), "{:?}", rig.there());
 
         // The next daemon finds the disk detached.

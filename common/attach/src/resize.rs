@@ -19,7 +19,7 @@ pub struct SizeWatcher {
     queued: AtomicBool,
     queue: Sender<Arc<SizeWatcher>>,
     apply: Box<dyn Fn(Geometry) + Send + Sync>,
-    myself: std::sync::Weak<SizeWatcher>,
+    weak_self: std::sync::Weak<SizeWatcher>,
     device: std::sync::Weak<dyn block::BlockDevice>,
 }
 
@@ -51,11 +51,11 @@ impl ResizeThread {
         device: &Arc<dyn block::BlockDevice>,
         apply: impl Fn(Geometry) + Send + Sync + 'static,
     ) -> Arc<SizeWatcher> {
-        let watcher = Arc::new_cyclic(|myself| SizeWatcher {
+        let watcher = Arc::new_cyclic(|weak_self| SizeWatcher {
             queued: AtomicBool::new(false),
             queue: self.0.clone(),
             apply: Box::new(apply),
-            myself: myself.clone(),
+            weak_self: weak_self.clone(),
             device: Arc::downgrade(device),
         });
         let weak: std::sync::Weak<SizeWatcher> = Arc::downgrade(&watcher);
@@ -66,17 +66,17 @@ impl ResizeThread {
 
 impl SizeWatcher {
     /// Applies the current size asynchronously.
-    pub fn look(&self) {
-        let Some(myself) = self.myself.upgrade() else { return };
+    pub fn queue_resize(&self) {
+        let Some(weak_self) = self.weak_self.upgrade() else { return };
         if !self.queued.swap(true, Ordering::AcqRel) {
             // The thread outlives every watcher, because each watcher holds a sender.
-            let _ = self.queue.send(myself);
+            let _ = self.queue.send(weak_self);
         }
     }
 }
 
 impl ResizeWatcher for SizeWatcher {
     fn resized(&self, _: Geometry) {
-        self.look();
+        self.queue_resize();
     }
 }

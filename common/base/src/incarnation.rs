@@ -87,13 +87,13 @@ impl FromStr for NodeIncarnation {
 mod tests {
     use super::*;
 
-    fn life(text: &str) -> NodeIncarnation {
+    fn parse_incarnation(text: &str) -> NodeIncarnation {
         text.parse().unwrap()
     }
 
     #[test]
     fn incarnation_round_trips_through_text() {
-        assert_eq!(life("mycluster/4/12/17").to_string(), "mycluster/4/12/17");
+        assert_eq!(parse_incarnation("mycluster/4/12/17").to_string(), "mycluster/4/12/17");
         for bad in [
             "",
             "c",
@@ -111,13 +111,13 @@ mod tests {
 
     #[test]
     fn fence_covers_earlier_incarnations_but_not_later_ones() {
-        let fenced = life("c/4/12/17");
+        let fenced = parse_incarnation("c/4/12/17");
         for earlier in ["c/4/12/17", "c/4/12/0", "c/4/11/9"] {
-            assert!(life(earlier).is_covered_by(&fenced), "{earlier}");
+            assert!(parse_incarnation(earlier).is_covered_by(&fenced), "{earlier}");
         }
         // A later start that has not joined yet, the same start after rejoining, and other nodes.
         for other in ["c/4/13/0", "c/4/12/18", "c/5/12/17", "d/4/12/17"] {
-            assert!(!life(other).is_covered_by(&fenced), "{other}");
+            assert!(!parse_incarnation(other).is_covered_by(&fenced), "{other}");
         }
     }
 }

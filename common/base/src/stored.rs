@@ -94,7 +94,7 @@ pub fn to_bytes<T: Stored>(value: &T) -> serde_json::Result<Vec<u8>> {
 /// Parses what [`to_bytes`] wrote, in this release or an earlier one.
 pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
     let content = |e: &dyn fmt::Display| DecodeError::Content(e.to_string());
-    let text = proven(bytes)?;
+    let text = verify_checksum(bytes)?;
     let mut fields: Map<String, Value> = serde_json::from_slice(text).map_err(|e| content(&e))?;
     let version = match fields.remove(VERSION) {
         None => 0,
@@ -110,7 +110,7 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
 }
 
 /// Verifies the checksum and returns the text above it. If there is no checksum line, returns all of the text.
-fn proven(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+fn verify_checksum(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let whole = bytes.trim_ascii_end();
     let Some(at) = whole.iter().rposition(|b| *b == b'\n') else { return Ok(whole) };
     let (text, line) = whole.split_at(at);

@@ -13,7 +13,7 @@ use crate::{Buf, Bufs, Channel, CompletionHandler, CompletionQueue, IoErrorKind,
 pub struct AbortableChannel {
     channel: Rc<dyn Channel>,
     out: Rc<InFlightRequests>,
-    is_cut: Cell<bool>,
+    is_aborted: Cell<bool>,
 }
 
 /// The requests in flight. They refer only to this struct, because a reference to the channel would form a cycle.
@@ -22,7 +22,7 @@ struct InFlightRequests {
     /// The original requests, whose buffers the device holds. An entry is `None` if its request has already been failed.
     requests: RefCell<Slab<Option<Request>>>,
     /// Keeps an abandoned channel open until the device has completed all requests.
-    stays: RefCell<Option<Rc<dyn Channel>>>,
+    retained_channel: RefCell<Option<Rc<dyn Channel>>>,
 }
 
 impl fmt::Debug for AbortableChannel {
@@ -37,18 +37,18 @@ impl AbortableChannel {
         let out = Rc::new(InFlightRequests {
             completions,
             requests: RefCell::default(),
-            stays: RefCell::default(),
+            retained_channel: RefCell::default(),
         });
-        Rc::new(AbortableChannel { channel, out, is_cut: Cell::new(false) })
+        Rc::new(AbortableChannel { channel, out, is_aborted: Cell::new(false) })
     }
 
     /// Abandons the channel: all requests fail, including those in flight. A write in flight comes back without its buffers. The
     /// device stays open until it has completed its requests.
     pub fn cut(&self) {
-        self.is_cut.set(true);
+        self.is_aborted.set(true);
         let mut requests = self.out.requests.borrow_mut();
         if !requests.is_empty() {
-            *self.out.stays.borrow_mut() = Some(Rc::clone(&self.channel));
+            *self.out.retained_channel.borrow_mut() = Some(Rc::clone(&self.channel));
         }
         for (_, original) in &mut *requests {
             let Some(mut request) = original.take() else { continue };
@@ -62,7 +62,7 @@ impl AbortableChannel {
 
 impl Channel for AbortableChannel {
     fn submit(&self, mut request: Request) {
-        if self.is_cut.get() {
+        if self.is_aborted.get() {
             return self.out.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
         let mut forwarded = Request::new(request.op, request.offset, request.len);
@@ -80,7 +80,7 @@ impl CompletionHandler for InFlightRequests {
             (requests.try_remove(token as usize).flatten(), requests.is_empty())
         };
         if is_last {
-            drop(self.stays.take());
+            drop(self.retained_channel.take());
         }
         if let Some(mut request) = original {
             (request.bufs, request.extents) = (forwarded.bufs, forwarded.extents);
@@ -93,7 +93,7 @@ impl Drop for AbortableChannel {
     /// The thread is exiting, so no completion handler is left to run.
     fn drop(&mut self) {
         let mut requests = self.out.requests.borrow_mut();
-        if !self.is_cut.get() {
+        if !self.is_aborted.get() {
             requests.drain().flatten().for_each(Request::abandon);
         }
     }
@@ -121,12 +121,12 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Told(RefCell<Vec<Answer>>);
+    struct CompletionLog(RefCell<Vec<Completion>>);
 
     /// A request's token, the size of its returned buffers, and its result.
-    type Answer = (u64, usize, Result<(), IoError>);
+    type Completion = (u64, usize, Result<(), IoError>);
 
-    impl CompletionHandler for Told {
+    impl CompletionHandler for CompletionLog {
         fn complete(&self, token: u64, request: Request) {
             let bytes = request.bufs.iter().map(|buf| buf.len()).sum();
             self.0.borrow_mut().push((token, bytes, request.result));
@@ -136,11 +136,11 @@ mod tests {
     #[test]
     fn abort_completes_requests_without_waiting_for_device() {
         let (queue, stuck, completed) =
-            (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(Told::default()));
+            (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(CompletionLog::default()));
         let channel = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
         let data = || Bufs::from_iter([Buf::copy_of(&[1; 512])]);
         let submit = |token, mut request: Request| {
-            request.push_frame(Rc::<Told>::clone(&completed), token);
+            request.push_frame(Rc::<CompletionLog>::clone(&completed), token);
             channel.submit(request);
         };
         submit(0, Request::write(0, data(), false));

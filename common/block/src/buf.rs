@@ -16,7 +16,7 @@ pub struct Buf {
     pages: Pages,
     start: usize,
     len: usize,
-    home: Option<Rc<FreePages>>,
+    owner: Option<Rc<FreePages>>,
 }
 
 impl Buf {
@@ -27,7 +27,7 @@ impl Buf {
             pages: if len == 0 { Pages::default() } else { Pages::new(len.div_ceil(PAGE_BYTES)) },
             start: 0,
             len,
-            home: None,
+            owner: None,
         }
     }
 
@@ -83,8 +83,8 @@ impl Buf {
 
     /// Detaches the buffer from its pool, so that it can move to another thread. No data is copied.
     pub fn loosen(mut self) -> DetachedBuf {
-        if let Some(home) = self.home.take() {
-            home.used.set(home.used.get().saturating_sub(self.pages.len() * PAGE_BYTES));
+        if let Some(owner) = self.owner.take() {
+            owner.used.set(owner.used.get().saturating_sub(self.pages.len() * PAGE_BYTES));
         }
         DetachedBuf { pages: std::mem::take(&mut self.pages), start: self.start, len: self.len }
     }
@@ -101,7 +101,7 @@ impl DetachedBuf {
     /// Assigns the buffer to `pool`, preserving its view.
     pub fn settle(self, pool: &Pool) -> Buf {
         pool.0.used.set(pool.0.used.get() + self.pages.len() * PAGE_BYTES);
-        Buf { pages: self.pages, start: self.start, len: self.len, home: Some(Rc::clone(&pool.0)) }
+        Buf { pages: self.pages, start: self.start, len: self.len, owner: Some(Rc::clone(&pool.0)) }
     }
 }
 
@@ -150,8 +150,8 @@ impl fmt::Debug for Buf {
 impl Drop for Buf {
     #[inline]
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
-            home.put(std::mem::take(&mut self.pages));
+        if let Some(owner) = self.owner.take() {
+            owner.put(std::mem::take(&mut self.pages));
         }
     }
 }
@@ -201,7 +201,7 @@ impl Pool {
         let memory =
             if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
         let pages = memory.unwrap_or_else(|| self.more(pages));
-        Buf { pages, start: 0, len, home: Some(Rc::clone(&self.0)) }
+        Buf { pages, start: 0, len, owner: Some(Rc::clone(&self.0)) }
     }
 
     #[cold]

@@ -85,7 +85,7 @@ impl PageReserve {
             self.lock()[size_class].extend(pieces);
             first
         })?;
-        Some(Pages::Reserved(ReservedPages { pages, home: self }))
+        Some(Pages::Reserved(ReservedPages { pages, owner: self }))
     }
 
     fn lock(&self) -> MutexGuard<'_, FreeLists> {
@@ -96,13 +96,13 @@ impl PageReserve {
 /// Pages that return to their reserve when dropped, on any thread.
 pub(crate) struct ReservedPages {
     pages: &'static mut [Page],
-    home: &'static PageReserve,
+    owner: &'static PageReserve,
 }
 
 impl Drop for ReservedPages {
     fn drop(&mut self) {
         let pages = std::mem::take(&mut self.pages);
-        self.home.lock()[pages.len().trailing_zeros() as usize].push(pages);
+        self.owner.lock()[pages.len().trailing_zeros() as usize].push(pages);
     }
 }
 

@@ -11,10 +11,10 @@ use crate::wire::OutHeader;
 
 fn forget(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
     let payload = [node as i64, offset, len];
-    tell(fuse, OutHeader::forget(payload.as_bytes().len()), payload.as_bytes())
+    send_notification(fuse, OutHeader::forget(payload.as_bytes().len()), payload.as_bytes())
 }
 
-fn tell(fuse: impl AsFd, header: OutHeader, payload: &[u8]) -> Result<bool, Errno> {
+fn send_notification(fuse: impl AsFd, header: OutHeader, payload: &[u8]) -> Result<bool, Errno> {
     match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(payload)]) {
         Ok(_) => Ok(true),
         Err(Errno::NOENT) => Ok(false),
@@ -54,5 +54,5 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
 /// requests, as [`forget_pages`] does.
 pub fn inval_entry(fuse: impl AsFd, parent: u64, name: &[u8]) -> Result<bool, Errno> {
     let payload = [parent.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
-    tell(fuse, OutHeader::inval_entry(payload.len()), &payload)
+    send_notification(fuse, OutHeader::inval_entry(payload.len()), &payload)
 }

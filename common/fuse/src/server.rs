@@ -77,7 +77,7 @@ pub trait FileSystem {
 /// The handler that owns all FUSE connections of a reactor.
 pub struct FuseServer {
     context: Rc<ReactorContext>,
-    lane: u8,
+    token_range: u8,
     served: Slab<Rc<ServedFileSystem>>,
     ready: ReadyConnections,
     receive_buffers: ReceiveBuffers,
@@ -108,10 +108,10 @@ enum ReadOutcome {
 
 impl FuseServer {
     /// Creates a server without connections.
-    pub fn new(context: &Rc<ReactorContext>, lane: u8) -> FuseServer {
+    pub fn new(context: &Rc<ReactorContext>, token_range: u8) -> FuseServer {
         FuseServer {
             context: Rc::clone(context),
-            lane,
+            token_range,
             served: Slab::new(),
             ready: ReadyConnections::default(),
             receive_buffers: ReceiveBuffers::new(context.ring().pool()),
@@ -235,7 +235,7 @@ impl Handler for FuseServer {
                 ReadOutcome::More => self.ready.borrow_mut().push(key),
                 ReadOutcome::Empty => {
                     let token = u64::from(served.number) << 32 | key as u64;
-                    let token = ReactorContext::token(self.lane, token);
+                    let token = ReactorContext::token(self.token_range, token);
                     self.context.ring().ready(&served.handle, token);
                 }
                 ReadOutcome::Full => served.connection.pause_until_reply(),

@@ -252,8 +252,9 @@ impl FileSystem for Tree {
 #[test]
 fn files_directories_links_and_locks_work_needs_root() {
     let home = ReactorThread::start("tree").unwrap();
-    let server =
-        home.install(Duration::from_secs(9), |context, lane| Ok(FuseServer::new(context, lane))).unwrap();
+    let server = home
+        .install(Duration::from_secs(9), |context, token_range| Ok(FuseServer::new(context, token_range)))
+        .unwrap();
     let mounted = mount("tree", libc::S_IFDIR | 0o755, &["default_permissions"]).unwrap();
     let fuse = Arc::clone(&mounted.fuse);
     let added = server.ask(Duration::from_secs(9), move |server| {

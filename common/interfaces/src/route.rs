@@ -67,7 +67,7 @@ impl Neighbour {
 }
 
 /// Both headers begin with the family, and both protocols have the address as their first attribute.
-fn question(mut header: [u8; HEADER_BYTES], kind: u16, ip: IpAddr) -> Vec<u8> {
+fn address_request(mut header: [u8; HEADER_BYTES], kind: u16, ip: IpAddr) -> Vec<u8> {
     header[0] = if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 } as u8;
     [&header, Attributes::new().bytes(kind, &octets(ip)).as_bytes()].concat()
 }
@@ -76,7 +76,7 @@ fn neighbour_request(link: u32, ip: IpAddr, flags: u8) -> Vec<u8> {
     let mut header = [0; HEADER_BYTES];
     header[4..8].copy_from_slice(&link.to_ne_bytes());
     header[10] = flags;
-    question(header, NDA_DST, ip)
+    address_request(header, NDA_DST, ip)
 }
 
 impl RtnetlinkSocket {
@@ -85,7 +85,7 @@ impl RtnetlinkSocket {
     pub fn route(&self, ip: IpAddr) -> io::Result<Route> {
         let mut header = [0; HEADER_BYTES];
         header[1] = bits(ip);
-        let replies = self.0.ask(libc::RTM_GETROUTE, 0, &question(header, RTA_DST, ip))?;
+        let replies = self.0.ask(libc::RTM_GETROUTE, 0, &address_request(header, RTA_DST, ip))?;
         let none = || io::Error::from_raw_os_error(libc::ENETUNREACH);
         let reply = replies.first().ok_or_else(none)?;
         let is_local = match reply.body.get(7) {

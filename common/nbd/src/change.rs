@@ -37,7 +37,7 @@ impl ChangeContent {
 
     /// Returns the memory that retaining this content uses, including overhead.
     pub fn cost(&self) -> u64 {
-        const BESIDE: u64 = 512;
-        BESIDE + if let ChangeContent::Data { bytes, .. } = self { bytes.len() as u64 } else { 0 }
+        const OVERHEAD_BYTES: u64 = 512;
+        OVERHEAD_BYTES + if let ChangeContent::Data { bytes, .. } = self { bytes.len() as u64 } else { 0 }
     }
 }

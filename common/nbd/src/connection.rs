@@ -41,7 +41,7 @@ enum ConnectionError {
 pub(crate) struct ConnectionStatus {
     /// Why there is no connection.
     pub trouble: Option<String>,
-    pub has_given_up: bool,
+    pub has_timed_out: bool,
     pub is_slow: bool,
     pub overtaken: Option<u64>,
 }
@@ -51,19 +51,19 @@ pub(crate) struct ConnectionShared {
     pub name: String,
     pub address: ExportAddress,
     pub losses: Arc<WriteLossTracker>,
-    pub condition: Mutex<ConnectionStatus>,
+    pub status: Mutex<ConnectionStatus>,
 }
 
 impl ConnectionShared {
-    pub fn condition(&self) -> MutexGuard<'_, ConnectionStatus> {
-        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn status(&self) -> MutexGuard<'_, ConnectionStatus> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 pub(crate) struct ConnectionDriver {
     shared: Arc<ConnectionShared>,
     me: HandlerRef<ConnectionDriver>,
-    lane: u8,
+    token_range: u8,
     ring: Rc<Ring>,
     inbox: Rc<DeviceInbox>,
     port: Rc<LocalChannel>,
@@ -86,7 +86,7 @@ pub(crate) struct ConnectionDriver {
 
 impl ConnectionDriver {
     pub fn new(
-        (context, lane): (&ReactorContext, u8),
+        (context, token_range): (&ReactorContext, u8),
         (shared, served): (Arc<ConnectionShared>, &ServedDevice),
         (socket, export): (OwnedFd, Export),
         lifetime_guard: Box<dyn Send>,
@@ -94,8 +94,8 @@ impl ConnectionDriver {
         let (ring, inbox) = (Rc::clone(context.ring()), Rc::<DeviceInbox>::default());
         ring.set_busy_polling(false);
         let mut driver = ConnectionDriver {
-            me: context.handler_ref(lane),
-            lane,
+            me: context.handler_ref(token_range),
+            token_range,
             port: LocalChannel::open(served, 0, &inbox, &ring),
             client: NbdClient::new(export, shared.address.timeout, ring.completions().clone()),
             shared,
@@ -117,7 +117,7 @@ impl ConnectionDriver {
     }
 
     fn token(&self) -> u64 {
-        ReactorContext::token(self.lane, self.epoch)
+        ReactorContext::token(self.token_range, self.epoch)
     }
 
     fn take(&mut self, socket: OwnedFd) {
@@ -130,7 +130,7 @@ impl ConnectionDriver {
         (self.socket, self.batch) = (Some(socket), Some(TxBatch::default()));
     }
 
-    fn hang_up(&mut self) {
+    fn disconnect(&mut self) {
         if let Some(socket) = self.socket.take() {
             net::cut(&*socket);
             self.ring.cancel(&socket);
@@ -139,7 +139,7 @@ impl ConnectionDriver {
     }
 
     fn on_connection_lost(&mut self, now: Mono, error: &ConnectionError) {
-        self.hang_up();
+        self.disconnect();
         self.client.on_connection_lost(now);
         if !self.has_sent_disconnect {
             self.schedule_reconnect(now, error);
@@ -149,10 +149,10 @@ impl ConnectionDriver {
     fn schedule_reconnect(&mut self, now: Mono, error: &ConnectionError) {
         let reason = error.to_string();
         self.next_connect_at = now + RECONNECT_DELAY;
-        if self.shared.condition().trouble.as_ref() != Some(&reason) {
+        if self.shared.status().trouble.as_ref() != Some(&reason) {
             tracing::warn!(device = %self.shared.name, error = %reason, "no connection to the NBD server; reconnecting");
         }
-        self.shared.condition().trouble = Some(reason);
+        self.shared.status().trouble = Some(reason);
     }
 
     fn call(&mut self, now: Mono) {
@@ -177,8 +177,8 @@ impl ConnectionDriver {
         match accepted {
             Ok(socket) => {
                 self.take(socket);
-                let mut condition = self.shared.condition();
-                (condition.trouble, condition.has_given_up) = (None, false);
+                let mut status = self.shared.status();
+                (status.trouble, status.has_timed_out) = (None, false);
                 tracing::info!(device = %self.shared.name, "reconnected to the NBD server");
             }
             Err(error) => self.schedule_reconnect(now, &error),
@@ -201,7 +201,7 @@ impl ConnectionDriver {
                 tracing::error!(device = %name, offset = at, "the NBD server applied a stale write from a broken connection over a newer write");
             }
             self.overtaken = overtaken;
-            self.shared.condition().overtaken = overtaken;
+            self.shared.status().overtaken = overtaken;
         }
     }
 
@@ -240,7 +240,7 @@ impl ConnectionDriver {
         }
     }
 
-    fn happened(&mut self, now: Mono, event: Event) -> Result<(), ConnectionError> {
+    fn handle_event(&mut self, now: Mono, event: Event) -> Result<(), ConnectionError> {
         let Some(socket) = self.socket.clone() else { return Ok(()) };
         match event {
             Event::Received { token, batch, result } if token == self.epoch => {
@@ -269,7 +269,7 @@ impl ConnectionDriver {
 
 impl reactor::Handler for ConnectionDriver {
     fn event(&mut self, now: Mono, event: Event) {
-        if let Err(error) = self.happened(now, event) {
+        if let Err(error) = self.handle_event(now, event) {
             self.on_connection_lost(now, &error);
         }
         self.publish();
@@ -286,9 +286,9 @@ impl reactor::Handler for ConnectionDriver {
                 self.on_connection_lost(now, &error.into());
             }
             self.is_slow = self.client.waited(now) >= SLOW_REPLY_THRESHOLD;
-            let mut condition = self.shared.condition();
-            (condition.has_given_up, condition.is_slow) = (self.client.has_given_up(now), self.is_slow);
-            drop(condition);
+            let mut status = self.shared.status();
+            (status.has_timed_out, status.is_slow) = (self.client.has_timed_out(now), self.is_slow);
+            drop(status);
             self.publish();
         }
         self.send(now);
@@ -311,7 +311,7 @@ impl Drop for ConnectionDriver {
     fn drop(&mut self) {
         let now = clock::now();
         self.port.close();
-        self.hang_up();
+        self.disconnect();
         self.inbox.requests.borrow_mut().drain(..).for_each(|(_, request)| self.client.submit(now, request));
         self.client.end(now);
         self.publish();

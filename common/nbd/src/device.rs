@@ -22,7 +22,7 @@ const REACTOR_START_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Device {
     served: Arc<ServedDevice>,
     shared: Arc<ConnectionShared>,
-    link: HandlerRef<ConnectionDriver>,
+    driver: HandlerRef<ConnectionDriver>,
 }
 
 impl Device {
@@ -37,32 +37,28 @@ impl Device {
         let (socket, export) = handshake::connect(&address)?;
         let reactor = ReactorThread::start("nbd")?;
         let served = ServedDevice::new(name, &reactor, export.geometry(), export.features());
-        let shared = Arc::new(ConnectionShared {
-            name: name.to_owned(),
-            address,
-            losses,
-            condition: Mutex::default(),
-        });
+        let shared =
+            Arc::new(ConnectionShared { name: name.to_owned(), address, losses, status: Mutex::default() });
         let (driver_shared, driver_served) = (Arc::clone(&shared), Arc::clone(&served));
-        let link = reactor.install(REACTOR_START_TIMEOUT, move |context, lane| {
+        let driver = reactor.install(REACTOR_START_TIMEOUT, move |context, token_range| {
             Ok(ConnectionDriver::new(
-                (context, lane),
+                (context, token_range),
                 (driver_shared, &driver_served),
                 (socket, export),
                 lifetime_guard,
             ))
         });
-        Ok(Device { served, shared, link: link.inspect_err(|_| reactor.stop())? })
+        Ok(Device { served, shared, driver: driver.inspect_err(|_| reactor.stop())? })
     }
 
     /// Explains why requests are waiting or failing, if they are.
     pub fn trouble(&self) -> Option<String> {
         let seconds = self.shared.address.timeout.as_secs();
-        let condition = self.shared.condition();
-        match (&condition.trouble, condition.overtaken) {
-            (Some(reason), _) if condition.has_given_up => Some(format!("{reason}; requests fail until it is back")),
+        let status = self.shared.status();
+        match (&status.trouble, status.overtaken) {
+            (Some(reason), _) if status.has_timed_out => Some(format!("{reason}; requests fail until it is back")),
             (Some(reason), _) => Some(format!("{reason}; requests wait for up to {seconds} s")),
-            (None, _) if condition.is_slow => Some(format!("the server is not responding; requests wait for up to {seconds} s")),
+            (None, _) if status.is_slow => Some(format!("the server is not responding; requests wait for up to {seconds} s")),
             (None, Some(at)) => Some(format!(
                 "the server applied a stale write from a broken connection over a newer write, at byte {at}; flushes fail until that \
                  data is rewritten"
@@ -76,7 +72,7 @@ impl Device {
     /// Flushes and disconnects asynchronously. Later requests fail.
     pub fn close(&self) {
         // If the message cannot be delivered, the driver has already stopped.
-        let _ = self.link.tell(ConnectionDriver::close);
+        let _ = self.driver.tell(ConnectionDriver::close);
     }
 }
 
@@ -106,14 +102,14 @@ impl BlockDevice for Device {
     }
 
     fn lost(&self) -> Option<IoError> {
-        let overtaken = self.shared.condition().overtaken;
+        let overtaken = self.shared.status().overtaken;
         overtaken.map(|at| IoError::at(IoErrorKind::Medium, at)).or_else(|| self.shared.losses.pending())
     }
 
     fn accept_loss(&self) {
         self.shared.losses.accept();
         // If the driver has stopped, it has no state to clear.
-        let _ = self.link.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
+        let _ = self.driver.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
     }
 
     /// An export's size never changes while it is open.

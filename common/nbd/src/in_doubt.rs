@@ -40,7 +40,7 @@ impl InDoubtWrites {
     }
 
     /// Stops monitoring a range, because its content is undefined while a change is in flight.
-    pub fn begins(&mut self, start: u64, end: u64) {
+    pub fn on_change_sent(&mut self, start: u64, end: u64) {
         for write in &mut self.all {
             while let Some((&at, _)) = write.newer.range(start..end).next() {
                 write.newer.remove(&at);
@@ -49,7 +49,7 @@ impl InDoubtWrites {
     }
 
     /// Records a completed change, which reads from `cookie` on must see.
-    pub fn made(&mut self, change: &DataChange, cookie: u64) {
+    pub fn on_change_completed(&mut self, change: &DataChange, cookie: u64) {
         self.overtaken.retain(|at| !(change.start..change.end).contains(at));
         for InDoubtWrite { old, newer } in &mut self.all {
             for at in (old.start.max(change.start)..old.end.min(change.end)).step_by(SECTOR as usize) {
@@ -71,7 +71,7 @@ impl InDoubtWrites {
     }
 
     /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
-    pub fn judge(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
+    pub fn check_read(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
         let end = start + bytes.len() as u64;
         for InDoubtWrite { old, newer } in &self.all {
             let is_old = |at: u64| bytes[(at - start) as usize..].starts_with(sector(&old.content, at));

@@ -16,7 +16,7 @@ pub(crate) struct UnflushedWrites {
     /// The retained writes by start offset, each with the minimum mark of a flush that covers it.
     pieces: BTreeMap<u64, (DataChange, u64)>,
     /// The total cost of all writes ever recorded, which also serves as the mark.
-    noted: u64,
+    recorded: u64,
     flushed: u64,
 }
 
@@ -34,8 +34,8 @@ impl UnflushedWrites {
             }
         }
         if !durable {
-            self.noted += change.content.cost();
-            self.pieces.insert(start, (change, self.noted));
+            self.recorded += change.content.cost();
+            self.pieces.insert(start, (change, self.recorded));
         }
     }
 
@@ -45,7 +45,7 @@ impl UnflushedWrites {
 
     /// Returns the mark for a flush that is sent now.
     pub fn mark(&self) -> u64 {
-        self.noted
+        self.recorded
     }
 
     /// Discards the writes that a flush with `mark` covers.
@@ -61,14 +61,14 @@ impl UnflushedWrites {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.noted == self.flushed
+        self.recorded == self.flushed
     }
 
     pub fn exceeds_flush_threshold(&self) -> bool {
-        self.noted - self.flushed >= FLUSH_THRESHOLD_BYTES
+        self.recorded - self.flushed >= FLUSH_THRESHOLD_BYTES
     }
 
     pub fn is_full(&self) -> bool {
-        self.noted - self.flushed >= UNFLUSHED_BYTES_MAX
+        self.recorded - self.flushed >= UNFLUSHED_BYTES_MAX
     }
 }

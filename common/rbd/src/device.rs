@@ -23,10 +23,10 @@ pub struct Device {
     served: Arc<ServedDevice>,
     home: ReactorThread,
     timeout: Duration,
-    condition: Arc<Mutex<ImageHealth>>,
+    health: Arc<Mutex<ImageHealth>>,
     is_closed: Arc<AtomicBool>,
     /// Wakes the control thread. Wakeups are coalesced while one is pending.
-    keeper: SyncSender<()>,
+    control_waker: SyncSender<()>,
 }
 
 fn geometry(bytes: u64) -> Geometry {
@@ -43,18 +43,24 @@ fn geometry(bytes: u64) -> Geometry {
 impl Device {
     /// Opens an image synchronously, which blocks forever if no OSDs are up. `lifetime_guard` is dropped once the image is closed.
     pub fn connect(name: &str, address: &ImageAddress, lifetime_guard: Box<dyn Send>) -> io::Result<Device> {
-        let (keeper, wakeups) = sync_channel(1);
-        let waker = keeper.clone();
+        let (control_waker, wakeups) = sync_channel(1);
+        let waker = control_waker.clone();
         let image = Arc::new(Image::open(address, Box::new(move || _ = waker.try_send(())))?);
         let read_only = address.snapshot.is_some();
         let features = Features { read_only, discard: !read_only, ..Features::default() };
         let (geometry, home, timeout) =
             (geometry(image.size()?), ReactorThread::start("rbd")?, address.timeout);
         let served = ServedDevice::new(name, &home, geometry, features);
-        let device =
-            Device { served, home, timeout, condition: Arc::default(), is_closed: Arc::default(), keeper };
+        let device = Device {
+            served,
+            home,
+            timeout,
+            health: Arc::default(),
+            is_closed: Arc::default(),
+            control_waker,
+        };
         let (image_and_served, published_health) =
-            ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
+            ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.health));
         device.home.install(REACTOR_START_TIMEOUT, move |context, _| {
             Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
         })?;
@@ -69,26 +75,26 @@ impl Device {
         Ok(device)
     }
 
-    fn condition(&self) -> ImageHealth {
-        *self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    fn health(&self) -> ImageHealth {
+        *self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Explains why requests are waiting or failing, if they are.
     pub fn trouble(&self) -> Option<String> {
-        self.condition().trouble(self.timeout)
+        self.health().trouble(self.timeout)
     }
 
     /// Whether the cluster permanently rejects this client. The client does not reconnect automatically, because Ceph uses the
     /// blocklist for fencing.
     pub fn is_blocklisted(&self) -> bool {
-        self.condition() == ImageHealth::Blocklisted
+        self.health() == ImageHealth::Blocklisted
     }
 
     /// Closes the image and releases its lock, asynchronously. Requests fail.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.home.stop();
-        let _ = self.keeper.try_send(());
+        let _ = self.control_waker.try_send(());
     }
 }
 
@@ -122,7 +128,7 @@ impl BlockDevice for Device {
 
     /// Queries the size asynchronously and returns the last known geometry. The watchers receive the result.
     fn refresh(&self) -> Result<Geometry, IoError> {
-        let _ = self.keeper.try_send(());
+        let _ = self.control_waker.try_send(());
         Ok(self.geometry())
     }
 

@@ -27,7 +27,7 @@ const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ImageHealth {
     #[default]
-    Well,
+    Healthy,
     /// A request has been waiting unusually long.
     Slow,
     /// A request has timed out, but is still in flight in librbd.
@@ -60,8 +60,8 @@ pub(crate) struct RbdDriver {
     number: u64,
     /// The number of calls in flight in librbd whose requests have already failed.
     abandoned: usize,
-    condition: ImageHealth,
-    told: Arc<Mutex<ImageHealth>>,
+    health: ImageHealth,
+    published_health: Arc<Mutex<ImageHealth>>,
     tick_at: Mono,
 }
 
@@ -82,7 +82,7 @@ impl RbdDriver {
         ring: &Rc<Ring>,
         (image, served): (Arc<Image>, Arc<ServedDevice>),
         timeout: Duration,
-        told: Arc<Mutex<ImageHealth>>,
+        published_health: Arc<Mutex<ImageHealth>>,
     ) -> RbdDriver {
         let inbox = Rc::<DeviceInbox>::default();
         ring.set_busy_polling(false);
@@ -98,19 +98,19 @@ impl RbdDriver {
             jobs: BTreeMap::new(),
             number: 0,
             abandoned: 0,
-            condition: ImageHealth::Well,
-            told,
+            health: ImageHealth::Healthy,
+            published_health,
             tick_at: Mono::ZERO,
         }
     }
 
-    fn set(&mut self, condition: ImageHealth) {
-        if condition == self.condition || self.condition == ImageHealth::Blocklisted {
+    fn set(&mut self, health: ImageHealth) {
+        if health == self.health || self.health == ImageHealth::Blocklisted {
             return;
         }
-        self.condition = condition;
-        *self.told.lock().unwrap_or_else(PoisonError::into_inner) = condition;
-        match condition.trouble(self.timeout) {
+        self.health = health;
+        *self.published_health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        match health.trouble(self.timeout) {
             Some(trouble) => {
                 tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy")
             }
@@ -119,7 +119,7 @@ impl RbdDriver {
     }
 
     fn take(&mut self, now: Mono, mut request: Request) {
-        let result = match self.condition {
+        let result = match self.health {
             ImageHealth::Blocklisted => Err(IoErrorKind::Fenced.into()),
             ImageHealth::Stalled => Err(IoErrorKind::TimedOut.into()),
             _ if self.waiting.len() >= WAITING_MAX => Err(IoErrorKind::TimedOut.into()),
@@ -211,7 +211,7 @@ impl RbdDriver {
 impl ImageHealth {
     pub fn trouble(self, timeout: Duration) -> Option<String> {
         Some(match self {
-            ImageHealth::Well => return None,
+            ImageHealth::Healthy => return None,
             ImageHealth::Slow => format!(
                 "the cluster is not responding, or another client holds the image's lock; requests wait for up to {} s",
                 timeout.as_secs()
@@ -233,13 +233,13 @@ impl Handler for RbdDriver {
             self.ended(number, call, code);
         }
         let waited = self.jobs.first_key_value().map_or(Duration::ZERO, |(_, job)| now.since(job.since));
-        if self.condition == ImageHealth::Blocklisted {
+        if self.health == ImageHealth::Blocklisted {
             self.fail_all(IoErrorKind::Fenced);
         } else if waited >= self.timeout {
             self.fail_all(IoErrorKind::TimedOut);
         }
         self.set(match (self.abandoned, waited >= SLOW_REPLY_THRESHOLD) {
-            (0, false) => ImageHealth::Well,
+            (0, false) => ImageHealth::Healthy,
             (0, true) => ImageHealth::Slow,
             _ => ImageHealth::Stalled,
         });

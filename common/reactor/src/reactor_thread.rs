@@ -56,11 +56,11 @@ type HandlerSlot = Option<Rc<RefCell<dyn Handler>>>;
 #[derive(Clone)]
 pub struct ReactorThread {
     jobs: MailboxSender<ReactorJob>,
-    carried: MailboxSender<RelayMessage>,
+    relay_mailbox: MailboxSender<RelayMessage>,
     thread: ThreadId,
     name: Arc<str>,
     /// The thread's join handle, until a caller takes it.
-    ends: SharedJoinHandle,
+    join_handle: SharedJoinHandle,
 }
 
 type SharedJoinHandle = Arc<Mutex<Option<JoinHandle<()>>>>;
@@ -76,9 +76,9 @@ pub struct ReactorContext {
     home: ReactorThread,
     ring: Rc<Ring>,
     handler_slots: RefCell<Vec<HandlerSlot>>,
-    pub(crate) doors: RelayTable,
+    pub(crate) relay_table: RelayTable,
     /// Whether messages may be waiting.
-    mail: Cell<bool>,
+    has_messages: Cell<bool>,
     stopping: Cell<bool>,
 }
 
@@ -98,17 +98,17 @@ impl ReactorThread {
     pub fn start(name: &str) -> io::Result<ReactorThread> {
         let (sender, receiver) = sync_channel(1);
         let thread_name: Arc<str> = name.into();
-        let ends = SharedJoinHandle::default();
-        let thread_handle = Arc::clone(&ends);
+        let join_handle = SharedJoinHandle::default();
+        let thread_handle = Arc::clone(&join_handle);
         let body = move || match make(thread_name, thread_handle) {
-            Ok((context, jobs, carried)) => {
+            Ok((context, jobs, relay_mailbox)) => {
                 let _ = sender.send(Ok(context.home.clone()));
-                context.work(&jobs, &carried);
+                context.work(&jobs, &relay_mailbox);
             }
             Err(e) => drop(sender.send(Err(e))),
         };
         let thread = std::thread::Builder::new().name(name.into()).spawn(body)?;
-        *ends.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
+        *join_handle.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
         receiver.recv().map_err(|_| io::Error::other("the reactor thread exited during startup"))?
     }
 
@@ -182,34 +182,35 @@ impl ReactorThread {
     /// Waits until the stopped thread has exited and the kernel has finished its operations. The reactor's own thread must not
     /// call this.
     pub fn join(&self) {
-        let thread = self.ends.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.join_handle.lock().unwrap_or_else(PoisonError::into_inner).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!(thread = %self.name, "the reactor thread panicked");
         }
     }
 
-    pub(crate) fn carried(&self) -> &MailboxSender<RelayMessage> {
-        &self.carried
+    pub(crate) fn relay_mailbox(&self) -> &MailboxSender<RelayMessage> {
+        &self.relay_mailbox
     }
 }
 
 type ReactorParts = (Rc<ReactorContext>, Mailbox<ReactorJob>, Mailbox<RelayMessage>);
 
-fn make(name: Arc<str>, ends: SharedJoinHandle) -> io::Result<ReactorParts> {
+fn make(name: Arc<str>, join_handle: SharedJoinHandle) -> io::Result<ReactorParts> {
     let ring = Ring::new()?;
     let jobs = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
-    let carried = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
+    let relay_mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
     let thread = std::thread::current().id();
-    let reactor = ReactorThread { jobs: jobs.post(), carried: carried.post(), thread, name, ends };
+    let reactor =
+        ReactorThread { jobs: jobs.post(), relay_mailbox: relay_mailbox.post(), thread, name, join_handle };
     let context = ReactorContext {
         home: reactor,
         ring,
         handler_slots: RefCell::default(),
-        doors: RelayTable::default(),
-        mail: Cell::new(false),
+        relay_table: RelayTable::default(),
+        has_messages: Cell::new(false),
         stopping: Cell::new(false),
     };
-    Ok((Rc::new(context), jobs, carried))
+    Ok((Rc::new(context), jobs, relay_mailbox))
 }
 
 impl ReactorContext {
@@ -246,11 +247,11 @@ impl ReactorContext {
             .ok_or_else(|| io::Error::other("the reactor thread has reached its limit of handlers"))
     }
 
-    fn resident(&self, token_range: usize) -> Option<Rc<RefCell<dyn Handler>>> {
+    fn handler_at(&self, token_range: usize) -> Option<Rc<RefCell<dyn Handler>>> {
         self.handler_slots.borrow().get(token_range).cloned().flatten()
     }
 
-    fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, carried: &Mailbox<RelayMessage>) {
+    fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, relay_mailbox: &Mailbox<RelayMessage>) {
         let mut now = clock::now();
         while !self.stopping.get() {
             if let Err(e) = self.ring.turn(self.deadline(now)) {
@@ -258,10 +259,10 @@ impl ReactorContext {
                 std::thread::sleep(Duration::from_millis(100));
             }
             now = clock::now();
-            while self.progress(now, jobs, carried) {}
+            while self.progress(now, jobs, relay_mailbox) {}
         }
         // The ring may still have requests of these channels in flight. It waits for them when it is dropped.
-        self.doors.clear();
+        self.relay_table.clear();
         self.handler_slots.borrow_mut().clear();
         // Complete the requests that the handlers failed while being dropped.
         self.ring.completions().run();
@@ -277,21 +278,21 @@ impl ReactorContext {
         self: &Rc<Self>,
         now: Mono,
         jobs: &Mailbox<ReactorJob>,
-        carried: &Mailbox<RelayMessage>,
+        relay_mailbox: &Mailbox<RelayMessage>,
     ) -> bool {
         let mut any = false;
         while let Some(event) = self.ring.next_event() {
             any = true;
             self.event(now, event);
         }
-        if self.mail.take() {
+        if self.has_messages.take() {
             while let Some(job) = jobs.take() {
                 any = true;
                 job(self);
             }
-            while let Some(message) = carried.take() {
+            while let Some(message) = relay_mailbox.take() {
                 any = true;
-                self.doors.carry(self, message);
+                self.relay_table.handle_message(self, message);
             }
         }
         any |= self.ring.complete() > 0;
@@ -302,7 +303,7 @@ impl ReactorContext {
     fn for_each_handler(&self, mut visit: impl FnMut(&mut dyn Handler)) {
         let count = self.handler_slots.borrow().len();
         for token_range in 0..count {
-            if let Some(handler) = self.resident(token_range) {
+            if let Some(handler) = self.handler_at(token_range) {
                 visit(&mut *handler.borrow_mut());
             }
         }
@@ -320,11 +321,11 @@ impl ReactorContext {
                 token_range as usize
             }
             Event::Woken => {
-                self.mail.set(true);
+                self.has_messages.set(true);
                 return self.for_each_handler(|handler| handler.event(now, Event::Woken));
             }
         };
-        if let Some(handler) = self.resident(token_range) {
+        if let Some(handler) = self.handler_at(token_range) {
             handler.borrow_mut().event(now, event);
         }
     }
@@ -389,7 +390,7 @@ fn with<R: Handler, T>(
     token_range: u8,
     job: impl FnOnce(&mut R) -> T,
 ) -> Option<T> {
-    let handler = context.resident(usize::from(token_range))?;
+    let handler = context.handler_at(usize::from(token_range))?;
     let mut handler = handler.borrow_mut();
     let any: &mut dyn Any = &mut *handler;
     any.downcast_mut::<R>().map(job)

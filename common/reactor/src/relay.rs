@@ -26,11 +26,11 @@ use crate::{MailboxSender, Ring};
 /// A relay message to a reactor.
 pub(crate) enum RelayMessage {
     /// Opens a channel for another thread.
-    Open { door: u64, device: Arc<dyn BlockDevice> },
-    /// Submits a request on the relayed channel `door`.
-    Request { door: u64, op: Op, offset: u64, len: u64, bufs: DetachedBufs, back: ReturnPath },
+    Open { channel_id: u64, device: Arc<dyn BlockDevice> },
+    /// Submits a request on the relayed channel `channel_id`.
+    Request { channel_id: u64, op: Op, offset: u64, len: u64, bufs: DetachedBufs, back: ReturnPath },
     /// Closes a relayed channel.
-    Close { door: u64 },
+    Close { channel_id: u64 },
 }
 
 /// The return path for a request's result. If it is dropped unused, the request fails with `Gone`.
@@ -83,20 +83,20 @@ impl CompletionHandler for RelayedRequests {
 }
 
 impl RelayTable {
-    pub fn carry(&self, context: &Rc<ReactorContext>, message: RelayMessage) {
+    pub fn handle_message(&self, context: &Rc<ReactorContext>, message: RelayMessage) {
         match message {
-            RelayMessage::Open { door, device } => {
+            RelayMessage::Open { channel_id, device } => {
                 let channel = device.open(&context.ring().channel_context());
-                self.open.borrow_mut().insert(door, channel);
+                self.open.borrow_mut().insert(channel_id, channel);
             }
-            RelayMessage::Close { door } => {
-                self.open.borrow_mut().remove(&door);
+            RelayMessage::Close { channel_id } => {
+                self.open.borrow_mut().remove(&channel_id);
             }
-            RelayMessage::Request { door, op, offset, len, bufs, back } => {
+            RelayMessage::Request { channel_id, op, offset, len, bufs, back } => {
                 let mut request = Request::new(op, offset, len);
                 let pool = context.ring().pool();
                 request.bufs.extend(bufs.into_iter().map(|b| b.settle(pool)));
-                let channel = self.open.borrow().get(&door).cloned();
+                let channel = self.open.borrow().get(&channel_id).cloned();
                 match channel.unwrap_or(Err(IoErrorKind::Gone.into())) {
                     Ok(channel) => {
                         let key = self.out.0.borrow_mut().insert(back) as u64;
@@ -118,7 +118,7 @@ impl RelayTable {
 }
 
 struct RelayChannel {
-    door: u64,
+    channel_id: u64,
     home: ReactorThread,
     ring: Weak<Ring>,
 }
@@ -130,11 +130,11 @@ pub fn relay(
     reactor: &ReactorThread,
     context: &ChannelContext,
 ) -> Result<Rc<dyn Channel>, IoError> {
-    static DOORS: AtomicU64 = AtomicU64::new(1);
+    static NEXT_CHANNEL_ID: AtomicU64 = AtomicU64::new(1);
     let ring = context.host::<Ring>().ok_or(IoErrorKind::Unsupported)?;
-    let door = DOORS.fetch_add(1, Ordering::Relaxed);
-    reactor.carried().send(RelayMessage::Open { door, device }).map_err(|_| IoErrorKind::Gone)?;
-    Ok(Rc::new(RelayChannel { door, home: reactor.clone(), ring: Rc::downgrade(&ring) }))
+    let channel_id = NEXT_CHANNEL_ID.fetch_add(1, Ordering::Relaxed);
+    reactor.relay_mailbox().send(RelayMessage::Open { channel_id, device }).map_err(|_| IoErrorKind::Gone)?;
+    Ok(Rc::new(RelayChannel { channel_id, home: reactor.clone(), ring: Rc::downgrade(&ring) }))
 }
 
 impl Channel for RelayChannel {
@@ -147,16 +147,22 @@ impl Channel for RelayChannel {
         let (op, offset, len) = (request.op, request.offset, request.len);
         let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
         let (key, post) = (ring.park(request), ring.offloaded());
-        let message =
-            RelayMessage::Request { door: self.door, op, offset, len, bufs, back: ReturnPath { key, post } };
+        let message = RelayMessage::Request {
+            channel_id: self.channel_id,
+            op,
+            offset,
+            len,
+            bufs,
+            back: ReturnPath { key, post },
+        };
         // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
-        let _ = self.home.carried().send(message);
+        let _ = self.home.relay_mailbox().send(message);
     }
 }
 
 impl Drop for RelayChannel {
     fn drop(&mut self) {
         // A reactor that accepts no messages will soon drop its channels anyway.
-        let _ = self.home.carried().send(RelayMessage::Close { door: self.door });
+        let _ = self.home.relay_mailbox().send(RelayMessage::Close { channel_id: self.channel_id });
     }
 }

@@ -154,7 +154,7 @@ pub struct Ring {
     sends: Cell<bool>,
     writer: RefCell<Option<WriterThread>>,
     /// The time at which the writer thread was first found blocked.
-    missed: Cell<Option<Mono>>,
+    writer_blocked_since: Cell<Option<Mono>>,
     returned: RefCell<Vec<OffloadResult>>,
     pub(crate) pipes: Rc<PipePool>,
     /// The total idle time in nanoseconds.
@@ -196,7 +196,7 @@ impl Ring {
             queued: RefCell::default(),
             sends: Cell::default(),
             writer: RefCell::default(),
-            missed: Cell::default(),
+            writer_blocked_since: Cell::default(),
             returned: RefCell::default(),
             pipes: Rc::default(),
             total_idle_ns: Cell::default(),
@@ -367,7 +367,7 @@ impl Ring {
     }
 
     /// Completes a parked request.
-    pub(crate) fn take_back(&self, done: OffloadResult) {
+    pub(crate) fn complete_parked(&self, done: OffloadResult) {
         let parked = self.parked.borrow_mut().try_remove(done.key as usize);
         let Some(mut request) = parked else { return };
         request.extents = done.extents;
@@ -389,7 +389,7 @@ impl Ring {
         let (mut queued, mut returned) = (self.queued.take(), self.returned.take());
         for _ in 0..queued.len() {
             match queued.pop_front() {
-                Some(job) if job.file.is_memory() => self.take_back(job.run()),
+                Some(job) if job.file.is_memory() => self.complete_parked(job.run()),
                 job => queued.extend(job),
             }
         }
@@ -398,9 +398,9 @@ impl Ring {
             && let Some(writer) = self.writer.borrow().as_ref()
         {
             writer.run(&mut queued, &mut returned);
-            returned.drain(..).for_each(|done| self.take_back(done));
+            returned.drain(..).for_each(|done| self.complete_parked(done));
         }
-        queued.drain(..).for_each(|job| workers::hand(job, self.offloaded()));
+        queued.drain(..).for_each(|job| workers::submit_job(job, self.offloaded()));
         self.queued.replace(queued);
         self.returned.replace(returned);
     }
@@ -409,15 +409,16 @@ impl Ring {
     fn ensure_idle_writer(&self) -> bool {
         let free = self.writer.borrow().as_ref().map(WriterThread::is_free);
         if free == Some(true) {
-            self.missed.set(None);
+            self.writer_blocked_since.set(None);
             return true;
         }
         let now = clock::now();
-        if free.is_some() && now.since(self.missed.get().unwrap_or(now)) < WRITER_STALL_TIMEOUT {
-            self.missed.set(self.missed.get().or(Some(now)));
+        if free.is_some() && now.since(self.writer_blocked_since.get().unwrap_or(now)) < WRITER_STALL_TIMEOUT
+        {
+            self.writer_blocked_since.set(self.writer_blocked_since.get().or(Some(now)));
             return false;
         }
-        self.missed.set(None);
+        self.writer_blocked_since.set(None);
         // If the thread cannot be started, there is no writer.
         let writer = WriterThread::start(self.offloaded()).ok();
         let started = writer.is_some();
@@ -516,7 +517,7 @@ impl Ring {
                 return self.enter();
             }
         };
-        quiet(result)
+        ignore_transient_errors(result)
     }
 
     /// Submits without waiting. Skips the system call if there is nothing to submit and no task work to run.
@@ -533,7 +534,7 @@ impl Ring {
         const GETEVENTS: u32 = 1;
         // SAFETY: no argument struct is passed (null, with size 0 from the `()` type), `queued` entries were written through the
         // safe queue, and a slot owns each entry's buffers until its completion is reaped.
-        quiet(unsafe { ring.submitter().enter::<()>(queued as u32, 0, GETEVENTS, None) })
+        ignore_transient_errors(unsafe { ring.submitter().enter::<()>(queued as u32, 0, GETEVENTS, None) })
     }
 
     /// Reaps completions and returns their number.
@@ -594,7 +595,7 @@ impl Ring {
         let mailbox = self.offloaded.borrow();
         let Some(mailbox) = mailbox.as_ref() else { return };
         while let Some(done) = mailbox.take() {
-            self.take_back(done);
+            self.complete_parked(done);
         }
     }
 
@@ -728,7 +729,7 @@ fn check(result: i32) -> io::Result<i32> {
 }
 
 /// Ignores an interrupted wait, a timeout and a busy completion queue. The caller checks for completions in any case.
-fn quiet(result: io::Result<usize>) -> io::Result<()> {
+fn ignore_transient_errors(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),
         Err(e)

@@ -82,7 +82,7 @@ pub struct ServedDevice {
     number: u64,
     name: String,
     home: ReactorThread,
-    facts: RwLock<(Geometry, Features)>,
+    properties: RwLock<(Geometry, Features)>,
     watchers: ResizeWatchers,
 }
 
@@ -106,7 +106,7 @@ impl ServedDevice {
             number: NUMBERS.fetch_add(1, Ordering::Relaxed),
             name: name.to_owned(),
             home: reactor.clone(),
-            facts: RwLock::new((geometry, features)),
+            properties: RwLock::new((geometry, features)),
             watchers: ResizeWatchers::default(),
         })
     }
@@ -118,17 +118,17 @@ impl ServedDevice {
 
     /// Stores the current geometry and features, and notifies the watchers if the geometry has changed.
     pub fn update(&self, geometry: Geometry, features: Features) {
-        let mut facts = self.facts.write().unwrap_or_else(PoisonError::into_inner);
-        let old = std::mem::replace(&mut *facts, (geometry, features));
-        drop(facts);
+        let mut properties = self.properties.write().unwrap_or_else(PoisonError::into_inner);
+        let old = std::mem::replace(&mut *properties, (geometry, features));
+        drop(properties);
         if old.0 != geometry {
             tracing::info!(device = %self.name, size_bytes = geometry.size_bytes, old_size_bytes = old.0.size_bytes, "device geometry changed");
             self.watchers.notify(geometry);
         }
     }
 
-    fn facts(&self) -> (Geometry, Features) {
-        *self.facts.read().unwrap_or_else(PoisonError::into_inner)
+    fn properties(&self) -> (Geometry, Features) {
+        *self.properties.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn port(number: u64) -> Option<Rc<LocalChannel>> {
@@ -138,11 +138,11 @@ impl ServedDevice {
 
 impl BlockDevice for ServedDevice {
     fn geometry(&self) -> Geometry {
-        self.facts().0
+        self.properties().0
     }
 
     fn features(&self) -> Features {
-        self.facts().1
+        self.properties().1
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {

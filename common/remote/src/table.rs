@@ -41,7 +41,7 @@ struct DiskEntry {
     attempt: Weak<OpenOutcome>,
     end: Arc<WaitCell<()>>,
     losses: Arc<WriteLossTracker>,
-    silent_at: Option<Instant>,
+    timed_out_at: Option<Instant>,
 }
 
 static TABLE: Mutex<Vec<DiskEntry>> = Mutex::new(Vec::new());
@@ -74,10 +74,10 @@ impl Drop for ThreadExitGuard {
 
 impl DiskEntry {
     fn recently_unresponsive(&self) -> bool {
-        self.silent_at.is_some_and(|at| at.elapsed() < FAIL_FAST_WINDOW)
+        self.timed_out_at.is_some_and(|at| at.elapsed() < FAIL_FAST_WINDOW)
     }
 
-    fn matters(&self) -> bool {
+    fn is_needed(&self) -> bool {
         !self.end.is_set()
             || self.attempt.strong_count() > 0
             || self.losses.pending().is_some()
@@ -111,7 +111,7 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     let address = RemoteAddress::of(name)?;
     let (key, failed) = (address.disk(), |reason| RemoteError { name: name.to_owned(), reason });
     let mut table = lock(&TABLE);
-    table.retain(DiskEntry::matters);
+    table.retain(DiskEntry::is_needed);
     let known = table.iter().position(|entry| entry.disk == key);
     if let Some(disk) = known.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_over()) {
         disk.call(name);
@@ -132,7 +132,7 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
             attempt,
             end,
             losses: Arc::default(),
-            silent_at: None,
+            timed_out_at: None,
         });
     }
     let outcome = match table[at].attempt.upgrade().filter(|outcome| !outcome.is_set()) {
@@ -149,7 +149,7 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
         Err(failure) => failure,
     };
     if reason.is_timeout() {
-        lock(&TABLE).iter_mut().filter(|e| e.disk == key).for_each(|e| e.silent_at = Some(Instant::now()));
+        lock(&TABLE).iter_mut().filter(|e| e.disk == key).for_each(|e| e.timed_out_at = Some(Instant::now()));
     }
     Err(failed(reason))
 }

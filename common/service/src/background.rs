@@ -82,7 +82,7 @@ pub fn run(options: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Resu
     raise_file_limit();
     let result = body(&StartingDaemon { in_background });
     if in_background && let Err(e) = &result {
-        logging::ended_by(e);
+        logging::log_fatal_error(e);
     }
     logging::flush();
     result

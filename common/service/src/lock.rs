@@ -11,7 +11,7 @@ use rustix::fs::FlockOperation;
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another process holds the lock.
-    #[error("{} is locked by {}", path.display(), named(*holder))]
+    #[error("{} is locked by {}", path.display(), describe_holder(*holder))]
     Taken {
         /// The file.
         path: PathBuf,
@@ -79,7 +79,7 @@ fn holder(file: &File) -> Option<u32> {
     (0..5).find_map(|_| find())
 }
 
-fn named(holder: Option<u32>) -> String {
+fn describe_holder(holder: Option<u32>) -> String {
     let Some(pid) = holder else { return "another process".into() };
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     format!("process {pid} ({})", name.trim_end())

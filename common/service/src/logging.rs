@@ -33,7 +33,7 @@ const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Starts logging to syslog for the background daemon `name`. If syslog is unavailable, lines go to the caller until the daemon
 /// is ready, and later lines wait for syslog.
 pub(crate) fn init_daemon_logging(name: &str, debug: bool) {
-    CALLER_READS.store(!Syslog::is_there(), Ordering::Release);
+    CALLER_READS.store(!Syslog::is_listening(), Ordering::Release);
     init_log_output(level(debug), BackgroundSink(Syslog::new(name)), None);
 }
 
@@ -94,7 +94,7 @@ pub fn complain(text: &str) {
 }
 
 /// Logs the fatal error of a background daemon, whose caller may no longer see its output.
-pub(crate) fn ended_by(error: &anyhow::Error) {
+pub(crate) fn log_fatal_error(error: &anyhow::Error) {
     if !CALLER_READS.load(Ordering::Acquire) {
         tracing::error!("{error:#}");
     }

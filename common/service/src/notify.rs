@@ -6,27 +6,27 @@ use std::time::Duration;
 
 /// Reports that the daemon is ready.
 pub fn ready() {
-    say("READY=1");
+    notify_supervisor("READY=1");
 }
 
 /// Reports that the daemon is shutting down.
 pub fn stopping() {
-    say("STOPPING=1");
+    notify_supervisor("STOPPING=1");
 }
 
 /// Asks the supervisor to wait for `time` from now, because the shutdown is slow but making progress.
 pub fn extend(time: Duration) {
-    say(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+    notify_supervisor(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
 }
 
 /// Sets the one-line status that `systemctl status` shows.
 pub fn status(text: &str) {
-    say(&format!("STATUS={}", text.replace('\n', " ")));
+    notify_supervisor(&format!("STATUS={}", text.replace('\n', " ")));
 }
 
 /// Sends a watchdog heartbeat. Call it more often than [`watchdog_interval`].
 pub fn alive() {
-    say("WATCHDOG=1");
+    notify_supervisor("WATCHDOG=1");
 }
 
 /// Returns how long the supervisor waits for [`alive`] before it considers the daemon stuck, or `None` if its watchdog is off.
@@ -38,7 +38,7 @@ pub fn watchdog_interval() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|us| *us > 0).map(Duration::from_micros)
 }
 
-fn say(notification: &str) {
+fn notify_supervisor(notification: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(e) = send(path.as_bytes(), notification) {
         tracing::warn!(notification, error = %e, "could not notify systemd");

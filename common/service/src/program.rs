@@ -61,7 +61,7 @@ pub enum ProgramError {
     },
     /// The program exceeded its output limit and was killed.
     #[error("{}: killed because its output exceeded {bytes_max} bytes", program.display())]
-    TooMuch {
+    OutputLimitExceeded {
         /// The program's path.
         program: PathBuf,
         /// The output limit.
@@ -74,7 +74,7 @@ pub enum ProgramError {
 pub struct ProgramOutput {
     /// The exit code, or the signal that terminated the program.
     pub status: ExitStatus,
-    said: Vec<u8>,
+    combined_output: Vec<u8>,
 }
 
 impl Program<'_> {
@@ -83,21 +83,24 @@ impl Program<'_> {
         let program = || self.path.to_owned();
         let failed = |source| ProgramError::System { program: program(), source };
         let (mut command, pipe) = self.command().map_err(failed)?;
-        let said = RefCell::new(Vec::new());
+        let combined_output = RefCell::new(Vec::new());
         // Processes that the program leaves behind may keep the pipe open. Their later output is ignored.
         let exceeds_output_limit = || {
-            let mut said = said.borrow_mut();
+            let mut combined_output = combined_output.borrow_mut();
             // The read ends with `WouldBlock`, and end of file may never come.
-            let _ = (&pipe).take(self.output_bytes_max + 1 - said.len() as u64).read_to_end(&mut said);
-            said.len() as u64 > self.output_bytes_max
+            let _ = (&pipe)
+                .take(self.output_bytes_max + 1 - combined_output.len() as u64)
+                .read_to_end(&mut combined_output);
+            combined_output.len() as u64 > self.output_bytes_max
         };
         let result = run_while(&mut command, Instant::now() + self.limit, || !exceeds_output_limit());
         let is_over_limit = exceeds_output_limit();
         match result.map_err(failed)? {
-            _ if is_over_limit => {
-                Err(ProgramError::TooMuch { program: program(), bytes_max: self.output_bytes_max })
-            }
-            Some(status) => Ok(ProgramOutput { status, said: said.into_inner() }),
+            _ if is_over_limit => Err(ProgramError::OutputLimitExceeded {
+                program: program(),
+                bytes_max: self.output_bytes_max,
+            }),
+            Some(status) => Ok(ProgramOutput { status, combined_output: combined_output.into_inner() }),
             None => Err(ProgramError::TimedOut { program: program(), limit: self.limit }),
         }
     }
@@ -119,12 +122,12 @@ impl Program<'_> {
 impl ProgramOutput {
     /// Returns the start of the combined standard output and standard error.
     pub fn first(&self, bytes_max: usize) -> String {
-        text(&self.said[..bytes_max.min(self.said.len())])
+        text(&self.combined_output[..bytes_max.min(self.combined_output.len())])
     }
 
     /// Returns the end of the combined standard output and standard error.
     pub fn last(&self, bytes_max: usize) -> String {
-        text(&self.said[self.said.len().saturating_sub(bytes_max)..])
+        text(&self.combined_output[self.combined_output.len().saturating_sub(bytes_max)..])
     }
 }
 

@@ -21,8 +21,8 @@ pub enum ShutdownReason {
 /// The receiver for a daemon's shutdown requests.
 #[derive(Debug)]
 pub struct ShutdownReceiver {
-    tell: SyncSender<ShutdownReason>,
-    told: Receiver<ShutdownReason>,
+    sender: SyncSender<ShutdownReason>,
+    receiver: Receiver<ShutdownReason>,
 }
 
 /// A handle for requesting a shutdown.
@@ -39,20 +39,20 @@ impl ShutdownSender {
 
 impl Default for ShutdownReceiver {
     fn default() -> Self {
-        let (tell, told) = sync_channel(8);
-        ShutdownReceiver { tell, told }
+        let (sender, receiver) = sync_channel(8);
+        ShutdownReceiver { sender, receiver }
     }
 }
 
 impl ShutdownReceiver {
     /// Returns a handle with which a subsystem can shut the daemon down.
     pub fn teller(&self) -> ShutdownSender {
-        ShutdownSender(self.tell.clone())
+        ShutdownSender(self.sender.clone())
     }
 
     /// Waits for a shutdown request. Returns an error if the cause is a failure.
     pub fn wait(&self) -> Result<()> {
-        match self.told.recv() {
+        match self.receiver.recv() {
             Ok(ShutdownReason::Request) => tracing::info!("shutting down on request"),
             Ok(ShutdownReason::Signal(n)) => tracing::info!(signal = n, "shutting down on a signal"),
             Ok(ShutdownReason::Failed(reason)) => bail!(reason),

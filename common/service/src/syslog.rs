@@ -34,7 +34,7 @@ impl Syslog {
     }
 
     /// Whether a syslog daemon is listening.
-    pub fn is_there() -> bool {
+    pub fn is_listening() -> bool {
         UnixDatagram::unbound().is_ok_and(|socket| socket.connect(SOCKET).is_ok())
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::durable::{beside, sync_parent_dir, write_durably};
+use crate::durable::{sync_parent_dir, with_suffix, write_durably};
 
 const SPARES: [&str; 2] = [".spare", ".spare2"];
 /// The minimum amount by which a file can grow on a full disk.
@@ -24,7 +24,7 @@ pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()>
             // The text is durable either way, and the next write tries again.
             let _ = SPARES
                 .iter()
-                .try_for_each(|suffix| preallocate_spare(&beside(path, suffix), text.len(), mode));
+                .try_for_each(|suffix| preallocate_spare(&with_suffix(path, suffix), text.len(), mode));
             Ok(())
         }
         Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
@@ -50,7 +50,7 @@ fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
 }
 
 fn write_via_spare(path: &Path, text: &[u8]) -> io::Result<()> {
-    let [spare, second] = SPARES.map(|suffix| beside(path, suffix));
+    let [spare, second] = SPARES.map(|suffix| with_suffix(path, suffix));
     // Until the previous exchange is durable, a crash would make the spare the current file again.
     sync_parent_dir(path)?;
     let file = OpenOptions::new().write(true).open(&spare)?;
@@ -79,7 +79,7 @@ mod tests {
         write_with_reserve(&path, b"first", 0o600).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"first");
         let stat = |suffix| {
-            fs::metadata(beside(&path, suffix))
+            fs::metadata(with_suffix(&path, suffix))
                 .map(|metadata| (metadata.ino(), metadata.len(), metadata.mode() & 0o777))
         };
         let spares = SPARES.map(|suffix| stat(suffix).unwrap());

@@ -20,7 +20,7 @@ struct GroupBitmaps {
 pub enum MarkResult {
     New,
     /// The block already has an owner.
-    Again,
+    Duplicate,
     /// The block lies outside all resource groups.
     Outside,
 }
@@ -91,7 +91,7 @@ impl AllocationMap {
         let Some((part, slot)) = self.part(at) else { return MarkResult::Outside };
         let reached = &mut self.parts[part].reached;
         if resource_group::state(reached, slot) != BlockState::Free {
-            return MarkResult::Again;
+            return MarkResult::Duplicate;
         }
         resource_group::set_state(reached, slot, state);
         MarkResult::New

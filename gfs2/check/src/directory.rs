@@ -28,7 +28,7 @@ impl Checker<'_> {
     /// Lists the leaves in a hashed directory's table, each with its first slot and its number of slots.
     fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, FsReadError> {
         let table = self.files.content(at);
-        let table = self.heed(table)?.unwrap_or_default();
+        let table = self.record_corruption(table)?.unwrap_or_default();
         let mut leaves: Vec<(u64, u32, u32)> = Vec::new();
         for (place, leaf) in (0..).zip(pointers(&table)) {
             match leaves.last_mut() {

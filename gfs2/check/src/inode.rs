@@ -17,7 +17,7 @@ impl Checker<'_> {
         let marked = self.map.mark(at, state);
         match marked {
             MarkResult::New => {}
-            MarkResult::Again => {
+            MarkResult::Duplicate => {
                 self.fault(from, field, at, "must not point to a block that has another owner")
             }
             MarkResult::Outside => {

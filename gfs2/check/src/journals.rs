@@ -13,7 +13,7 @@ impl Checker<'_> {
     pub fn journals(&mut self) -> Result<(), FsReadError> {
         let Some(jindex) = self.own.jindex else { return Ok(()) };
         let names = self.files.names(jindex.addr);
-        for (name, inum) in self.heed(names)?.unwrap_or_default() {
+        for (name, inum) in self.record_corruption(names)?.unwrap_or_default() {
             let jid =
                 std::str::from_utf8(&name).ok().and_then(|name| name.strip_prefix("journal")?.parse().ok());
             if let Some(jid) = jid {
@@ -26,9 +26,9 @@ impl Checker<'_> {
 
     fn journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
         let journal = JournalLocation::open(self.files.disk, self.files.geometry, addr);
-        let Some(journal) = self.heed(journal)? else { return Ok(()) };
+        let Some(journal) = self.record_corruption(journal)? else { return Ok(()) };
         let checked = check_journal_headers(self.files.disk, self.files.geometry, &journal, jid);
-        let Some((head, faults)) = self.heed(checked)? else { return Ok(()) };
+        let Some((head, faults)) = self.record_corruption(checked)? else { return Ok(()) };
         self.report.add(faults);
         if head.flags & log::CLEAN == 0 {
             self.report.dirty.push(jid);

@@ -10,7 +10,7 @@ impl Checker<'_> {
     fn fixed(&mut self, inum: Option<Inum>, size: usize) -> Result<Option<Vec<u8>>, FsReadError> {
         let Some(inum) = inum else { return Ok(None) };
         let content = self.files.content(inum.addr);
-        let Some(content) = self.heed(content)? else { return Ok(None) };
+        let Some(content) = self.record_corruption(content)? else { return Ok(None) };
         if content.len() != size {
             self.fault(inum.addr, "di_size", content.len() as u64, format!("must be {size}"));
             return Ok(None);
@@ -21,7 +21,7 @@ impl Checker<'_> {
     fn per_node(&mut self) -> Result<Vec<(String, Inum)>, FsReadError> {
         let Some(per_node) = self.own.per_node else { return Ok(Vec::new()) };
         let names = self.files.names(per_node.addr);
-        let names = self.heed(names)?.unwrap_or_default();
+        let names = self.record_corruption(names)?.unwrap_or_default();
         Ok(names
             .into_iter()
             .map(|(name, inum)| (String::from_utf8_lossy(&name).into_owned(), inum))
@@ -65,7 +65,7 @@ impl Checker<'_> {
         if let Some(quota) = self.own.quota {
             let (dinode, _) = match self.files.dinode_of_any_size(quota.addr) {
                 Ok(found) => found,
-                Err(error) => return self.heed(Err::<(), _>(error)).map(drop),
+                Err(error) => return self.record_corruption(Err::<(), _>(error)).map(drop),
             };
             if !dinode.size.is_multiple_of(Quota::BYTES as u64) {
                 let expected = format!("must be a multiple of {}", Quota::BYTES);
@@ -119,9 +119,9 @@ impl Checker<'_> {
     fn quota_changes(&mut self, inum: Inum) -> Result<(), FsReadError> {
         let geometry = self.files.geometry;
         let found = self.files.dinode(inum.addr);
-        let Some((dinode, block)) = self.heed(found)? else { return Ok(()) };
+        let Some((dinode, block)) = self.record_corruption(found)? else { return Ok(()) };
         let blocks = self.files.blocks(&dinode, &block, geometry.bytes());
-        for at in self.heed(blocks)?.unwrap_or_default() {
+        for at in self.record_corruption(blocks)?.unwrap_or_default() {
             if at == 0 {
                 self.fault(
                     inum.addr,

@@ -84,7 +84,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Records corruption or a missing file as a fault. Passes I/O errors on.
-    pub fn heed<T>(&mut self, result: Result<T, FsReadError>) -> Result<Option<T>, FsReadError> {
+    pub fn record_corruption<T>(&mut self, result: Result<T, FsReadError>) -> Result<Option<T>, FsReadError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(FsReadError::Damaged(fault)) => {
@@ -119,7 +119,7 @@ impl<'a> Checker<'a> {
 
     fn find_system_inodes(&mut self) -> Result<(), FsReadError> {
         let names = self.files.names(self.superblock.master.addr);
-        let names = self.heed(names)?.unwrap_or_default();
+        let names = self.record_corruption(names)?.unwrap_or_default();
         let find =
             |name: &str| names.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, inum)| *inum);
         self.own = SystemInodes {
@@ -142,7 +142,7 @@ impl<'a> Checker<'a> {
     fn groups(&mut self) -> Result<(), FsReadError> {
         let Some(rindex) = self.own.rindex else { return Ok(()) };
         let content = self.files.content(rindex.addr);
-        let content = self.heed(content)?.unwrap_or_default();
+        let content = self.record_corruption(content)?.unwrap_or_default();
         if content.is_empty() || content.len() % Index::BYTES != 0 {
             let expected = format!("must be a multiple of {} in the resource group index", Index::BYTES);
             self.fault(rindex.addr, "di_size", content.len() as u64, expected);

@@ -25,7 +25,7 @@ pub enum QuotaMode {
 pub struct LocalAccounting {
     local: StatfsChange,
     /// The value recorded in the node's `statfs_change` file.
-    noted: StatfsChange,
+    persisted_local: StatfsChange,
     /// The address and content of that file's dinode block.
     statfs: (u64, Arc<[u8]>),
     /// Each owner's slot in `quota_change`, and its change in blocks.
@@ -59,7 +59,7 @@ impl LocalAccounting {
         let slots_per_block = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
         let mut accounts = LocalAccounting {
             local,
-            noted: local,
+            persisted_local: local,
             statfs,
             quotas: HashMap::new(),
             free: BTreeSet::new(),
@@ -151,14 +151,14 @@ impl LocalAccounting {
 
     /// The number of blocks that [`LocalAccounting::blocks`] will return.
     pub fn unwritten(&self) -> usize {
-        self.touched.len() + usize::from(self.noted != self.local)
+        self.touched.len() + usize::from(self.persisted_local != self.local)
     }
 
     /// Returns new content for the blocks that are out of date.
     pub fn blocks(&mut self, geometry: Geometry) -> Vec<(u64, Arc<[u8]>)> {
         let mut out = Vec::new();
-        if self.noted != self.local {
-            self.noted = self.local;
+        if self.persisted_local != self.local {
+            self.persisted_local = self.local;
             let (at, block) = &mut self.statfs;
             self.local.write(&mut Arc::make_mut(block)[Dinode::BYTES..]);
             out.push((*at, Arc::clone(block)));

@@ -32,12 +32,12 @@ struct GroupSummary {
     lost: u64,
     spare: BTreeSet<u64>,
     /// The size of the last batch of spare blocks.
-    spared: u32,
+    spare_batch_size: u32,
 }
 
 impl GroupSummary {
     fn new(index: Index) -> GroupSummary {
-        GroupSummary { index, free: None, held: 0, lost: 0, spare: BTreeSet::new(), spared: 0 }
+        GroupSummary { index, free: None, held: 0, lost: 0, spare: BTreeSet::new(), spare_batch_size: 0 }
     }
 }
 
@@ -135,7 +135,7 @@ impl ResourceGroups {
         self.losses += 1;
         let losses = self.losses;
         self.of(at).into_iter().for_each(|summary| {
-            (summary.lost, summary.spared) = (losses, 0);
+            (summary.lost, summary.spare_batch_size) = (losses, 0);
             summary.spare.clear();
         });
     }
@@ -164,13 +164,13 @@ impl FsChange<'_> {
         let mut all: Vec<usize> = (from..from + count).map(|number| number % count).collect();
         all.retain(|number| groups.list[*number].free != Some(0));
         if is_shared {
-            all.sort_by_key(|number| (!self.is_ours(*number), groups.list[*number].lost));
+            all.sort_by_key(|number| (!self.is_available(*number), groups.list[*number].lost));
         }
         all
     }
 
     /// Whether this node can allocate from a group without contending with another node, as far as it knows.
-    fn is_ours(&self, number: usize) -> bool {
+    fn is_available(&self, number: usize) -> bool {
         self.fs.groups.list.get(number).is_some_and(|summary| {
             self.fs.right(Glock::Group(summary.index.addr)) == Some(GlockMode::Exclusive)
                 || summary.lost == 0 && self.fs.groups.own.contains(&number)
@@ -181,7 +181,7 @@ impl FsChange<'_> {
     fn find(&mut self, goal: u64, want: AllocationKind) -> OpResult<(Index, u64, u32)> {
         let first = self.fs.groups.number(goal);
         let mut is_waiting = false;
-        if self.is_ours(first)
+        if self.is_available(first)
             && let Some(found) = self.find_in(first, goal, want, &mut is_waiting)?
         {
             return Ok(found);
@@ -244,12 +244,12 @@ impl FsChange<'_> {
 
     /// Reserves more spare blocks once half of the last batch is used.
     fn refill_spare_blocks(&mut self, number: usize, mut from: u64) -> OpResult<()> {
-        let GroupSummary { spare, spared, .. } = &self.fs.groups.list[number];
-        if spare.len() > *spared as usize / 2 {
+        let GroupSummary { spare, spare_batch_size, .. } = &self.fs.groups.list[number];
+        if spare.len() > *spare_batch_size as usize / 2 {
             return Ok(());
         }
-        let mut left = (spared * 2).clamp(SPARE_BATCH_MIN, SPARE_BATCH_MAX);
-        self.fs.groups.list[number].spared = left;
+        let mut left = (spare_batch_size * 2).clamp(SPARE_BATCH_MIN, SPARE_BATCH_MAX);
+        self.fs.groups.list[number].spare_batch_size = left;
         while left > 0
             && let Some((at, count)) = self.search_with_wraparound(number, from, left)?
         {
@@ -296,13 +296,14 @@ impl FsChange<'_> {
             let end = u64::from(count).min(to - first) as u32;
             let mut slot = slot;
             while let Some(free) = resource_group::find_free(bitmap, slot, end) {
-                let is_ours = |slot: &u32| {
+                let is_available = |slot: &u32| {
                     let at = first + u64::from(*slot);
                     resource_group::state(bitmap, *slot) == BlockState::Free
                         && !self.is_held(at)
                         && !excluded.contains(&at)
                 };
-                let count = (free..end.min(free.saturating_add(want))).take_while(is_ours).count() as u32;
+                let count =
+                    (free..end.min(free.saturating_add(want))).take_while(is_available).count() as u32;
                 if count > 0 {
                     return Ok(Some((first + u64::from(free), count)));
                 }

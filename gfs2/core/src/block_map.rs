@@ -122,7 +122,7 @@ pub struct MappedRun {
 
 impl FsChange<'_> {
     /// Allocates blocks for an inode, near its existing blocks.
-    fn provide(&mut self, inode: &mut Dinode, want: u32) -> OpResult<(u64, u32)> {
+    fn allocate_for_inode(&mut self, inode: &mut Dinode, want: u32) -> OpResult<(u64, u32)> {
         let (at, count) = self.allocate(inode.goal_data.max(inode.inum.addr), want, BlockState::Used)?;
         let last = at + u64::from(count) - 1;
         (inode.goal_meta, inode.goal_data) = (last, last);
@@ -133,7 +133,7 @@ impl FsChange<'_> {
 
     /// Allocates one metadata block for an inode.
     pub(crate) fn allocate_metadata_block(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
-        let (at, _) = self.provide(inode, 1)?;
+        let (at, _) = self.allocate_for_inode(inode, 1)?;
         self.make(inode.inum.addr, at, kind)?;
         Ok(at)
     }
@@ -149,7 +149,7 @@ impl FsChange<'_> {
         }
         let mut bytes = vec![0; self.geometry().block_bytes];
         bytes[..size].copy_from_slice(&content[..size]);
-        let (at, _) = self.provide(inode, 1)?;
+        let (at, _) = self.allocate_for_inode(inode, 1)?;
         match JournalingMode::of(inode) {
             JournalingMode::Plain => self.put(at * self.geometry().bytes(), WriteSource::Bytes(bytes)),
             JournalingMode::Journaled => self.add_block_with(addr, at, bytes, BlockClass::Content)?,
@@ -211,7 +211,7 @@ impl FsChange<'_> {
         if let Some(block) = found.block {
             return Ok(MappedRun { block, count: want, is_new: false });
         }
-        let (block, count) = self.provide(inode, want as u32)?;
+        let (block, count) = self.allocate_for_inode(inode, want as u32)?;
         let place = place(geometry, inode, 0, index);
         let pointers = self.edit(inode.inum.addr, at, BlockClass::Metadata)?;
         for number in 0..count as usize {
@@ -265,7 +265,7 @@ impl FsChange<'_> {
             if level > 0 && !self.prune_below(inode, (*below, level - 1, next), range, left)? {
                 continue;
             }
-            self.give_back(inode, *below)?;
+            self.free_inode_block(inode, *below)?;
             set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, start + place * 8, 0);
             *left = left.saturating_sub(1);
             rest -= 1;

@@ -51,8 +51,8 @@ impl<D: Disk> BlockingMount<D> {
         let mut mount = BlockingMount { fs, disk, now, is_privileged: false };
         for (jid, _) in replayed.iter().filter(|(jid, _)| *jid != options.jid && !options.is_read_only) {
             match mount.until_done(|change| quota::merge_departed_node(change, *jid)) {
-                Err(BlockingOpError::Io(e)) => return Err(MountError::Trouble(e.into())),
-                Err(BlockingOpError::Damaged(fault)) => return Err(MountError::Trouble(fault.into())),
+                Err(BlockingOpError::Io(e)) => return Err(MountError::Read(e.into())),
+                Err(BlockingOpError::Damaged(fault)) => return Err(MountError::Read(fault.into())),
                 // If there is no space to merge the changes, they stay in that node's files.
                 Ok(()) | Err(BlockingOpError::Refused(_)) => {}
             }
@@ -118,7 +118,7 @@ impl<D: Disk> BlockingMount<D> {
                         self.sync()?;
                     }
                     if self.fs.wants_checkpoint() {
-                        self.make_room()?;
+                        self.free_journal_space()?;
                     }
                     return Ok(value);
                 }
@@ -137,7 +137,7 @@ impl<D: Disk> BlockingMount<D> {
             OpError::Missing(blocks) => self.load(&blocks),
             // There is no lock manager.
             OpError::Lock(..) => Err(UserError::Unsupported.into()),
-            OpError::Commit => self.make_room(),
+            OpError::Commit => self.free_journal_space(),
             OpError::Truncating(at) => self.until_done(|change| file_data::go_on(change, at)),
             OpError::Gap(at, until) => self.until_done(|change| file_data::zero_gap(change, at, until)),
             OpError::Quotas => self.until_done(quota::fold),
@@ -210,10 +210,10 @@ impl<D: Disk> BlockingMount<D> {
         done
     }
 
-    fn make_room(&mut self) -> Result<(), BlockingOpError> {
+    fn free_journal_space(&mut self) -> Result<(), BlockingOpError> {
         self.commit(CommitReason::Changes)?;
         self.checkpoint()?;
-        self.commit(CommitReason::Room)
+        self.commit(CommitReason::FreeSpace)
     }
 
     /// Returns once all changes are on stable storage.
@@ -272,7 +272,7 @@ impl<D: Disk> BlockingMount<D> {
         self.until_done(quota::fold)?;
         self.change(&[], quota::merge_statfs_changes)?;
         // Both merges modify blocks of their own.
-        self.make_room()?;
+        self.free_journal_space()?;
         self.commit(CommitReason::End)
     }
 
@@ -308,7 +308,7 @@ impl<D: Disk> BlockingMount<D> {
         self.until_done(|change| grow::fill_journal(change, mib << 20))?;
         let jid = self.change(&[], grow::finish_journal)?;
         // Checkpoint, because other nodes find the journal by reading the disk.
-        self.make_room()?;
+        self.free_journal_space()?;
         Ok(jid)
     }
 

@@ -217,7 +217,7 @@ impl<'a> FsChange<'a> {
     }
 
     /// Frees a block of an inode.
-    pub(crate) fn give_back(&mut self, inode: &mut Dinode, at: u64) -> OpResult<()> {
+    pub(crate) fn free_inode_block(&mut self, inode: &mut Dinode, at: u64) -> OpResult<()> {
         self.own(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;
         self.made.remove(&at);
@@ -247,7 +247,7 @@ impl<'a> FsChange<'a> {
             let value = quota.value.saturating_add(pending).saturating_add(blocks);
             let exceeds = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
             if exceeds(quota.limit) || exceeds(quota.warn) {
-                self.fs.beyond = Some((owner, exceeds(quota.limit)));
+                self.fs.quota_excess = Some((owner, exceeds(quota.limit)));
             }
             if exceeds(quota.limit) {
                 return Err(UserError::Quota.into());

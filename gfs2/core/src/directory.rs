@@ -83,7 +83,7 @@ fn blocks(view: &dyn BlockView, inode: &Dinode, hash: u32) -> OpResult<(Vec<u64>
     Ok((chain(view, inode.inum.addr, leaf(view, inode, index(inode, hash))?)?, Leaf::BYTES))
 }
 
-fn spot(view: &dyn BlockView, inode: &Dinode, name: &[u8]) -> OpResult<Option<DirentLocation>> {
+fn locate_dirent(view: &dyn BlockView, inode: &Dinode, name: &[u8]) -> OpResult<Option<DirentLocation>> {
     let hash = dirents::hash(name);
     let (blocks, start) = blocks(view, inode, hash)?;
     for block in blocks {
@@ -103,7 +103,8 @@ pub fn lookup(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Option<(In
     if name.len() > dirents::NAME_BYTES_MAX {
         return Err(UserError::NameTooLong.into());
     }
-    Ok(spot(view, &directory(view, at)?, name)?.map(|spot| (spot.inum, spot.kind)))
+    Ok(locate_dirent(view, &directory(view, at)?, name)?
+        .map(|locate_dirent| (locate_dirent.inum, locate_dirent.kind)))
 }
 
 /// Reads the entries after `cookie`, which is 0 for the first call. Returns `wanted` entries or a few more, and fewer at the end
@@ -194,11 +195,11 @@ pub(crate) fn add(
 
 /// Removes an entry.
 pub(crate) fn remove(change: &mut FsChange<'_>, inode: &mut Dinode, name: &[u8]) -> OpResult<()> {
-    let spot = spot(change, inode, name)?.ok_or(UserError::NotFound)?;
+    let locate_dirent = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
     let now = change.now;
-    let block = change.edit(inode.inum.addr, spot.block, BlockClass::Metadata)?;
-    dirents::remove(block, spot.start, spot.at);
-    if spot.start == Leaf::BYTES {
+    let block = change.edit(inode.inum.addr, locate_dirent.block, BlockClass::Metadata)?;
+    dirents::remove(block, locate_dirent.start, locate_dirent.at);
+    if locate_dirent.start == Leaf::BYTES {
         let mut head = Leaf::read(block);
         head.entries = head.entries.saturating_sub(1);
         (head.changed, head.changed_ns) = (now.0, now.1);
@@ -216,7 +217,12 @@ pub(crate) fn replace(
     inum: Inum,
     kind: InodeType,
 ) -> OpResult<()> {
-    let spot = spot(change, inode, name)?.ok_or(UserError::NotFound)?;
-    dirents::replace(change.edit(inode.inum.addr, spot.block, BlockClass::Metadata)?, spot.at, inum, kind);
+    let locate_dirent = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
+    dirents::replace(
+        change.edit(inode.inum.addr, locate_dirent.block, BlockClass::Metadata)?,
+        locate_dirent.at,
+        inum,
+        kind,
+    );
     Ok(())
 }

@@ -153,7 +153,7 @@ impl FsChange<'_> {
                 return Ok(false);
             }
             for at in chain(self, inode.inum.addr, *leaf)? {
-                self.give_back(inode, at)?;
+                self.free_inode_block(inode, at)?;
             }
             write_bytes(self, inode, slot * 8, &vec![0; *count as usize * 8])?;
         }

@@ -116,7 +116,7 @@ impl FileSystem {
         if !self.options.is_shared {
             return Some(GlockMode::Exclusive);
         }
-        let grant = self.rights.get(&glock)?;
+        let grant = self.grants.get(&glock)?;
         grant.uses.set(grant.uses.get().wrapping_add(1));
         grant.mode
     }
@@ -128,7 +128,7 @@ impl FileSystem {
 
     /// A counter that changes whenever an operation asks for the glock.
     pub fn uses(&self, glock: Glock) -> u32 {
-        self.rights.get(&glock).map_or(0, |grant| grant.uses.get())
+        self.grants.get(&glock).map_or(0, |grant| grant.uses.get())
     }
 
     /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
@@ -138,7 +138,7 @@ impl FileSystem {
 
     /// Lets operations use a glock. `era` must change if the glock's inode may have been freed since the previous grant.
     pub fn grant(&mut self, glock: Glock, mode: GlockMode, era: u64) {
-        let grant = self.rights.entry(glock).or_default();
+        let grant = self.grants.entry(glock).or_default();
         (grant.mode, grant.era) = (Some(mode), era);
         if let Glock::Group(at) = glock {
             self.groups.granted(at);
@@ -147,13 +147,13 @@ impl FileSystem {
 
     /// The `era` last passed to [`FileSystem::grant`].
     pub fn era(&self, glock: Glock) -> u64 {
-        self.rights.get(&glock).map_or(0, |grant| grant.era)
+        self.grants.get(&glock).map_or(0, |grant| grant.era)
     }
 
     /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::settled`] has reached
     /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
     pub fn restrict(&mut self, glock: Glock, mode: Option<GlockMode>) {
-        self.rights.entry(glock).and_modify(|grant| grant.mode = mode);
+        self.grants.entry(glock).and_modify(|grant| grant.mode = mode);
         if let Glock::Group(at) = glock {
             self.groups.lost(at);
         }
@@ -161,16 +161,16 @@ impl FileSystem {
 
     /// The last commit that contains changes made under a glock.
     pub fn dirtied(&self, glock: Glock) -> u64 {
-        self.rights.get(&glock).map_or(0, |grant| grant.dirtied)
+        self.grants.get(&glock).map_or(0, |grant| grant.dirtied)
     }
 
     /// Forgets a glock and drops its cached blocks, because other nodes may now change them.
     pub fn give_up(&mut self, glock: Glock) {
-        self.rights.remove(&glock);
+        self.grants.remove(&glock);
         self.store.forget(glock);
     }
 
     pub(crate) fn dirty(&mut self, glock: Glock, commit: u64) {
-        self.rights.entry(glock).and_modify(|grant| grant.dirtied = commit);
+        self.grants.entry(glock).and_modify(|grant| grant.dirtied = commit);
     }
 }

@@ -42,7 +42,7 @@ pub enum CommitReason {
     /// Changes are pending.
     Changes,
     /// Journal space must be freed, even if nothing has changed.
-    Room,
+    FreeSpace,
     /// The file system is being unmounted. The header marks the journal as clean if nothing needs replay.
     End,
 }
@@ -74,7 +74,7 @@ pub struct JournalLog {
     done: u64,
     /// The last commit that has been written in place and that no replay would include.
     settled: u64,
-    under_way: Option<InFlightCommit>,
+    in_flight: Option<InFlightCommit>,
     /// For each commit that is not fully checkpointed: its first journal block, and the number of blocks still to write in place.
     commits: BTreeMap<u64, (u32, usize)>,
     /// The blocks of the checkpoint in flight, each with its commit.
@@ -93,7 +93,7 @@ impl JournalLog {
             number: 0,
             done: 0,
             settled: 0,
-            under_way: None,
+            in_flight: None,
             commits: BTreeMap::new(),
             checkpoint: Vec::new(),
         }
@@ -169,7 +169,7 @@ impl FileSystem {
 
     /// Whether the journal is marked clean and nothing is pending.
     pub fn is_clean(&self) -> bool {
-        !self.is_changed() && self.log.under_way.is_none() && self.log.last.flags & log::CLEAN != 0
+        !self.is_changed() && self.log.in_flight.is_none() && self.log.last.flags & log::CLEAN != 0
     }
 
     /// The used and total numbers of journal blocks.
@@ -181,10 +181,10 @@ impl FileSystem {
     pub fn commit(&mut self, now: Timestamp, commit_reason: CommitReason) -> Option<JournalCommit> {
         let is_needed = match commit_reason {
             CommitReason::Changes => self.is_changed(),
-            CommitReason::Room => self.is_changed() || self.log.used() > 1,
+            CommitReason::FreeSpace => self.is_changed() || self.log.used() > 1,
             CommitReason::End => true,
         };
-        if !is_needed || self.log.under_way.is_some() {
+        if !is_needed || self.log.in_flight.is_some() {
             return None;
         }
         let geometry = self.system.geometry;
@@ -217,12 +217,12 @@ impl FileSystem {
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         // A clean header would prevent the replay of blocks that are still live.
         let commit_reason = if commit_reason == CommitReason::End && !(is_empty && log.commits.is_empty()) {
-            CommitReason::Room
+            CommitReason::FreeSpace
         } else {
             commit_reason
         };
         let revokes = transaction.revokes;
-        log.under_way = Some(InFlightCommit { number: log.number, first, tail, settled, revokes });
+        log.in_flight = Some(InFlightCommit { number: log.number, first, tail, settled, revokes });
         let mut freed: Vec<Range<u64>> = Vec::new();
         for (at, _) in self.store.held.iter().filter(|(_, number)| **number == log.number) {
             match freed.last_mut().filter(|run| run.end == *at) {
@@ -239,7 +239,7 @@ impl FileSystem {
         let (node, block) = (self.system.nodes[self.options.jid], log.journal.blocks[log.head as usize]);
         let reason = match commit_reason {
             CommitReason::Changes => log::NORMAL | log::SYNC,
-            CommitReason::Room => log::NORMAL,
+            CommitReason::FreeSpace => log::NORMAL,
             CommitReason::End => log::CLEAN | log::SHUTDOWN,
         };
         log.last = LogHeader {
@@ -266,7 +266,7 @@ impl FileSystem {
 
     /// Records that the commit in flight has reached stable storage.
     pub fn committed(&mut self) {
-        let Some(InFlightCommit { number, first, tail, settled, revokes }) = self.log.under_way.take() else {
+        let Some(InFlightCommit { number, first, tail, settled, revokes }) = self.log.in_flight.take() else {
             return;
         };
         let committing = std::mem::take(&mut self.store.committing);

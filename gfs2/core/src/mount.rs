@@ -56,7 +56,7 @@ impl Default for FsOptions {
 pub enum MountError {
     /// An I/O error, or a problem with the on-disk structures.
     #[error(transparent)]
-    Trouble(#[from] FsReadError),
+    Read(#[from] FsReadError),
     /// The requested journal does not exist.
     #[error(
         "journal {jid} does not exist: the file system has {journals}, and each node needs its own; add more with gfs2_jadd"
@@ -86,11 +86,11 @@ pub struct FileSystem {
     pub(crate) groups: ResourceGroups,
     pub(crate) log: JournalLog,
     pub(crate) accounts: LocalAccounting,
-    pub(crate) rights: IntMap<Glock, GlockGrant>,
+    pub(crate) grants: IntMap<Glock, GlockGrant>,
     /// For each file, by dinode block: the offset up to which its blocks past the end of file are known to be zeroed.
     pub(crate) zeroed: IntMap<u64, u64>,
     /// An owner that has exceeded its warning level, and whether it would also have exceeded its limit.
-    pub(crate) beyond: Option<(Owner, bool)>,
+    pub(crate) quota_excess: Option<(Owner, bool)>,
     is_withdrawn: bool,
     is_frozen: bool,
 }
@@ -166,9 +166,9 @@ impl FileSystem {
             accounts: LocalAccounting::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
             options: FsOptions { is_read_only: true, ..options },
             system,
-            rights: IntMap::default(),
+            grants: IntMap::default(),
             zeroed: IntMap::default(),
-            beyond: None,
+            quota_excess: None,
             is_withdrawn: false,
             is_frozen: false,
         }
@@ -276,7 +276,7 @@ impl FileSystem {
 
     /// Takes the owner that an operation found above its warning level, and whether it was also above its limit.
     pub fn take_quota_excess(&mut self) -> Option<(Owner, bool)> {
-        self.beyond.take()
+        self.quota_excess.take()
     }
 
     /// Withdraws this node from the file system. Nothing is read or written until it is mounted again.

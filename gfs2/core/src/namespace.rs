@@ -149,7 +149,7 @@ pub fn link(change: &mut FsChange<'_>, at: u64, name: &[u8], inode: u64) -> OpRe
 
 /// Drops one link to an inode. After the last link, the inode stays allocated until `orphans::reap` frees it, because it may
 /// still be open.
-fn lose(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<Option<u64>> {
+fn drop_link(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<Option<u64>> {
     if inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) {
         return Err(UserError::Immutable.into());
     }
@@ -187,7 +187,7 @@ pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8], is_directory: boo
     parent.links = parent.links.saturating_sub(is_directory.into());
     touch(&mut parent, change.now);
     change.put_inode(&parent)?;
-    lose(change, &mut inode)
+    drop_link(change, &mut inode)
 }
 
 /// What a rename does if the new name exists.
@@ -277,7 +277,7 @@ pub fn rename(
             directory::replace(change, &parent, new, inode.inum, kind)?;
             parent.links = parent.links.saturating_sub(existing.is_directory().into());
             change.put_inode(&parent)?;
-            unlinked = lose(change, &mut existing)?;
+            unlinked = drop_link(change, &mut existing)?;
         }
         None => {
             let mut parent = change.inode(to)?;

@@ -32,7 +32,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
                 "must be 1 after all other blocks have been freed",
             ));
         }
-        true => change.give_back(&mut inode, at)?,
+        true => change.free_inode_block(&mut inode, at)?,
         false => change.put_inode(&inode)?,
     }
     Ok(is_done)

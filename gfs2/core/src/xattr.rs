@@ -123,7 +123,7 @@ fn take(change: &mut FsChange<'_>, inode: &mut Dinode, space: XattrNamespace, na
     })?;
     let Some((block, at, values)) = found else { return Ok(false) };
     for value in values.into_iter().filter(|value| *value != 0) {
-        change.give_back(inode, value)?;
+        change.free_inode_block(inode, value)?;
     }
     let format = format(change);
     xattr::remove(change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?, format, at);
@@ -240,9 +240,9 @@ pub(crate) fn free_last_xattr_block(change: &mut FsChange<'_>, inode: &mut Dinod
             values.extend(entry?.blocks().filter(|value| *value != 0));
         }
         for value in values {
-            change.give_back(inode, value)?;
+            change.free_inode_block(inode, value)?;
         }
-        change.give_back(inode, last)?;
+        change.free_inode_block(inode, last)?;
         if inode.has(DinodeFlags::EA_INDIRECT) {
             let pointers = change.edit_after_header(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
             let place = pointers.chunks_exact_mut(8).find(|pointer| **pointer == last.to_be_bytes());
@@ -253,7 +253,7 @@ pub(crate) fn free_last_xattr_block(change: &mut FsChange<'_>, inode: &mut Dinod
         return Ok(false);
     }
     if inode.has(DinodeFlags::EA_INDIRECT) {
-        change.give_back(inode, inode.attributes)?;
+        change.free_inode_block(inode, inode.attributes)?;
         inode.flags &= !DinodeFlags::EA_INDIRECT;
     }
     inode.attributes = 0;

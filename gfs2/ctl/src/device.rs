@@ -30,7 +30,7 @@ const PAGE_BYTES: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceAccess {
     /// Read-only, even if the device is in use.
-    Look,
+    Inspect,
     /// Read-only, while nothing else on this node uses the device.
     Check,
     /// Read-write, while nothing else in the cluster uses the device.
@@ -98,7 +98,7 @@ pub struct ToolDevice {
 impl ToolDevice {
     /// Opens the device `name`. Asks the daemon of `root` first, if one is running.
     pub fn open(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
-        let mut device = ToolDevice::open_here(root, name, access)?;
+        let mut device = ToolDevice::open_local(root, name, access)?;
         let mut bytes = [0; 512];
         if access != DeviceAccess::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
             return Ok(device);
@@ -121,7 +121,7 @@ impl ToolDevice {
     }
 
     /// Checks only the users on this node.
-    fn open_here(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
+    fn open_local(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
         let known = match tool::query::<ListDevices>(root) {
             Ok(all) => all.into_iter().find(|known| is_named(known, name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
@@ -131,13 +131,13 @@ impl ToolDevice {
                 )));
             }
         };
-        if access != DeviceAccess::Look
+        if access != DeviceAccess::Inspect
             && let Some(mount_point) = crate::mounts::of_device(name)
         {
             return Err(DeviceOpenError::busy(&format!("it is mounted at {}", mount_point.display())));
         }
         let Some(known) = known else { return ToolDevice::of_path(Path::new(name), access) };
-        if access != DeviceAccess::Look && !known.users.is_empty() {
+        if access != DeviceAccess::Inspect && !known.users.is_empty() {
             return Err(DeviceOpenError::busy(&format!("it is in use by {}", known.users.join(", "))));
         }
         if access == DeviceAccess::Change && known.read_only {
@@ -169,7 +169,7 @@ impl ToolDevice {
         if !is_block && !known.is_file() {
             return Err(DeviceOpenError::other("not a block device or a regular file"));
         }
-        let is_exclusive = access != DeviceAccess::Look;
+        let is_exclusive = access != DeviceAccess::Inspect;
         let mut flags =
             OFlags::CLOEXEC | if access == DeviceAccess::Change { OFlags::RDWR } else { OFlags::RDONLY };
         flags.set(OFlags::DIRECT, is_block);

@@ -55,7 +55,7 @@ enum RepairMode {
 /// Reports findings to the user, and asks before each repair if the mode requires it.
 struct TerminalPrompter<'a, 't> {
     t: &'a mut Terminal<'t>,
-    manner: RepairMode,
+    repair_mode: RepairMode,
     is_quiet: bool,
     is_verbose: bool,
     listed: Vec<Value>,
@@ -111,7 +111,7 @@ impl TerminalPrompter<'_, '_> {
 impl RepairPrompter for TerminalPrompter<'_, '_> {
     fn ask(&mut self, finding: &Finding) -> RepairDecision {
         let Finding { fault, remedy, is_risky } = finding;
-        let decision = match self.manner {
+        let decision = match self.repair_mode {
             RepairMode::Ask => {
                 self.bar.take().map(Progress::done);
                 match cli_common::is_sure(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
@@ -168,7 +168,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     cli_common::end(t, done)
 }
 
-fn manner(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
+fn repair_mode(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
     match (given.has('p') || given.has('a'), given.has('y'), given.has('n')) {
         (false, false, false) if given.has(JSON) => {
             Err(ExitError::new(USAGE, "--json cannot prompt for repairs; use it with -n, -p or -y"))
@@ -238,7 +238,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         });
         return Ok(0);
     }
-    let manner = manner(given)?;
+    let repair_mode = repair_mode(given)?;
     let name = match given.operands.as_slice() {
         [name] => name,
         [] => return Err(ExitError::new(USAGE, "No device specified (Please use '-h' for help)")),
@@ -247,7 +247,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     let (is_quiet, is_verbose) = (given.has('q') || given.has(JSON), given.has('v'));
     let mut prompter = TerminalPrompter {
         t,
-        manner,
+        repair_mode,
         is_quiet,
         is_verbose,
         listed: Vec::new(),
@@ -257,7 +257,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     };
     prompter.say("Initializing fsck\n");
     let root = prompter.t.root.clone();
-    if manner == RepairMode::Preen
+    if repair_mode == RepairMode::Preen
         && !given.has('f')
         && can_skip_preen(&mut open(&root, name, DeviceAccess::Check)?, name)?
     {
@@ -266,10 +266,13 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         }
         return Err(ExitError::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
     }
-    let mut device =
-        open(&root, name, if manner == RepairMode::No { DeviceAccess::Check } else { DeviceAccess::Change })?;
+    let mut device = open(
+        &root,
+        name,
+        if repair_mode == RepairMode::No { DeviceAccess::Check } else { DeviceAccess::Change },
+    )?;
     let mut options = RepairOptions {
-        is_dry_run: manner == RepairMode::No,
+        is_dry_run: repair_mode == RepairMode::No,
         now: (tool::time::now() as i64, 0),
         uuid: [0; 16],
     };
@@ -277,14 +280,14 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     let done = gfs2_repair::repair(&mut device, options, &mut prompter);
     prompter.end_pass();
     let protocol = SystemFiles::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
-    if manner != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
+    if repair_mode != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
         prompter.t.complain(&format!(
             "{name} is only partly repaired, and cannot be mounted until fsck.gfs2 has completed all repairs.\n"
         ));
     }
     let result = match &done {
         Ok(outcome) => Ok(conclude(&mut prompter, name, outcome)),
-        Err(RepairError::Stopped) if manner == RepairMode::Preen => {
+        Err(RepairError::Stopped) if repair_mode == RepairMode::Preen => {
             Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a or -p")))
         }
         Err(failure @ RepairError::Stopped) => Err(ExitError::new(CANCELLED, format!("{name}: {failure}"))),

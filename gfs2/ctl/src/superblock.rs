@@ -64,7 +64,7 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
     let mut opened = OpenSuperblock::open(
         t,
         name,
-        if value.is_some() { DeviceAccess::Change } else { DeviceAccess::Look },
+        if value.is_some() { DeviceAccess::Change } else { DeviceAccess::Inspect },
     )
     .map_err(cli_common::exit_with(1))?;
     let Some(before) = shown(&opened.superblock, field) else {

@@ -72,7 +72,7 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         }
     }
     let is_change = protocol.is_some() || table.is_some() || given.has('U') || given.has('r');
-    let access = if is_change { DeviceAccess::Change } else { DeviceAccess::Look };
+    let access = if is_change { DeviceAccess::Change } else { DeviceAccess::Inspect };
     let mut opened = OpenSuperblock::open(t, name, access).map_err(cli_common::exit_with(IO))?;
     let superblock = &mut opened.superblock;
     if let Some(uuid) = given.option('U') {

@@ -183,7 +183,7 @@ pub fn run(
             Ok(Value::Null)
         }
         AdminCommand::Await => Ok(wait_until_closed(mounted, report_progress).map(|()| Value::Null)?),
-        AdminCommand::Why(names) => why(mounted, &names).map(|info| json!(info)),
+        AdminCommand::ExplainPath(names) => why(mounted, &names).map(|info| json!(info)),
         command => Ok(mounted.run(report_progress, async move |node| on_node(node, command).await)?),
     }
 }
@@ -236,7 +236,7 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         }
         AdminCommand::Grow
         | AdminCommand::Await
-        | AdminCommand::Why(_)
+        | AdminCommand::ExplainPath(_)
         | AdminCommand::Freeze
         | AdminCommand::StayFrozen
         | AdminCommand::Measure

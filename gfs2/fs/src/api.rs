@@ -336,7 +336,8 @@ pub enum AdminCommand {
     /// Returns the [`GlockInfo`]s, starting with those that have waiters.
     Glocks,
     /// Returns the [`PathLockInfo`] of the path with these components, starting at the root.
-    Why(Vec<String>),
+    #[serde(rename = "why")]
+    ExplainPath(Vec<String>),
 }
 
 /// An administrative request, addressed to one mount.

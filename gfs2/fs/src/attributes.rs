@@ -15,7 +15,7 @@ use crate::convert::{self, LONG_CACHE_TIMEOUT};
 use crate::dispatch::{Dispatcher, done, end};
 
 /// Replies to getxattr or listxattr. A `size` of 0 asks only for the length.
-fn sized(reply: Reply, size: u32, bytes: &[u8]) {
+fn reply_sized(reply: Reply, size: u32, bytes: &[u8]) {
     match size {
         0 => reply.size(bytes.len() as u32),
         _ if bytes.len() > size as usize => reply.error(libc::ERANGE),
@@ -65,13 +65,13 @@ impl Dispatcher {
             Operation::Getxattr { name, size } => {
                 let name = name.to_vec();
                 self.task(async move |c| {
-                    end(reply, c.node.attribute(file, &name).await, |r, value| sized(r, size, &value));
+                    end(reply, c.node.attribute(file, &name).await, |r, value| reply_sized(r, size, &value));
                 });
             }
             Operation::Listxattr { size } => self.task(async move |c| {
                 end(reply, c.node.attributes(file).await, |reply, names| {
                     let visible = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
-                    sized(
+                    reply_sized(
                         reply,
                         size,
                         &visible.flat_map(|name| name.into_iter().chain([0])).collect::<Vec<u8>>(),

@@ -36,7 +36,7 @@ fn is_mapped(map: &str, id: u32) -> bool {
 }
 
 /// Whether a fatal signal is pending. Fatal signals that do not dump core all appear as SIGKILL.
-fn is_ending(status: &str) -> bool {
+fn has_fatal_signal(status: &str) -> bool {
     let of = |key| bits(status, key);
     let unhandled = (of("SigPnd:") | of("ShdPnd:")) & !(of("SigBlk:") | of("SigIgn:") | of("SigCgt:"));
     CORE_DUMP_SIGNALS.into_iter().chain([libc::SIGKILL]).any(|signal| unhandled >> (signal - 1) & 1 == 1)
@@ -56,7 +56,7 @@ impl CallingProcess {
 
     /// Whether the thread has received a fatal signal.
     pub fn is_killed(&self) -> bool {
-        is_ending(&self.read("status"))
+        has_fatal_signal(&self.read("status"))
     }
 
     /// Whether the thread has a capability over `uid` and `gid`, both of which must be mapped in its user namespace.
@@ -134,7 +134,7 @@ mod tests {
             "ShdPnd:\t80000",
             "",
         ];
-        assert_eq!(all.map(is_ending), [true, true, false, false, false, false]);
+        assert_eq!(all.map(has_fatal_signal), [true, true, false, false, false, false]);
     }
 
     #[test]

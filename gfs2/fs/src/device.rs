@@ -15,7 +15,7 @@ use rustix::fs::FlockOperation;
 /// How often a suspended job checks whether it may write again.
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum size of one read request of a job.
-const PIECE_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// A device path cannot be opened. The message begins with the path.
 #[derive(Debug, thiserror::Error)]
@@ -153,7 +153,7 @@ impl<F: Fn() -> Option<bool>> Disk for BlockingDisk<F> {
     }
 
     fn read(&mut self, mut offset: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        for chunk in bytes.chunks_mut(PIECE_BYTES) {
+        for chunk in bytes.chunks_mut(READ_CHUNK_BYTES) {
             let skip = (offset % self.sector()) as usize;
             let read = self
                 .device

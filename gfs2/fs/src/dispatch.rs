@@ -42,7 +42,7 @@ pub struct Dispatcher {
     pub has_locks: bool,
     pub can_discard: bool,
     /// The ID and thread of the request being dispatched, if it may be cancelled when that thread is killed.
-    pub asker: Cell<Option<(u64, CallingProcess)>>,
+    pub current_request: Cell<Option<(u64, CallingProcess)>>,
     /// The cancellable requests that are waiting, each with its task and thread.
     pub waiting: RefCell<IntMap<u64, (u64, CallingProcess)>>,
     /// A counter for file handles.
@@ -78,15 +78,16 @@ impl Dispatcher {
 
     /// Spawns a task for a request, and runs it until it blocks.
     pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Dispatcher) + 'static) {
-        let (dispatcher, started_at, asker) = (Rc::clone(self), clock::now(), self.asker.take());
+        let (dispatcher, started_at, current_request) =
+            (Rc::clone(self), clock::now(), self.current_request.take());
         let number = self.node.spawn(async move {
             let _counted = dispatcher.host.requests.enter();
             task(&dispatcher).await;
-            asker.map(|(unique, _)| dispatcher.waiting.borrow_mut().remove(&unique));
+            current_request.map(|(unique, _)| dispatcher.waiting.borrow_mut().remove(&unique));
             dispatcher.times.borrow_mut().record(clock::now().since(started_at));
         });
         self.node.run();
-        if let Some((unique, process)) = asker.filter(|_| self.node.has_task(number)) {
+        if let Some((unique, process)) = current_request.filter(|_| self.node.has_task(number)) {
             self.waiting.borrow_mut().insert(unique, (number, process));
         }
     }
@@ -386,13 +387,13 @@ impl fuse::FileSystem for FuseAdapter {
             return reply.error(errno(&e));
         }
         let is_closing = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
-        self.0.asker.set((!is_closing).then_some((request.unique, CallingProcess::of(request))));
+        self.0.current_request.set((!is_closing).then_some((request.unique, CallingProcess::of(request))));
         self.0.dispatch_namespace_op(request, reply);
     }
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let (node, thread) = (request.node, request.pid);
-        self.0.asker.set(Some((request.unique, CallingProcess::of(request))));
+        self.0.current_request.set(Some((request.unique, CallingProcess::of(request))));
         self.0.task(async move |c| c.write(c.numbers.file(node), range, data, thread, reply).await);
     }
 

@@ -51,7 +51,7 @@ pub struct DlmGlocks {
     /// Locks that are being upgraded, and whether each has blocked another node since the upgrade began.
     upgrades: IntMap<LockId, bool>,
     token: u64,
-    again: Vec<LockSessionRequest>,
+    retries: Vec<LockSessionRequest>,
     lock_retry_at: Mono,
     asks: Vec<LockSessionRequest>,
 }
@@ -153,7 +153,7 @@ impl DlmGlocks {
                 status: LockStatus::Full | LockStatus::Deadlock | LockStatus::Cancelled,
                 ..
             }) => {
-                self.again.extend(self.open.get(&token).map(|(request, _)| *request));
+                self.retries.extend(self.open.get(&token).map(|(request, _)| *request));
                 self.lock_retry_at = now + RETRY_DELAY;
                 None
             }
@@ -174,7 +174,7 @@ impl DlmGlocks {
                 let wanted = if mode == ha_dlm::Mode::Pr { GlockMode::Shared } else { GlockMode::Exclusive };
                 (self.locks.get(&glock) == Some(&(lock, true))).then_some(NodeEvent::Wanted(glock, wanted))
             }
-            LockSessionEvent::Feared(nodes) => Some(NodeEvent::Feared(nodes)),
+            LockSessionEvent::AwaitingFence(nodes) => Some(NodeEvent::AwaitingFence(nodes)),
             LockSessionEvent::Harmless(node) => Some(NodeEvent::Harmless(node)),
             LockSessionEvent::Said(node, bytes) => Some(NodeEvent::Said(node, bytes)),
         }
@@ -212,7 +212,7 @@ impl DlmGlocks {
     /// Takes the requests that must be sent to the lock manager now.
     pub fn take(&mut self, now: Mono) -> Vec<LockSessionRequest> {
         if self.deadline() <= now {
-            self.asks.append(&mut self.again);
+            self.asks.append(&mut self.retries);
         }
         for request in &mut self.asks {
             match request {
@@ -228,7 +228,7 @@ impl DlmGlocks {
     }
 
     pub fn deadline(&self) -> Mono {
-        if self.again.is_empty() { Mono::NEVER } else { self.lock_retry_at }
+        if self.retries.is_empty() { Mono::NEVER } else { self.lock_retry_at }
     }
 }
 

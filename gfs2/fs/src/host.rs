@@ -30,7 +30,7 @@ const CALL_CHECKS_MAX: usize = 64;
 
 /// A message from another thread to the node.
 pub enum NodeMessage {
-    Heard(LockSessionEvent),
+    FromLockManager(LockSessionEvent),
     Told(NodeEvent),
     /// The mount must withdraw, for this reason.
     Broken(String),
@@ -39,7 +39,7 @@ pub enum NodeMessage {
 /// The node's message queue. It holds at most one reply per request of the node, and one message from each other node.
 #[derive(Clone)]
 pub struct Inbox {
-    mail: Arc<Mutex<Vec<NodeMessage>>>,
+    queue: Arc<Mutex<Vec<NodeMessage>>>,
     home: ReactorThread,
     /// The node has lost its glocks.
     is_lost: Arc<AtomicBool>,
@@ -47,14 +47,14 @@ pub struct Inbox {
 
 impl Inbox {
     pub fn new(home: ReactorThread) -> Inbox {
-        Inbox { mail: Arc::default(), home, is_lost: Arc::default() }
+        Inbox { queue: Arc::default(), home, is_lost: Arc::default() }
     }
 
     pub fn put(&self, messages: impl IntoIterator<Item = NodeMessage>) {
-        let mut mail = self.mail.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_empty = mail.is_empty();
-        mail.extend(messages);
-        drop(mail);
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_empty = queue.is_empty();
+        queue.extend(messages);
+        drop(queue);
         // Wake the thread. If its reactor's queue is full, it is already awake.
         let _ = was_empty && self.home.run(|_| ());
     }
@@ -66,19 +66,19 @@ impl Inbox {
                 .iter()
                 .filter(|one| !matches!(one, LockSessionEvent::Waits { .. }))
                 .cloned()
-                .map(NodeMessage::Heard),
+                .map(NodeMessage::FromLockManager),
         );
     }
 
     fn take(&self) -> Vec<NodeMessage> {
-        std::mem::take(&mut *self.mail.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// The kernel's side of a mount.
 pub struct KernelHandles {
     pub fuse: Arc<OwnedFd>,
-    pub forgetter: Invalidator,
+    pub invalidator: Invalidator,
 }
 
 pub struct ReactorHost {
@@ -154,7 +154,7 @@ impl ReactorHost {
     }
 
     fn resize(&self, number: u64, send: impl FnOnce(&Invalidator) -> std::io::Result<()>) {
-        if self.kernel.borrow().as_ref().is_none_or(|kernel| send(&kernel.forgetter).is_err()) {
+        if self.kernel.borrow().as_ref().is_none_or(|kernel| send(&kernel.invalidator).is_err()) {
             self.told.borrow_mut().push_back(NodeEvent::Resized(number, false));
         }
     }
@@ -163,11 +163,11 @@ impl ReactorHost {
     pub fn invalidate_dir_entry(&self, file: FileId) {
         let (number, kernel) =
             (self.names.replace(self.names.get() + 1) | INVALIDATE_ENTRY_BIT, self.kernel.borrow());
-        if let Some(forgetter) = kernel.as_ref().map(|kernel| &kernel.forgetter)
+        if let Some(invalidator) = kernel.as_ref().map(|kernel| &kernel.invalidator)
             && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
         {
             // If the helper has died, its reader thread reports that.
-            let _ = forgetter.inval_entry(number, self.numbers.node(parent), &name);
+            let _ = invalidator.inval_entry(number, self.numbers.node(parent), &name);
         }
     }
 
@@ -255,10 +255,10 @@ impl gfs2_node::NodeHost for ReactorHost {
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
         writeback::note_eviction(file);
         let kernel = self.kernel.borrow();
-        match kernel.as_ref().map(|kernel| &kernel.forgetter) {
+        match kernel.as_ref().map(|kernel| &kernel.invalidator) {
             // If the helper has died, its reader thread reports that.
-            Some(forgetter) => _ = forgetter.forget(number, self.numbers.node(file), &ranges),
-            None => self.told.borrow_mut().push_back(NodeEvent::Forgotten(number)),
+            Some(invalidator) => _ = invalidator.forget(number, self.numbers.node(file), &ranges),
+            None => self.told.borrow_mut().push_back(NodeEvent::PagesInvalidated(number)),
         }
     }
 
@@ -308,12 +308,18 @@ impl Handler for NodeRunner {
         let mut any = !messages.is_empty();
         for message in messages {
             let event = match message {
-                NodeMessage::Heard(lock_event) => self.host.locks.borrow_mut().hear(now, lock_event),
-                NodeMessage::Told(NodeEvent::Forgotten(number)) if number & INVALIDATE_ENTRY_BIT != 0 => {
+                NodeMessage::FromLockManager(lock_event) => {
+                    self.host.locks.borrow_mut().hear(now, lock_event)
+                }
+                NodeMessage::Told(NodeEvent::PagesInvalidated(number))
+                    if number & INVALIDATE_ENTRY_BIT != 0 =>
+                {
                     self.host.places.borrow_mut().left(number);
                     None
                 }
-                NodeMessage::Told(NodeEvent::Forgotten(number)) if number & (GROW_BIT | RELOAD_BIT) != 0 => {
+                NodeMessage::Told(NodeEvent::PagesInvalidated(number))
+                    if number & (GROW_BIT | RELOAD_BIT) != 0 =>
+                {
                     Some(NodeEvent::Resized(
                         number & !(GROW_BIT | RELOAD_BIT | FAILED_BIT),
                         number & FAILED_BIT == 0,

@@ -200,7 +200,7 @@ impl MountHandle {
             let host = Rc::new(ReactorHost::new(name, own, numbers, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
-            let (handles, times, asker, waiting) = Default::default();
+            let (handles, times, current_request, waiting) = Default::default();
             let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
@@ -209,7 +209,7 @@ impl MountHandle {
                 can_discard,
                 handles,
                 times,
-                asker,
+                current_request,
                 waiting,
             });
             Ok(NodeRunner { node, host, calls: dispatcher })
@@ -380,9 +380,11 @@ impl MountHandle {
         let on_reply = move |number: Option<u64>| {
             let gone =
                 || NodeMessage::Broken("the helper process that invalidates cached pages has exited".into());
-            inbox.put([number.map_or_else(gone, |number| NodeMessage::Told(NodeEvent::Forgotten(number)))]);
+            inbox.put([
+                number.map_or_else(gone, |number| NodeMessage::Told(NodeEvent::PagesInvalidated(number)))
+            ]);
         };
-        let forgetter = Invalidator::start(&fuse, number, on_reply)?;
+        let invalidator = Invalidator::start(&fuse, number, on_reply)?;
         let server = self
             .runner
             .home()
@@ -392,7 +394,7 @@ impl MountHandle {
             (MountPhase::Mounted, Some(number), Some((Arc::clone(&fuse), server.clone())));
         drop(state);
         let add = move |runner: &mut NodeRunner| {
-            runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), forgetter }));
+            runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator }));
             PENDING_ADAPTER
                 .set(Some(FuseAdapter(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
             server.tell(move |server| {

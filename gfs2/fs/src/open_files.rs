@@ -46,7 +46,7 @@ impl Dispatcher {
         has(flags, libc::O_DIRECT) || self.is_shared() && !wants_pages
     }
 
-    fn opening(&self, flags: u32, uid: u32) -> OpenOut {
+    fn open_reply(&self, flags: u32, uid: u32) -> OpenOut {
         let is_uncached = self.is_uncached(flags);
         let maps = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
             && (!is_uncached || self.host.can_map_uncached.get());
@@ -99,7 +99,7 @@ impl Dispatcher {
             e => e,
         });
         end(reply, created, |reply, found| {
-            let opened = self.opening(flags, request.new.uid);
+            let opened = self.open_reply(flags, request.new.uid);
             self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
             self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
             reply.created(&self.plain_entry(&found), &opened);
@@ -143,7 +143,7 @@ impl Dispatcher {
         let (file, Request { uid, gid, pid, unique, .. }) = (self.numbers.file(request.node), *request);
         match request.operation {
             Operation::Open { flags } => self.task(async move |c| {
-                end(reply, c.open(file, flags, c.opening(flags, uid), pid).await, |reply, opened| {
+                end(reply, c.open(file, flags, c.open_reply(flags, uid), pid).await, |reply, opened| {
                     reply.opened(&opened);
                 });
             }),

@@ -111,7 +111,10 @@ fn truncated_device_is_refused() {
         }
     }
     let failure = mend(&mut Short(FsFixture::get(false)), false).unwrap_err();
-    assert!(matches!(&failure, RepairError::Hopeless(fault) if fault.right.contains("smaller")), "{failure}");
+    assert!(
+        matches!(&failure, RepairError::Unrepairable(fault) if fault.right.contains("smaller")),
+        "{failure}"
+    );
 }
 
 #[test]

@@ -47,7 +47,7 @@ impl Node {
         let mut is_failing = [false; 2];
         let mut report = |which: usize, merged: Result<(), NodeError>| {
             if let (false, Err(e), Ok(())) =
-                (std::mem::replace(&mut is_failing[which], merged.is_err()), merged, self.alive())
+                (std::mem::replace(&mut is_failing[which], merged.is_err()), merged, self.check_mounted())
             {
                 let subject = ["quotas", "totals"][which];
                 self.log(
@@ -60,7 +60,7 @@ impl Node {
         loop {
             self.sleep(MERGE_INTERVAL).await?;
             // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
-            self.until(WaitTopic::State, || self.recovery.borrow().feared.is_empty()).await?;
+            self.until(WaitTopic::State, || self.recovery.borrow().awaiting_fence.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_unmerged_changes());
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
             if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
@@ -81,7 +81,7 @@ impl Node {
         let merged = self.merge_unless_blocked().await;
         self.entry(Glock::Freeze, |entry| entry.launders = false);
         if let Err(e) = merged {
-            self.alive()?;
+            self.check_mounted()?;
             self.log(
                 LogLevel::Warning,
                 format!("cannot merge this node's statfs changes; they remain in its per-node files: {e}"),
@@ -113,7 +113,7 @@ impl Node {
                 })
                 .await?
             {
-                if self.recovery.borrow().bars() {
+                if self.recovery.borrow().blocks_grants() {
                     return Ok(());
                 }
             }

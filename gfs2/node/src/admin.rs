@@ -34,7 +34,7 @@ impl Node {
         }
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
-        let is_blocked = || self.recovery.borrow().bars();
+        let is_blocked = || self.recovery.borrow().blocks_grants();
         while self.is_shared() {
             self.acquire(&mut PinnedGlocks::new(self), Glock::Freeze, GlockMode::Exclusive, None).await?;
             // A node that shared the glock may have failed, and its journal may still need replay.
@@ -59,7 +59,7 @@ impl Node {
     }
 
     fn writable(&self) -> Result<(), NodeError> {
-        if self.settings.is_read_only { Err(UserError::ReadOnly.into()) } else { self.alive() }
+        if self.settings.is_read_only { Err(UserError::ReadOnly.into()) } else { self.check_mounted() }
     }
 
     /// Runs `work`, which adds groups or journals. Other nodes reread the file system's layout before they can use anything new.
@@ -70,8 +70,10 @@ impl Node {
         self.writable()?;
         let layout_change = async {
             self.run_recovery_barrier().await?;
-            self.until(WaitTopic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
-                .await?;
+            self.until(WaitTopic::State, || {
+                !self.recovery.borrow().blocks_grants() && !self.recovery.borrow().grows
+            })
+            .await?;
             self.recovery.borrow_mut().grows = true;
             let done = work.await;
             let settled = self.settle_all().await;
@@ -134,7 +136,7 @@ impl Node {
             };
             let ((count, more), puts, _) = self.begin(OpContext::default(), trim).await?;
             self.put(puts, &mut block::Bufs::new(), false).await?;
-            self.tasks.fate.set(CancelState::Open);
+            self.tasks.cancel_state.set(CancelState::Open);
             (next, blocks) = (more, blocks + count);
         }
         Ok(blocks * block_bytes)

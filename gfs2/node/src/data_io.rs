@@ -135,7 +135,7 @@ impl Node {
             let work = async {
                 let read = self.perform(requests).await?;
                 // If the lease expired in the meantime, the blocks may now belong to another file.
-                self.acting().await.map(|()| read)
+                self.await_lease().await.map(|()| read)
             };
             read = self.in_sequence(ranges, false, work).await?;
         }

@@ -48,7 +48,7 @@ impl Node {
             let _ = if glock == Glock::Live {
                 node.ack_recovery_barrier().await
             } else {
-                node.lower(glock).await
+                node.run_demotion(glock).await
             };
             node.entry(glock, |entry| entry.has_task = false);
             node.tasks.wake(WaitTopic::Glock(glock));
@@ -56,7 +56,7 @@ impl Node {
     }
 
     /// Releases a glock as if another node wanted it.
-    pub(crate) async fn let_go(&self, glock: Glock) -> Result<(), NodeError> {
+    pub(crate) async fn force_demote(&self, glock: Glock) -> Result<(), NodeError> {
         self.wanted(glock, GlockMode::Exclusive);
         self.until(WaitTopic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
     }
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    async fn lower(&self, glock: Glock) -> Result<(), NodeError> {
+    async fn run_demotion(&self, glock: Glock) -> Result<(), NodeError> {
         let topic = WaitTopic::Glock(glock);
         while self.peek(glock, |entry| entry.wanted.is_some()) {
             self.until(topic, || !self.peek(glock, |entry| entry.is_kept)).await?;
@@ -107,7 +107,7 @@ impl Node {
                 (self.host.now(), self.peek(glock, |entry| entry.dentry_lease_until));
             if to.is_none() {
                 self.before(WaitTopic::Time, dentry_lease_until, || false).await?;
-                if holds(SafetyRule::ForgetBlocks) {
+                if holds(SafetyRule::DropBlocks) {
                     self.fs.borrow_mut().give_up(glock);
                 }
             }
@@ -119,7 +119,7 @@ impl Node {
                 (entry.is_due, entry.moves) = (false, (entry.moves.0.saturating_add(1), now));
                 entry.hold = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
             });
-            self.give(glock, to);
+            self.demote_glock(glock, to);
             if let (Glock::Inode(at), None) = (glock, to) {
                 self.watch_size(at);
             }

@@ -49,35 +49,36 @@ impl CompletionHandler for DiskCompletions {
 
 impl Node {
     fn begin_disk_request(&self) -> u64 {
-        self.returns.out.set(self.returns.out.get() + 1);
+        self.disk_completions.out.set(self.disk_completions.out.get() + 1);
         self.number()
     }
 
-    async fn end_of(&self, number: u64) -> Option<Request> {
-        self.wait(WaitTopic::Number(number), || self.returns.ended.borrow().contains_key(&number)).await;
-        self.returns.ended.borrow_mut().remove(&number).flatten()
+    async fn await_completion(&self, number: u64) -> Option<Request> {
+        self.wait(WaitTopic::Number(number), || self.disk_completions.ended.borrow().contains_key(&number))
+            .await;
+        self.disk_completions.ended.borrow_mut().remove(&number).flatten()
     }
 
     /// Submits the requests concurrently, and returns when all of them have completed.
     pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
-        self.acting().await?;
+        self.await_lease().await?;
         let submit = |mut request: Request| {
             let number = self.begin_disk_request();
-            request.push_frame(Rc::clone(&self.returns) as Rc<dyn CompletionHandler>, number);
+            request.push_frame(Rc::clone(&self.disk_completions) as Rc<dyn CompletionHandler>, number);
             self.channel.submit(request);
             number
         };
         let numbers: Vec<u64> = requests.into_iter().map(submit).collect();
         let mut done = Vec::with_capacity(numbers.len());
         for number in numbers {
-            done.extend(self.end_of(number).await);
+            done.extend(self.await_completion(number).await);
         }
         // A fenced channel refuses all later requests too, even after the device has become usable again.
         if done.iter().any(|request| request.result.is_err_and(|e| e.kind == IoErrorKind::Fenced)) {
             self.withdraw("this node was fenced from the device");
         }
         done.iter().try_for_each(|request| request.result)?;
-        self.alive().map(|()| done)
+        self.check_mounted().map(|()| done)
     }
 
     pub(crate) async fn flush(&self) -> Result<(), NodeError> {
@@ -164,7 +165,7 @@ impl Node {
         &self,
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
-        self.acting().await?;
+        self.await_lease().await?;
         let (number, result) = (self.begin_disk_request(), Arc::new(Mutex::new(None)));
         let job_result = Arc::clone(&result);
         let job = move |disk: &mut dyn Disk| {
@@ -172,8 +173,8 @@ impl Node {
             *job_result.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
         };
         self.host.start(number, Box::new(job));
-        self.end_of(number).await;
-        self.alive()?;
+        self.await_completion(number).await;
+        self.check_mounted()?;
         let value = result.lock().unwrap_or_else(PoisonError::into_inner).take();
         value.ok_or_else(|| NodeError::Other("cannot reopen the device; see the log for the cause".into()))
     }

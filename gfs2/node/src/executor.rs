@@ -25,7 +25,7 @@ pub(crate) enum WaitTopic {
     Chores,
     Orphans,
     Ranges(u64),
-    Words,
+    LockMessages,
     /// The state of the mount as a whole.
     State,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Executor {
     count: Cell<u64>,
     current: Cell<u64>,
     /// The fate of the task that is running.
-    pub fate: Cell<CancelState>,
+    pub cancel_state: Cell<CancelState>,
     ready: RefCell<VecDeque<u64>>,
     waiting: RefCell<BTreeSet<(WaitTopic, u64)>>,
     timers: RefCell<BTreeSet<(Mono, u64)>>,
@@ -69,8 +69,8 @@ impl Executor {
     }
 
     pub fn kill(&self, number: u64) {
-        if let Some((_, fate @ CancelState::Open)) = self.all.borrow_mut().get_mut(&number) {
-            *fate = CancelState::Killed;
+        if let Some((_, cancel_state @ CancelState::Open)) = self.all.borrow_mut().get_mut(&number) {
+            *cancel_state = CancelState::Killed;
             self.ready.borrow_mut().push_back(number);
         }
     }
@@ -84,12 +84,12 @@ impl Executor {
         }
         loop {
             let Some(number) = self.ready.borrow_mut().pop_front() else { return any };
-            let Some((mut task, fate)) = self.all.borrow_mut().remove(&number) else { continue };
+            let Some((mut task, cancel_state)) = self.all.borrow_mut().remove(&number) else { continue };
             any = true;
             self.current.set(number);
-            self.fate.set(fate);
+            self.cancel_state.set(cancel_state);
             if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.all.borrow_mut().insert(number, (task, self.fate.get()));
+                self.all.borrow_mut().insert(number, (task, self.cancel_state.get()));
             }
         }
     }

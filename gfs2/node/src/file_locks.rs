@@ -104,9 +104,9 @@ struct FileLocks {
 pub(crate) struct FileLockTable {
     files: BTreeMap<FileId, FileLocks>,
     /// Files whose locks have yet to be published.
-    untold: BTreeSet<FileId>,
+    unpublished: BTreeSet<FileId>,
     /// The number of this node's last message, and of the last one that was delivered back to it.
-    said: u64,
+    last_sent: u64,
     heard: u64,
     /// Waiting requests, each with whether it was interrupted.
     waiting: BTreeMap<u64, (FileId, bool)>,
@@ -158,10 +158,10 @@ impl FileLocks {
 }
 
 impl FileLockTable {
-    /// The messages for some of the unpublished files, with their numbers. `said` counts all of them immediately.
+    /// The messages for some of the unpublished files, with their numbers. `last_sent` counts all of them immediately.
     fn next_messages(&mut self) -> Vec<(u64, Vec<u8>)> {
         let (mut files, mut continuations, mut count) = (Vec::new(), Vec::new(), 0);
-        while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.untold.pop_first()).flatten() {
+        while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.unpublished.pop_first()).flatten() {
             let locks = self.files.entry(file).or_default();
             locks.told.clone_from(&locks.own);
             count += locks.own.len() + 1;
@@ -174,13 +174,13 @@ impl FileLockTable {
             }));
             self.tidy(file);
         }
-        self.said += 1;
-        let mut messages = vec![(self.said, encode(&FileLockMessage::Has(self.said, files)))];
+        self.last_sent += 1;
+        let mut messages = vec![(self.last_sent, encode(&FileLockMessage::Has(self.last_sent, files)))];
         for continuation in continuations {
-            self.said += 1;
+            self.last_sent += 1;
             messages.push((
-                self.said,
-                [encode(&FileLockMessage::Has(self.said, Vec::new())), encode(&continuation)].concat(),
+                self.last_sent,
+                [encode(&FileLockMessage::Has(self.last_sent, Vec::new())), encode(&continuation)].concat(),
             ));
         }
         messages
@@ -275,8 +275,8 @@ impl Node {
             locks.own = own;
         }
         if has_released {
-            ranges.untold.insert(file);
-            self.tasks.wake(WaitTopic::Words);
+            ranges.unpublished.insert(file);
+            self.tasks.wake(WaitTopic::LockMessages);
         }
         ranges.tidy(file);
         self.tasks.wake(WaitTopic::Ranges(file.0));
@@ -363,12 +363,14 @@ impl Node {
 
     /// Publishes the locks on these files. Returns when all nodes are certain to receive them before any later grant.
     async fn publish(&self, files: &[FileId]) -> Result<(), NodeError> {
-        self.ranges.borrow_mut().untold.extend(files);
-        self.tasks.wake(WaitTopic::Words);
-        self.until(WaitTopic::Words, || !files.iter().any(|file| self.ranges.borrow().untold.contains(file)))
-            .await?;
-        let last_sent = self.ranges.borrow().said;
-        self.until(WaitTopic::Words, || self.ranges.borrow().heard >= last_sent).await
+        self.ranges.borrow_mut().unpublished.extend(files);
+        self.tasks.wake(WaitTopic::LockMessages);
+        self.until(WaitTopic::LockMessages, || {
+            !files.iter().any(|file| self.ranges.borrow().unpublished.contains(file))
+        })
+        .await?;
+        let last_sent = self.ranges.borrow().last_sent;
+        self.until(WaitTopic::LockMessages, || self.ranges.borrow().heard >= last_sent).await
     }
 
     pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {
@@ -386,12 +388,12 @@ impl Node {
     /// The background task that publishes locks, one message at a time.
     pub(crate) async fn run_lock_publisher(&self) -> Result<(), NodeError> {
         loop {
-            self.until(WaitTopic::Words, || !self.ranges.borrow().untold.is_empty()).await?;
+            self.until(WaitTopic::LockMessages, || !self.ranges.borrow().unpublished.is_empty()).await?;
             let messages = self.ranges.borrow_mut().next_messages();
-            self.tasks.wake(WaitTopic::Words);
+            self.tasks.wake(WaitTopic::LockMessages);
             for (number, bytes) in messages {
                 self.host.say(bytes);
-                self.until(WaitTopic::Words, || self.ranges.borrow().heard >= number).await?;
+                self.until(WaitTopic::LockMessages, || self.ranges.borrow().heard >= number).await?;
             }
         }
     }
@@ -402,7 +404,7 @@ impl Node {
 
     /// Announces that this node's locks have ended.
     pub(crate) fn announce_leaving(&self) {
-        if self.ranges.borrow().said > 0 {
+        if self.ranges.borrow().last_sent > 0 {
             self.say(&FileLockMessage::Leaves);
         }
     }
@@ -417,7 +419,7 @@ impl Node {
             Some((FileLockMessage::Has(0, _), _)) => {}
             Some((FileLockMessage::Has(number, _), _)) if Some(from) == self.settings.node => {
                 self.ranges.borrow_mut().heard = number;
-                self.tasks.wake(WaitTopic::Words);
+                self.tasks.wake(WaitTopic::LockMessages);
             }
             Some((FileLockMessage::Has(_, files), continuation)) => {
                 let changed =
@@ -467,7 +469,7 @@ mod tests {
         let (mut sender, mut receiver) = (FileLockTable::default(), FileLockTable::default());
         let own: Vec<RangeLock> = (0..5000).map(record).collect();
         sender.files.entry(FILE).or_default().own.clone_from(&own);
-        sender.untold.insert(FILE);
+        sender.unpublished.insert(FILE);
         for (_, bytes) in sender.next_messages() {
             assert!(bytes.len() < 64 << 10);
             assert!(

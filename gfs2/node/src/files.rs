@@ -295,7 +295,7 @@ impl Node {
             (fs.dirtied(Glock::Inode(file.block())), fs.done())
         };
         match is_content {
-            _ if self.is_shared() && dirtied <= done => self.alive(),
+            _ if self.is_shared() && dirtied <= done => self.check_mounted(),
             true => self.commit_datasync().await,
             false => self.commit().await,
         }

@@ -221,7 +221,7 @@ impl Node {
             entry.is_usable
         });
         if has_it
-            || !self.recovery.borrow().bars()
+            || !self.recovery.borrow().blocks_grants()
             || matches!(glock, Glock::Ranges(_))
             || !holds(SafetyRule::Barrier)
         {
@@ -283,17 +283,17 @@ impl Node {
     }
 
     /// Requests an uncached glock, even if the mount is withdrawn.
-    pub(crate) fn ask_for(&self, glock: Glock, mode: GlockMode) {
+    pub(crate) fn request_uncached(&self, glock: Glock, mode: GlockMode) {
         self.ask(glock, mode, GlockRequest::Get);
     }
 
     /// Demotes a glock at the lock manager.
-    pub(crate) fn give(&self, glock: Glock, to: Option<GlockMode>) {
+    pub(crate) fn demote_glock(&self, glock: Glock, to: Option<GlockMode>) {
         let value = self.entry(glock, |entry| {
             let was_exclusive = entry.held == Some(GlockMode::Exclusive);
             entry.held = to;
             entry.wanted.take_if(|wanted| {
-                to.is_none() || *wanted == GlockMode::Shared || !holds(SafetyRule::KeepWish)
+                to.is_none() || *wanted == GlockMode::Shared || !holds(SafetyRule::KeepRequest)
             });
             entry.is_usable &= to.is_some();
             entry.value.filter(|_| was_exclusive)
@@ -311,14 +311,14 @@ impl Node {
     }
 
     /// Like `drop_glock`, but returns only when other nodes can acquire the glock.
-    pub(crate) async fn give_back(&self, glock: Glock) -> Result<(), NodeError> {
+    pub(crate) async fn release_glock(&self, glock: Glock) -> Result<(), NodeError> {
         self.drop_glock(glock);
         self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
     }
 
     /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
     pub(crate) fn mark_freed_in_lvb(&self, glock: Glock) {
-        if self.is_shared() && holds(SafetyRule::SayFreed) {
+        if self.is_shared() && holds(SafetyRule::SignalFreed) {
             let (value, era) = (self.unique_glock_value(), self.number());
             self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
             self.admit(glock);

@@ -42,7 +42,7 @@ pub enum NodeEvent {
     /// Another node is waiting for a glock in this mode.
     Wanted(Glock, GlockMode),
     /// These nodes have failed and are not fenced yet. Reported before any reply that depends on their failure.
-    Feared(Vec<NodeId>),
+    AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Reported before any of its glocks is granted.
     Harmless(NodeId),
     /// A node's broadcast. Delivered before any grant of a glock that the sender released after it received the broadcast itself.
@@ -52,7 +52,7 @@ pub enum NodeEvent {
     /// The job with this number has finished.
     Done(u64),
     /// The page invalidation with this number has finished.
-    Forgotten(u64),
+    PagesInvalidated(u64),
     /// The [`NodeHost::grow_size`] or [`NodeHost::reload_size`] of that number has finished, and whether it took effect.
     Resized(u64, bool),
 }

@@ -169,7 +169,7 @@ impl Node {
                 inode => inode.and_then(|_| gfs2_core::file_data::go_on(change, file.block())),
             };
             let finished = node.until_done(OpContext { is_peer_cleanup: true, ..OpContext::OWN }, step).await;
-            if let (Err(e), Ok(())) = (finished, node.alive()) {
+            if let (Err(e), Ok(())) = (finished, node.check_mounted()) {
                 node.log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
             }
             node.orphans.freeing.set(node.orphans.freeing.get() - 1);

@@ -142,7 +142,7 @@ impl Node {
         self.pass(file, std::iter::once(WHOLE_FILE).collect())
     }
 
-    pub(crate) fn forgotten(&self, number: u64) {
+    pub(crate) fn pages_invalidated(&self, number: u64) {
         if let Some(file) = self.files.borrow_mut().passes.remove(&number) {
             self.tasks.wake(WaitTopic::Glock(file.glock()));
         }
@@ -156,7 +156,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         let glock = Glock::Inode(at);
         let files = self.files.borrow().at(at);
-        for file in files.into_iter().filter(|_| holds(SafetyRule::ForgetPages)) {
+        for file in files.into_iter().filter(|_| holds(SafetyRule::InvalidatePages)) {
             self.known(file, |known| known.is_private = false);
             // A mapped page can become dirty without any request to the file system.
             let may_be_dirty = self.known(file, |known| known.writable_map_opens > 0) == Some(true);

@@ -61,7 +61,7 @@ impl Node {
             let Some(JournalCommit { blocks, header, freed }) = begun else { return Ok(()) };
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
-                if holds(SafetyRule::ContentFirst) {
+                if holds(SafetyRule::DataFirst) {
                     self.await_data_io().await?;
                 }
                 if holds(SafetyRule::FlushFirst) {
@@ -121,9 +121,9 @@ impl Node {
             if !holds(SafetyRule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
                 break;
             }
-            self.commit_unless_done(CommitReason::Room, is_done).await?;
+            self.commit_unless_done(CommitReason::FreeSpace, is_done).await?;
         }
-        self.alive()
+        self.check_mounted()
     }
 
     pub(crate) async fn settle_all(&self) -> Result<(), NodeError> {
@@ -138,7 +138,7 @@ impl Node {
             self.settle_all().await?;
             self.commit_unless_done(CommitReason::End, is_clean).await?;
         }
-        self.alive()
+        self.check_mounted()
     }
 
     /// The journal's background task. It commits periodically, and checkpoints when the file system is idle so that glocks can be

@@ -78,7 +78,7 @@ impl Node {
             self.start(async |node| node.withdraw_on_error(node.run_lock_publisher().await));
             self.with_control_glock(self.run_recovery_barrier()).await?;
             self.start(async |node| node.withdraw_on_error(node.run_recovery_task().await));
-            self.until(WaitTopic::State, || !self.recovery.borrow().bars()).await?;
+            self.until(WaitTopic::State, || !self.recovery.borrow().blocks_grants()).await?;
         }
         if !self.settings.is_spectator {
             self.start_cleanup(locked_journals);
@@ -96,9 +96,9 @@ impl Node {
             let work = async || {
                 let mut is_free = [false; 2];
                 for (glock, is_free) in glocks.into_iter().zip(&mut is_free) {
-                    self.give_back(glock).await?;
+                    self.release_glock(glock).await?;
                     *is_free = self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?;
-                    self.give_back(glock).await?;
+                    self.release_glock(glock).await?;
                 }
                 for glock in glocks.into_iter().filter(|_| is_free != [false, true]) {
                     self.take(glock, GlockMode::Shared, GlockRequest::Get).await?;
@@ -160,7 +160,7 @@ impl Node {
     /// Withdraws the mount, so that all user requests fail. Other nodes replay its journal, and the file system can be mounted
     /// again.
     pub fn withdraw(&self, reason: &str) {
-        if self.alive().is_ok() {
+        if self.check_mounted().is_ok() {
             self.log(LogLevel::Error, reason);
             self.log(
                 LogLevel::Error,
@@ -177,7 +177,7 @@ impl Node {
     }
 
     fn end(&self, state: MountState) {
-        if self.alive().is_err() {
+        if self.check_mounted().is_err() {
             return;
         }
         let is_clean = state == MountState::Closed;
@@ -192,9 +192,9 @@ impl Node {
             }
         }
         self.start(async move |node| {
-            node.wait(WaitTopic::Number(0), || node.returns.out.get() == 0).await;
+            node.wait(WaitTopic::Number(0), || node.disk_completions.out.get() == 0).await;
             if node.is_shared() && !is_clean && holds(SafetyRule::RollCall) {
-                node.hand_over().await;
+                node.hand_over_journals().await;
             } else if node.is_shared() && node.recovery.borrow().skips_peer_cleanup {
                 node.drop_journals().await;
                 node.announce_pending_cleanup();
@@ -208,15 +208,15 @@ impl Node {
         });
     }
 
-    async fn answered(&self, glock: Glock) {
+    async fn await_glock_reply(&self, glock: Glock) {
         let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
         self.wait(WaitTopic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
     }
 
     async fn drop_glock_and_wait(&self, glock: Glock) {
-        self.answered(glock).await;
+        self.await_glock_reply(glock).await;
         self.drop_glock(glock);
-        self.answered(glock).await;
+        self.await_glock_reply(glock).await;
     }
 
     /// Releases all journal glocks. Returns whether there were any.
@@ -231,12 +231,12 @@ impl Node {
     }
 
     /// Returns when no other node would use one of this node's glocks before its journal is replayed.
-    async fn hand_over(&self) {
+    async fn hand_over_journals(&self) {
         let had_any = self.drop_journals().await;
         self.drop_glock_and_wait(Glock::Live).await;
         if had_any {
-            self.ask_for(Glock::Live, GlockMode::Exclusive);
-            self.answered(Glock::Live).await;
+            self.request_uncached(Glock::Live, GlockMode::Exclusive);
+            self.await_glock_reply(Glock::Live).await;
         }
     }
 
@@ -288,12 +288,12 @@ impl Node {
                 self.orphan(file, known.is_private);
             }
         }
-        let Some(jid) = self.recovery.borrow().jid else { return self.alive() };
+        let Some(jid) = self.recovery.borrow().jid else { return self.check_mounted() };
         self.commit().await?;
         // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
         let could_block = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
-            !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
+            !self.recovery.borrow().awaiting_fence.is_empty() || is_frozen && self.fs.borrow().is_clean()
         };
         if !could_block() {
             self.until(WaitTopic::Orphans, || self.orphans.freeing.get() == 0).await?;

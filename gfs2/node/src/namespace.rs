@@ -136,7 +136,7 @@ impl Node {
     }
 
     /// Runs an operation that may remove an inode's last link.
-    async fn unname(
+    async fn remove_link(
         &self,
         uid: u32,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
@@ -163,7 +163,7 @@ impl Node {
             if started_at.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 },
             self.counts.borrow().requests,
         );
-        self.unname(0, remove).await?;
+        self.remove_link(0, remove).await?;
         self.removal_streak.set(RemovalStreak(count, self.host.now()));
         if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
             self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
@@ -211,7 +211,7 @@ impl Node {
             }
             Ok(unlinked)
         };
-        self.unname(uid, rename).await
+        self.remove_link(uid, rename).await
     }
 
     /// Reads the entries after `cookie`: `wanted` or a few more, and fewer at the end. With `plus`, fetches the glocks and blocks
@@ -229,7 +229,7 @@ impl Node {
             directory::read(view, directory.block(), cookie, wanted)
         };
         let mut names = self.look(read).await?;
-        if plus && self.gather(&names).await? {
+        if plus && self.prefetch_inodes(&names).await? {
             names = self.look(read).await?;
         }
         let fs = self.fs.borrow();
@@ -251,7 +251,7 @@ impl Node {
     }
 
     /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
-    async fn gather(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
+    async fn prefetch_inodes(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
         let inodes = || names.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
         let lacks_glock = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
         let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();

@@ -149,7 +149,7 @@ pub struct Node {
     pub(crate) tasks: Rc<Executor>,
     pub(crate) fs: RefCell<FileSystem>,
     pub(crate) state: RefCell<MountState>,
-    pub(crate) returns: Rc<DiskCompletions>,
+    pub(crate) disk_completions: Rc<DiskCompletions>,
     pub(crate) in_flight_ranges: RefCell<InFlightRanges>,
     pub(crate) journal: JournalState,
     pub(crate) glocks: RefCell<GlockTable>,
@@ -187,7 +187,7 @@ impl Node {
             sector: sector.into(),
             fs: RefCell::new(FileSystem::watch(system, settings.options(0))),
             settings,
-            returns: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
+            disk_completions: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
             tasks,
             state: RefCell::new(MountState::Up),
             in_flight_ranges: RefCell::default(),
@@ -232,7 +232,7 @@ impl Node {
     }
 
     pub(crate) fn is_killed(&self) -> bool {
-        self.tasks.fate.get() == CancelState::Killed
+        self.tasks.cancel_state.get() == CancelState::Killed
     }
 
     pub(crate) fn start(&self, task: impl AsyncFnOnce(&Node) + 'static) {
@@ -268,15 +268,15 @@ impl Node {
             NodeEvent::Busy(glock) => self.refused(glock),
             NodeEvent::Gone(glock) => self.gone(glock),
             NodeEvent::Wanted(glock, mode) => self.wanted(glock, mode),
-            NodeEvent::Feared(nodes) => self.feared(nodes),
+            NodeEvent::AwaitingFence(nodes) => self.awaiting_fence(nodes),
             NodeEvent::Harmless(node) => {
                 self.drop_node_range_locks(node);
                 self.doubt();
             }
             NodeEvent::Said(node, bytes) => self.heard(node, &bytes),
             NodeEvent::Lost => self.lost(),
-            NodeEvent::Done(number) => self.returns.end(number, None),
-            NodeEvent::Forgotten(number) => self.forgotten(number),
+            NodeEvent::Done(number) => self.disk_completions.end(number, None),
+            NodeEvent::PagesInvalidated(number) => self.pages_invalidated(number),
             NodeEvent::Resized(number, is_done) => self.resized(number, is_done),
         }
     }
@@ -294,7 +294,7 @@ impl Node {
         self.host.log(level, line.as_ref());
     }
 
-    pub(crate) fn alive(&self) -> Result<(), NodeError> {
+    pub(crate) fn check_mounted(&self) -> Result<(), NodeError> {
         if *self.state.borrow() == MountState::Up { Ok(()) } else { Err(UserError::Withdrawn.into()) }
     }
 
@@ -310,9 +310,9 @@ impl Node {
         limit: Mono,
         mut holds: impl FnMut() -> bool,
     ) -> Result<bool, NodeError> {
-        let ends = || self.alive().is_err() || holds();
+        let ends = || self.check_mounted().is_err() || holds();
         let holds = self.tasks.until(topic, (limit, || self.host.now()), ends).await;
-        self.alive().map(|()| holds)
+        self.check_mounted().map(|()| holds)
     }
 
     pub(crate) async fn until(&self, topic: WaitTopic, holds: impl FnMut() -> bool) -> Result<(), NodeError> {
@@ -325,11 +325,11 @@ impl Node {
     }
 
     /// Returns at a moment when the node's lease is valid, so that no other node can have its glocks.
-    pub(crate) async fn acting(&self) -> Result<(), NodeError> {
+    pub(crate) async fn await_lease(&self) -> Result<(), NodeError> {
         while self.is_suspended() {
             self.sleep(LEASE_POLL_INTERVAL).await?;
         }
-        self.alive()
+        self.check_mounted()
     }
 
     pub(crate) fn is_suspended(&self) -> bool {

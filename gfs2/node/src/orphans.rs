@@ -136,7 +136,7 @@ impl Node {
         let files = self.files.borrow().at(at);
         files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
         let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
-        for file in files.into_iter().filter(|file| is_open(*file) && holds(SafetyRule::SayOpen)) {
+        for file in files.into_iter().filter(|file| is_open(*file) && holds(SafetyRule::TakeOpenGlock)) {
             self.take(Glock::Open(file.0), GlockMode::Shared, GlockRequest::Get).await?;
             if !is_open(file) {
                 self.closed(file);

@@ -58,7 +58,7 @@ pub(crate) fn may_keep_setgid(caller: &dyn Caller, gid: u32, inode: &Dinode) -> 
     caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
 }
 
-fn demand(is_permitted: bool) -> OpResult<()> {
+fn require_permitted(is_permitted: bool) -> OpResult<()> {
     if is_permitted { Ok(()) } else { Err(UserError::NotOwner.into()) }
 }
 
@@ -69,7 +69,7 @@ impl Node {
 
     /// Refuses a caller that lacks the owner's rights.
     pub(crate) fn require_owner(&self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
-        demand(
+        require_permitted(
             self.skips_permission_check(caller)
                 || caller.uid() == inode.uid
                 || caller.is_capable(Capability::Fowner, inode),
@@ -86,7 +86,7 @@ impl Node {
         self.require_owner(caller, inode)?;
         let changes_protection =
             (inode.flags ^ flags) & (DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) != 0;
-        demand(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
+        require_permitted(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
     }
 
     /// Checks `changes` by the rules of chown(2), chmod(2) and utimensat(2), and returns the settings to apply.
@@ -103,7 +103,7 @@ impl Node {
         if uid.is_some() || gid.is_some() {
             let keeps_owner = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
             let is_own = keeps_owner && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
-            demand(is_own || caller.is_capable(Capability::Chown, inode))?;
+            require_permitted(is_own || caller.is_capable(Capability::Chown, inode))?;
         }
         let may_touch =
             || inode.mode & OTHERS_WRITE != 0 || caller.is_capable(Capability::DacOverride, inode);

@@ -28,12 +28,12 @@ const VERSION: u8 = 1;
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
     /// How often a node may have gone, and how many of those events a later round has covered.
-    doubts: u64,
-    cleared: u64,
+    requested_rounds: u64,
+    completed_rounds: u64,
     /// Since when the two counts have differed.
     pub since: Mono,
     /// The failed nodes that are not fenced yet, each with the time of its failure. `unfenced_report_count` counts the reports of such nodes.
-    pub feared: Vec<(NodeId, Mono)>,
+    pub awaiting_fence: Vec<(NodeId, Mono)>,
     unfenced_report_count: u64,
     /// The number of this node's tasks that need Control.
     control_lock_users: u32,
@@ -59,8 +59,8 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Whether new grants must wait for a round.
-    pub fn bars(&self) -> bool {
-        self.doubts != self.cleared
+    pub fn blocks_grants(&self) -> bool {
+        self.requested_rounds != self.completed_rounds
     }
 
     pub fn has_pending_cleanup(&self) -> bool {
@@ -71,7 +71,7 @@ impl Recovery {
 /// The result of examining a journal: the replay statistics, and whether its node left unmerged statfs or quota changes.
 type JournalOutcome = (Option<ReplayStats>, bool);
 
-fn look_at(
+fn examine_journal(
     disk: &mut dyn Disk,
     system: &SystemFiles,
     jid: usize,
@@ -111,22 +111,23 @@ fn place(jid: usize) -> (usize, u8) {
 }
 
 impl Node {
-    pub(crate) fn feared(&self, nodes: Vec<NodeId>) {
+    pub(crate) fn awaiting_fence(&self, nodes: Vec<NodeId>) {
         let recovery = &mut *self.recovery.borrow_mut();
-        let since =
-            |node| recovery.feared.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1);
-        recovery.feared = nodes.into_iter().map(|node| (node, since(node))).collect();
-        recovery.unfenced_report_count += u64::from(!recovery.feared.is_empty());
+        let since = |node| {
+            recovery.awaiting_fence.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1)
+        };
+        recovery.awaiting_fence = nodes.into_iter().map(|node| (node, since(node))).collect();
+        recovery.unfenced_report_count += u64::from(!recovery.awaiting_fence.is_empty());
         self.tasks.wake(WaitTopic::State);
     }
 
     /// Blocks new grants and schedules a round, because a journal may have lost its node.
     pub(crate) fn doubt(&self) {
         let recovery = &mut *self.recovery.borrow_mut();
-        if !recovery.bars() {
+        if !recovery.blocks_grants() {
             recovery.since = self.host.now();
         }
-        recovery.doubts += 1;
+        recovery.requested_rounds += 1;
         self.fs.borrow_mut().forget_zeroed_ranges();
         self.tasks.wake(WaitTopic::State);
     }
@@ -143,8 +144,8 @@ impl Node {
         self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Get).await?;
         let value = work.await;
         self.recovery.borrow_mut().control_lock_users -= 1;
-        if self.recovery.borrow().control_lock_users == 0 && self.alive().is_ok() {
-            self.give(Glock::Control, None);
+        if self.recovery.borrow().control_lock_users == 0 && self.check_mounted().is_ok() {
+            self.demote_glock(Glock::Control, None);
         }
         value
     }
@@ -196,7 +197,7 @@ impl Node {
             system.blocks = system.blocks.max(disk.size_bytes() / system.geometry.bytes());
             match is_spectator {
                 true => is_clean(disk, &system, jid).map(|is_clean| (None, !is_clean)),
-                false => look_at(disk, &system, jid, (now.0, now.1)),
+                false => examine_journal(disk, &system, jid, (now.0, now.1)),
             }
         });
         let outcome = outcome.await;
@@ -252,7 +253,11 @@ impl Node {
     }
 
     pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), NodeError> {
-        if self.is_shared() { self.give_back(Glock::Journal(jid as u32)).await } else { self.alive() }
+        if self.is_shared() {
+            self.release_glock(Glock::Journal(jid as u32)).await
+        } else {
+            self.check_mounted()
+        }
     }
 
     pub(crate) fn start_cleanup(&self, journals: Vec<usize>) {
@@ -267,7 +272,8 @@ impl Node {
     /// instead of making grants wait for them.
     pub(crate) fn schedule_node_cleanup(&self) {
         self.start(async |node| {
-            if node.until(WaitTopic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
+            if node.until(WaitTopic::State, || node.recovery.borrow().awaiting_fence.is_empty()).await.is_ok()
+            {
                 node.doubt();
             }
         });
@@ -276,7 +282,7 @@ impl Node {
     /// Merges the statfs and quota changes of departed nodes, and frees the unlinked files that they had open.
     async fn clean_up_departed_nodes(&self, journals: Vec<usize>) -> Result<(), NodeError> {
         for jid in journals {
-            if holds(SafetyRule::FoldSums) {
+            if holds(SafetyRule::MergeDepartedChanges) {
                 match self.until_done(OpContext::OWN, |change| quota::merge_departed_node(change, jid)).await
                 {
                     Err(NodeError::Refused(e)) => {
@@ -288,8 +294,8 @@ impl Node {
             // Checkpoint and release these files, because the journal's next owner reads them without their glocks.
             self.settle_all().await?;
             let files = self.fs.borrow().system().nodes[jid];
-            self.let_go(Glock::Inode(files.statfs_change.addr)).await?;
-            self.let_go(Glock::Inode(files.quota_change.addr)).await?;
+            self.force_demote(Glock::Inode(files.statfs_change.addr)).await?;
+            self.force_demote(Glock::Inode(files.quota_change.addr)).await?;
             self.release_journal(jid).await?;
         }
         self.sweep().await
@@ -302,8 +308,9 @@ impl Node {
         mut work: impl AsyncFnMut() -> Result<bool, NodeError>,
     ) -> Result<(), NodeError> {
         loop {
-            let is_steady_state =
-                |r: &Recovery| !r.has_round && (r.feared.is_empty() || !holds(SafetyRule::AwaitFence));
+            let is_steady_state = |r: &Recovery| {
+                !r.has_round && (r.awaiting_fence.is_empty() || !holds(SafetyRule::AwaitFence))
+            };
             self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
             self.recovery.borrow_mut().has_round = true;
             let unfenced_report_count = self.recovery.borrow().unfenced_report_count;
@@ -323,8 +330,8 @@ impl Node {
     /// The background task that runs a round whenever one is due.
     pub(crate) async fn run_recovery_task(&self) -> Result<(), NodeError> {
         loop {
-            self.until(WaitTopic::State, || self.recovery.borrow().bars()).await?;
-            let requested_rounds = self.recovery.borrow().doubts;
+            self.until(WaitTopic::State, || self.recovery.borrow().blocks_grants()).await?;
+            let requested_rounds = self.recovery.borrow().requested_rounds;
             // Wait until Live is shared again. The caller of a roll call has released its journal by then, and holding Live
             // ensures that this node sees the next roll call.
             let shares = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
@@ -337,8 +344,8 @@ impl Node {
                 Ok(true)
             };
             self.with_recovery_quiesced(round).await?;
-            self.recovery.borrow_mut().cleared = requested_rounds;
-            if !self.recovery.borrow().bars() {
+            self.recovery.borrow_mut().completed_rounds = requested_rounds;
+            if !self.recovery.borrow().blocks_grants() {
                 let glocks = self
                     .glocks
                     .borrow()
@@ -366,7 +373,7 @@ impl Node {
         self.drop_glock(Glock::Live);
         self.take(Glock::Live, GlockMode::Exclusive, GlockRequest::Get).await?;
         if self.peek(Glock::Live, |entry| entry.held == Some(GlockMode::Exclusive)) {
-            self.give(Glock::Live, Some(GlockMode::Shared));
+            self.demote_glock(Glock::Live, Some(GlockMode::Shared));
         }
         Ok(())
     }

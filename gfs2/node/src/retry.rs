@@ -46,7 +46,7 @@ impl OpContext {
 
 /// The state of one operation across its retries.
 struct RetryState<'a> {
-    doer: OpContext,
+    op_context: OpContext,
     pins: PinnedGlocks<'a>,
     no_space_retries: u32,
     reads: u32,
@@ -62,14 +62,14 @@ impl Node {
         mut once: impl FnMut(&mut FileSystem) -> OpResult<T>,
     ) -> Result<T, NodeError> {
         let mut attempt = RetryState {
-            doer: context,
+            op_context: context,
             pins: PinnedGlocks::new(self),
             no_space_retries: 0,
             reads: 0,
             has_looked: context.is_own,
         };
         loop {
-            self.alive()?;
+            self.check_mounted()?;
             if self.is_killed() {
                 return Err(NodeError::Interrupted);
             }
@@ -100,12 +100,12 @@ impl Node {
 
     /// Fetches what an operation lacks. `None` means that the node has no valid lease.
     async fn heed(&self, attempt: &mut RetryState<'_>, stop: Option<OpError>) -> Result<(), NodeError> {
-        let (context, pins) = (attempt.doer, &mut attempt.pins);
+        let (context, pins) = (attempt.op_context, &mut attempt.pins);
         let Some(stop) = stop else { return self.sleep(LEASE_POLL_INTERVAL).await };
         match stop {
             OpError::Missing(blocks) if attempt.reads >= READS_MAX => {
                 let (block, right) = (blocks.first().map_or(0, |b| b.1), "must belong to only one inode");
-                Err(self.damaged(
+                Err(self.handle_corruption(
                     context,
                     FieldFault { block, field: "a pointer", found: block, right: right.into() },
                 ))
@@ -144,7 +144,7 @@ impl Node {
                 Ok(())
             }
             OpError::Refused(refused) => Err(refused.into()),
-            OpError::Damaged(fault) => Err(self.damaged(context, fault)),
+            OpError::Damaged(fault) => Err(self.handle_corruption(context, fault)),
         }
     }
 
@@ -170,7 +170,7 @@ impl Node {
     }
 
     /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
-    fn damaged(&self, context: OpContext, fault: FieldFault) -> NodeError {
+    fn handle_corruption(&self, context: OpContext, fault: FieldFault) -> NodeError {
         if context.is_change && !context.is_peer_cleanup {
             let reason = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
             self.start(async move |node| {
@@ -209,7 +209,7 @@ impl Node {
             })
         };
         let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..context }, once).await?;
-        self.tasks.fate.set(CancelState::Bound);
+        self.tasks.cancel_state.set(CancelState::Bound);
         self.changed();
         Ok((value, puts, moves))
     }

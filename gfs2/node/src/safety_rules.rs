@@ -9,9 +9,9 @@ pub(crate) enum SafetyRule {
     /// A glock is released only after the journal's tail has passed its blocks.
     MoveTail,
     /// The cached blocks of a released glock are dropped.
-    ForgetBlocks,
+    DropBlocks,
     /// The kernel's attributes and pages are invalidated too.
-    ForgetPages,
+    InvalidatePages,
     /// Invalidation skips the pages of requests that are waiting for the glock.
     PassHeldPages,
     /// Grants wait for the replay of journals.
@@ -19,23 +19,23 @@ pub(crate) enum SafetyRule {
     /// A journal that appears taken is tried again if its lock's master may have been waiting for a fence.
     AwaitFence,
     /// A commit waits for file data.
-    ContentFirst,
+    DataFirst,
     /// A commit flushes before it writes its header.
     FlushFirst,
     /// A node without a valid lease writes nothing.
     Lease,
     /// A node that has a file open takes `Glock::Open` before it releases the inode's glock.
-    SayOpen,
+    TakeOpenGlock,
     /// A node that frees an inode signals that to nodes that may still reference it.
-    SayFreed,
+    SignalFreed,
     /// The statfs and quota changes of a departed node are merged.
-    FoldSums,
+    MergeDepartedChanges,
     /// A node that withdraws makes the others replay its journal.
     RollCall,
     /// A freeze reaches all nodes.
     FreezeAll,
     /// Another node's request is not lost while a glock is being demoted.
-    KeepWish,
+    KeepRequest,
     /// Byte-range locks are published before their glock is released.
     Publish,
     /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
@@ -51,7 +51,7 @@ pub(crate) enum SafetyRule {
     /// The glock stays until the system call of an append has returned.
     HoldAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
-    AskPlacement,
+    CheckPlacement,
     /// Requests are checked against a mode that the kernel may have discarded.
     RecheckAccess,
     /// The writeback of an older page does not undo an uncached write.

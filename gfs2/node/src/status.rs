@@ -84,16 +84,16 @@ impl Node {
         let describe = |(node, since): &(_, _)| {
             format!("node {node}, which failed {} s ago", now.since(*since).as_secs())
         };
-        let unfenced: Vec<String> = recovery.feared.iter().map(describe).collect();
+        let unfenced: Vec<String> = recovery.awaiting_fence.iter().map(describe).collect();
         Some(match recovery.recovering_journal {
-            _ if self.is_shared() && self.alive().is_ok() && !self.host.may_act() => {
+            _ if self.is_shared() && self.check_mounted().is_ok() && !self.host.may_act() => {
                 "quorum: this node has no valid lease (`cman_tool status`)".into()
             }
             _ if !unfenced.is_empty() => {
                 format!("the fencing of {} (`fence_tool ls`)", unfenced.join(", and of "))
             }
             Some(jid) => format!("the replay of journal {jid}"),
-            None if recovery.bars() => {
+            None if recovery.blocks_grants() => {
                 let seconds = now.since(recovery.since).as_secs();
                 format!(
                     "another node that has been checking journals or adding resource groups for {seconds} s"

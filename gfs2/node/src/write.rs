@@ -110,7 +110,7 @@ impl Node {
         placement: impl AsyncFn() -> Placement,
     ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let is_placed = how.is_mapped || !self.is_shared() || !holds(SafetyRule::AskPlacement);
+        let is_placed = how.is_mapped || !self.is_shared() || !holds(SafetyRule::CheckPlacement);
         let number = self.number();
         let remainder =
             RemainingWrite { file, number, offset, data, len, transaction_size_max: len, how, is_placed };

@@ -18,13 +18,13 @@ impl Node {
             || self.settings.has_acls && [acl::ACCESS_ACL, acl::DEFAULT_ACL].contains(&name)
     }
 
-    fn offered(&self, name: &[u8]) -> Result<(), NodeError> {
+    fn require_xattr_support(&self, name: &[u8]) -> Result<(), NodeError> {
         if self.is_xattr_supported(name) { Ok(()) } else { Err(UserError::Unsupported.into()) }
     }
 
     /// The value of an attribute.
     pub async fn attribute(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>, NodeError> {
-        self.offered(name)?;
+        self.require_xattr_support(name)?;
         let get =
             |view: &dyn BlockView| self.inode(view, file).and_then(|_| xattr::get(view, file.block(), name));
         let value = self.look(get).await;
@@ -63,7 +63,7 @@ impl Node {
         precondition: XattrPrecondition,
         caller: &dyn Caller,
     ) -> Result<(), NodeError> {
-        self.offered(name)?;
+        self.require_xattr_support(name)?;
         let set = |change: &mut FsChange<'_>| {
             let inode = self.with_attribute(change, file, name, caller)?;
             let clears_setgid = inode.mode & SETGID != 0 && !may_keep_setgid(caller, inode.gid, &inode);
@@ -84,7 +84,7 @@ impl Node {
         name: &[u8],
         caller: &dyn Caller,
     ) -> Result<(), NodeError> {
-        self.offered(name)?;
+        self.require_xattr_support(name)?;
         let remove = |change: &mut FsChange<'_>| {
             self.with_attribute(change, file, name, caller)?;
             xattr::remove(change, file.block(), name)

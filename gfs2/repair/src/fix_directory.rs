@@ -22,7 +22,7 @@ impl RepairRun<'_> {
     pub fn directory(&mut self, at: u64) -> RepairResult<RecoveredDirectory> {
         let summary = self.inodes.get(&at).copied();
         let summary = summary.ok_or_else(|| {
-            RepairError::Hopeless(fault(at, "mh_type", 0u64, "must be the type of a directory inode"))
+            RepairError::Unrepairable(fault(at, "mh_type", 0u64, "must be the type of a directory inode"))
         })?;
         let inode = self.inode(at, summary)?;
         self.read_directory(inode)
@@ -83,7 +83,7 @@ impl RepairRun<'_> {
                 true => {
                     self.offer_risky_repair(problem, "Rebuild the directory from the recoverable entries")?
                 }
-                false => self.settle(problem, "Rewrite the block's directory entries")?,
+                false => self.offer_required_repair(problem, "Rewrite the block's directory entries")?,
             }
         }
         let mut taken: HashMap<Vec<u8>, Inum> = HashMap::new();
@@ -96,7 +96,7 @@ impl RepairRun<'_> {
                 Some(_) => {
                     let expected = format!("belongs to a duplicate directory entry: {}", shown(&name.name));
                     self.offer_risky_repair(
-                        fault(name.home, "de_inum.no_addr", name.inum.addr, expected),
+                        fault(name.entry_block, "de_inum.no_addr", name.inum.addr, expected),
                         "Remove the entry",
                     )?;
                     false
@@ -104,7 +104,7 @@ impl RepairRun<'_> {
                 None => self.repair_dirent(at, &mut name)?,
             };
             if !is_kept || original != (name.inum, name.kind) {
-                directory.dirty.insert(name.home);
+                directory.dirty.insert(name.entry_block);
             }
             if is_kept {
                 taken.insert(name.name.clone(), name.inum);
@@ -112,7 +112,7 @@ impl RepairRun<'_> {
             }
         }
         for dots in [&b"."[..], b".."].into_iter().filter(|dots| !taken.contains_key(*dots)) {
-            self.settle(
+            self.offer_required_repair(
                 fault(at, "the directory entry count", 0u64, format!("must be 1 for {}", shown(dots))),
                 "Add the entry",
             )?;
@@ -126,7 +126,10 @@ impl RepairRun<'_> {
                 ("di_blocks", directory.dinode.blocks, blocks),
             ] {
                 if found != expected {
-                    self.settle(fault(at, field, found, format!("must be {expected}")), "Correct the value")?;
+                    self.offer_required_repair(
+                        fault(at, field, found, format!("must be {expected}")),
+                        "Correct the value",
+                    )?;
                 }
             }
         }
@@ -142,7 +145,7 @@ impl RepairRun<'_> {
 
     /// Corrects a directory entry. Returns whether it is kept.
     fn repair_dirent(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
-        let (entry_block, at, text) = (name.home, name.inum.addr, shown(&name.name));
+        let (entry_block, at, text) = (name.entry_block, name.inum.addr, shown(&name.name));
         let (inum, kind) = if name.name == b"." || name.name == b".." {
             (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
         } else {
@@ -157,7 +160,7 @@ impl RepairRun<'_> {
                 }
                 Some(summary) if summary.formal == name.inum.formal && !name.is_salvaged => None,
                 Some(summary) => {
-                    let is_missed = summary.sure < summary.links
+                    let is_missed = summary.trusted_links < summary.links
                         && (!name.is_salvaged || summary.formal == name.inum.formal);
                     (!is_missed)
                         .then_some("must point to an inode that has this formal number and lacks a link")
@@ -187,7 +190,7 @@ impl RepairRun<'_> {
         ] {
             if found != expected {
                 let expected = format!("must be {expected} for {text} in the directory at block {directory}");
-                self.settle(fault(entry_block, field, found, expected), "Correct the value")?;
+                self.offer_required_repair(fault(entry_block, field, found, expected), "Correct the value")?;
             }
         }
         (name.inum, name.kind) = (inum, kind as u16);

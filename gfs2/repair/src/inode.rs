@@ -30,7 +30,7 @@ pub struct InodeSummary {
     /// The link count on disk.
     pub links: u32,
     /// The number of trustworthy directory entries that the survey found for it.
-    pub sure: u32,
+    pub trusted_links: u32,
     /// The number of entries that are kept, excluding `.` and `..`.
     pub names: u32,
     /// For a directory: its parent, and the hash of its name there.
@@ -41,7 +41,7 @@ pub struct InodeSummary {
 
 /// An inode that was read.
 pub struct LoadedInode {
-    pub known: InodeSummary,
+    pub summary: InodeSummary,
     /// The dinode with corrected fields.
     pub dinode: Dinode,
     /// The block as it is on disk.
@@ -108,7 +108,7 @@ impl RepairRun<'_> {
             blocks: raw.blocks,
             attribute_blocks: 0,
             links: raw.links,
-            sure: 0,
+            trusted_links: 0,
             names: 0,
             parent: (0, 0),
             dots: 0,
@@ -116,7 +116,7 @@ impl RepairRun<'_> {
         if summary.kind != InodeType::Directory {
             summary.height = self.height(at, &raw, &block)?;
         }
-        Ok(Some(LoadedInode { dinode: self.normal(at, &raw, &block, &summary), known: summary, block }))
+        Ok(Some(LoadedInode { dinode: self.normalize_dinode(at, &raw, &block, &summary), summary, block }))
     }
 
     /// The inode's correct formal number and generation.
@@ -156,7 +156,7 @@ impl RepairRun<'_> {
     }
 
     /// Corrects all fields that do not depend on another block.
-    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], summary: &InodeSummary) -> Dinode {
+    fn normalize_dinode(&self, at: u64, raw: &Dinode, block: &[u8], summary: &InodeSummary) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
         let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
         let goal =
@@ -210,8 +210,8 @@ impl RepairRun<'_> {
     pub fn inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult<LoadedInode> {
         let block = self.store.block(at)?;
         Ok(LoadedInode {
-            dinode: self.normal(at, &Dinode::read(&block), &block, &summary),
-            known: summary,
+            dinode: self.normalize_dinode(at, &Dinode::read(&block), &block, &summary),
+            summary,
             block,
         })
     }
@@ -275,15 +275,15 @@ impl RepairRun<'_> {
         let mut expected = block.clone();
         dinode.write(&mut expected);
         faults.extend(differences(at, Dinode::FIELDS, &block, &expected));
-        self.settle_all(faults)?;
-        let mut walk = TreeWalk::new(WalkMode::Mend);
+        self.offer_field_repairs(faults)?;
+        let mut walk = TreeWalk::new(WalkMode::Repair);
         self.attributes(&mut walk, at, &mut dinode)?;
         let attribute_blocks = walk.blocks as u32;
         self.update_inode_summary(at, |summary| summary.attribute_blocks = attribute_blocks);
         if summary.kind != InodeType::Directory {
             let is_truncating = dinode.has(DinodeFlags::TRUNCATING);
             if is_truncating {
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "di_flags", dinode.flags, "indicates an interrupted truncation"),
                     "Complete the truncation",
                 )?;
@@ -296,14 +296,14 @@ impl RepairRun<'_> {
             }
             if dinode.size > i64::MAX as u64 {
                 let size = walk.reached.saturating_mul(self.geometry.bytes()).min(i64::MAX as u64);
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "di_size", dinode.size, format!("must be {size}, where the file's blocks end")),
                     "Correct the value",
                 )?;
                 dinode.size = size;
             }
             if dinode.blocks != walk.blocks + 1 && !walk.has_skipped_pointers && !is_truncating {
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "di_blocks", dinode.blocks, format!("must be {}", walk.blocks + 1)),
                     "Correct the value",
                 )?;

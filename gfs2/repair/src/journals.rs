@@ -45,8 +45,8 @@ impl RepairRun<'_> {
     /// The journal with these blocks, if they can form a valid one.
     fn journal(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
         let bytes = walk.content.len() as u64 * self.geometry.bytes();
-        let is_whole =
-            walk.unbroken() == walk.content.len() && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
+        let is_whole = walk.blocks_before_first_hole() == walk.content.len()
+            && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
         is_whole.then(|| JournalLocation { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
     }
 
@@ -87,7 +87,7 @@ impl RepairRun<'_> {
         let all = self.peek_journals()?;
         for (number, (jid, at)) in all.iter().copied().enumerate() {
             self.progress(RepairPass::Replay, number, all.len());
-            let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.known.kind == InodeType::File)
+            let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.summary.kind == InodeType::File)
             else {
                 continue;
             };
@@ -99,7 +99,7 @@ impl RepairRun<'_> {
                 let expected = format!(
                     "must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place"
                 );
-                self.settle(
+                self.offer_required_repair(
                     fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, expected),
                     "Replay the journal",
                 )?;
@@ -142,14 +142,14 @@ impl RepairRun<'_> {
             None => (None, Vec::new()),
         };
         let count = walk.content.len() as u64;
-        if dinode.size != size || count * bytes != size || walk.unbroken() as u64 != count {
+        if dinode.size != size || count * bytes != size || walk.blocks_before_first_hole() as u64 != count {
             let expected =
                 format!("must be {size} for journal {jid}, without holes; the journal has {count} blocks");
             faults.insert(0, fault(at, "di_size", dinode.size, expected));
         }
         let Some(problem) = faults.into_iter().next() else { return Ok(size) };
         match head.is_some_and(|head| head.flags & log::CLEAN != 0) {
-            true => self.settle(problem, "Rewrite the journal")?,
+            true => self.offer_required_repair(problem, "Rewrite the journal")?,
             false => self.offer_risky_repair(
                 problem,
                 "Rewrite the journal, discarding any transactions that were not replayed",

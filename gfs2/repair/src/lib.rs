@@ -134,7 +134,7 @@ pub enum RepairError {
     NoFileSystem,
     /// Any repair would cause more damage.
     #[error("{0}")]
-    Hopeless(FieldFault),
+    Unrepairable(FieldFault),
     /// A repair needs more free blocks than there are.
     #[error("not enough free space: a repair needs {0} free blocks")]
     Full(u64),
@@ -142,7 +142,7 @@ pub enum RepairError {
     #[error(
         "journal replay and repairs exceed {OVERLAY_BYTES_MAX} bytes, which is too much to simulate in memory without writing"
     )]
-    TooMuch,
+    OverlayFull,
     /// The process cannot allocate this many bytes.
     #[error("not enough memory: checking this file system needs at least {} MiB; add memory or swap, or raise the limit", .0.div_ceil(1 << 20))]
     OutOfMemory(u64),

@@ -17,7 +17,10 @@ impl RepairRun<'_> {
                 let dinode = Dinode::read(&block);
                 if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
                     let expected = "indicates that the inode was unlinked while open, and its blocks are still allocated";
-                    self.settle(fault(at, "di_nlink", dinode.links, expected), "Free the blocks")?;
+                    self.offer_required_repair(
+                        fault(at, "di_nlink", dinode.links, expected),
+                        "Free the blocks",
+                    )?;
                     self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
                 }
             }
@@ -45,7 +48,7 @@ impl RepairRun<'_> {
         {
             return Ok(false);
         }
-        self.settle(
+        self.offer_required_repair(
             fault(at, "the number of links to the inode", 0u64, "must be 1 for a system file"),
             "Free the inode",
         )?;
@@ -61,7 +64,7 @@ impl RepairRun<'_> {
         let mut lost = Vec::new();
         for at in self.lost() {
             if !self.discard(at)? {
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "the number of links to the inode", 0u64, "must be at least 1"),
                     "Link the inode into lost+found",
                 )?;

@@ -27,7 +27,7 @@ pub enum WalkMode {
     /// Claims the blocks.
     Survey,
     /// Asks about faults, writes repairs, and marks the blocks as kept.
-    Mend,
+    Repair,
 }
 
 pub struct TreeWalk {
@@ -62,21 +62,21 @@ impl TreeWalk {
     }
 
     /// The number of data blocks before the first hole.
-    pub fn unbroken(&self) -> usize {
+    pub fn blocks_before_first_hole(&self) -> usize {
         (0..).zip(&self.content).take_while(|(wanted, (logical_block, _))| wanted == logical_block).count()
     }
 }
 
 impl RepairRun<'_> {
     /// Skips a faulty part of a walk.
-    pub fn leave_out(
+    pub fn skip_faulty(
         &mut self,
         walk: &mut TreeWalk,
         problem: FieldFault,
         remedy: &'static str,
     ) -> RepairResult {
         walk.has_skipped_pointers = true;
-        if walk.mode == WalkMode::Mend { self.offer_risky_repair(problem, remedy) } else { Ok(()) }
+        if walk.mode == WalkMode::Repair { self.offer_risky_repair(problem, remedy) } else { Ok(()) }
     }
 
     pub fn see(&mut self, at: u64) -> RepairResult {
@@ -87,7 +87,7 @@ impl RepairRun<'_> {
         if self.shared.1 > DUPLICATE_CLAIMS_MAX {
             let expected =
                 format!("must be at most {DUPLICATE_CLAIMS_MAX}, or block ownership cannot be determined");
-            return Err(RepairError::Hopeless(fault(
+            return Err(RepairError::Unrepairable(fault(
                 at,
                 "the number of duplicate block references",
                 self.shared.1 as u64,
@@ -120,8 +120,8 @@ impl RepairRun<'_> {
         if is_changed {
             kind.begin(&mut block);
             walk.has_skipped_pointers = true;
-            if walk.mode == WalkMode::Mend {
-                self.settle_all(faults)?;
+            if walk.mode == WalkMode::Repair {
+                self.offer_field_repairs(faults)?;
             }
         }
         Ok(Ok((block, is_changed)))
@@ -140,7 +140,7 @@ impl RepairRun<'_> {
         match walk.mode {
             WalkMode::Count | WalkMode::List => return Ok(at),
             WalkMode::Survey => return self.see(at).map(|()| at),
-            WalkMode::Mend => {}
+            WalkMode::Repair => {}
         }
         let is_taken = self.map.is_kept(at);
         if !is_taken && (changed.is_none() || !self.shared.0.contains(&at)) {
@@ -152,7 +152,7 @@ impl RepairRun<'_> {
         let Ok(new) = self.map.allocate(1) else {
             walk.blocks -= 1;
             return self
-                .leave_out(
+                .skip_faulty(
                     walk,
                     problem,
                     "Clear the pointer, because there is no free space to copy the block",
@@ -225,7 +225,7 @@ impl RepairRun<'_> {
             Err(expected) => {
                 let remedy = "Clear the pointer (the data below it will read as zeroes)";
                 return self
-                    .leave_out(walk, fault(from, "a pointer", to, expected.to_string()), remedy)
+                    .skip_faulty(walk, fault(from, "a pointer", to, expected.to_string()), remedy)
                     .map(|()| 0);
             }
         };
@@ -243,7 +243,7 @@ impl RepairRun<'_> {
         to: u64,
         logical_block: u64,
     ) -> RepairResult<u64> {
-        let is_foreign = walk.mode == WalkMode::Mend
+        let is_foreign = walk.mode == WalkMode::Repair
             && self.shared.0.contains(&to)
             && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
         if is_foreign || !self.is_in_data_area(to) {
@@ -253,7 +253,7 @@ impl RepairRun<'_> {
                 "must point to a block within a resource group"
             };
             return self
-                .leave_out(
+                .skip_faulty(
                     walk,
                     fault(from, "a pointer", to, expected),
                     "Clear the pointer (the block will read as zeroes)",

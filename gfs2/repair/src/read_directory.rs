@@ -21,7 +21,7 @@ pub struct RecoveredEntry {
     pub inum: Inum,
     pub kind: u16,
     /// The block that holds the entry, or 0 for a new entry.
-    pub home: u64,
+    pub entry_block: u64,
     /// No record chain led to the entry, so it may be one that was removed.
     pub is_salvaged: bool,
 }
@@ -89,7 +89,8 @@ impl RecoveredDirectory {
     }
 
     pub fn remove(&mut self, name: &[u8]) {
-        self.dirty.extend(self.names.iter().filter(|found| found.name == name).map(|found| found.home));
+        self.dirty
+            .extend(self.names.iter().filter(|found| found.name == name).map(|found| found.entry_block));
         self.names.retain(|found| found.name != name);
     }
 
@@ -98,7 +99,7 @@ impl RecoveredDirectory {
             name: name.to_vec(),
             inum,
             kind: kind as u16,
-            home: 0,
+            entry_block: 0,
             is_salvaged: false,
         });
     }
@@ -185,7 +186,7 @@ impl RecoveredDirectory {
                 name: plain,
                 inum: dirent.inum,
                 kind: dirent.kind,
-                home: entry_block,
+                entry_block,
                 is_salvaged,
             });
         }
@@ -200,7 +201,7 @@ impl RepairRun<'_> {
             if self.is_in_data_area(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
         let inode = self.inode_at(at, Some((formal, InodeType::Directory as u16)))?;
         inode
-            .filter(|inode| inode.known.kind == InodeType::Directory)
+            .filter(|inode| inode.summary.kind == InodeType::Directory)
             .map(|inode| self.read_directory(inode))
             .transpose()
     }
@@ -241,14 +242,14 @@ impl RepairRun<'_> {
         }
         if directory.is_broken {
             for leaf in self.orphaned_leaves.get(&at).cloned().unwrap_or_default() {
-                self.stray(&mut directory, leaf)?;
+                self.salvage_orphaned_leaf(&mut directory, leaf)?;
             }
         }
         Ok(directory)
     }
 
     /// Collects the entries of a leaf that no hash table points to.
-    pub fn stray(&mut self, directory: &mut RecoveredDirectory, leaf: u64) -> RepairResult {
+    pub fn salvage_orphaned_leaf(&mut self, directory: &mut RecoveredDirectory, leaf: u64) -> RepairResult {
         let block = self.store.block(leaf)?;
         let before = directory.names.len();
         directory.records(leaf, &block, Leaf::BYTES, Leaf::read(&block).entries.into());
@@ -272,7 +273,7 @@ impl RepairRun<'_> {
             let each = self.geometry.bytes_after_header();
             let count = walk.content.len();
             if walk.has_skipped_pointers
-                || walk.unbroken() != count
+                || walk.blocks_before_first_hole() != count
                 || count as u64 != dinode.size.div_ceil(each)
             {
                 let expected =

@@ -121,11 +121,11 @@ impl RepairRun<'_> {
 
     /// Rewrites the changed leaves. Returns false if the new entries do not fit in them.
     fn write_leaves(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<bool> {
-        for name in directory.names.iter_mut().filter(|name| name.home == 0) {
+        for name in directory.names.iter_mut().filter(|name| name.entry_block == 0) {
             let hash = dirents::hash(&name.name);
             let slot = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
             let Some((leaf, ..)) = directory.leaves.get(slot) else { return Ok(false) };
-            name.home = *leaf;
+            name.entry_block = *leaf;
             directory.dirty.insert(*leaf);
         }
         let at = directory.at();
@@ -136,7 +136,7 @@ impl RepairRun<'_> {
             .map(|entry_block| (*entry_block, Vec::new()))
             .collect();
         for name in &directory.names {
-            by_block.entry(name.home).and_modify(|names| names.push(name));
+            by_block.entry(name.entry_block).and_modify(|names| names.push(name));
         }
         if by_block.values().any(|names| bytes_of(names) > self.geometry.block_bytes - Leaf::BYTES) {
             return Ok(false);
@@ -326,7 +326,7 @@ impl RepairRun<'_> {
             blocks: 1,
             attribute_blocks: 0,
             links,
-            sure: 0,
+            trusted_links: 0,
             names: 0,
             parent: (0, 0),
             dots: if parent == 0 { at } else { parent },

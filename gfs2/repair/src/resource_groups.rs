@@ -104,7 +104,7 @@ impl RepairRun<'_> {
 
     /// Adds the groups on which the rindex and the headers agree, and then those that only one of them knows. Returns whether the
     /// rindex lists them all.
-    fn told(&mut self, entries: &[Index], layout: &mut GroupLayout) -> RepairResult<bool> {
+    fn add_listed_groups(&mut self, entries: &[Index], layout: &mut GroupLayout) -> RepairResult<bool> {
         let mut others = Vec::new();
         for index in entries {
             let header = self.header_at(index.addr)?;
@@ -115,7 +115,7 @@ impl RepairRun<'_> {
                          original size",
                         self.blocks
                     );
-                    return Err(RepairError::Hopeless(fault(
+                    return Err(RepairError::Unrepairable(fault(
                         index.addr,
                         "the end of the resource group",
                         index.end(),
@@ -281,7 +281,7 @@ impl RepairRun<'_> {
     /// Finds the groups, and reads their bitmaps.
     pub fn read_groups(&mut self, entries: &[Index], total: Option<u64>) -> RepairResult {
         let mut layout = GroupLayout::default();
-        let is_complete = self.told(entries, &mut layout)?;
+        let is_complete = self.add_listed_groups(entries, &mut layout)?;
         let may_continue = layout
             .0
             .values()

@@ -25,7 +25,7 @@ pub struct RepairRun<'a> {
     pub store: RepairDisk<'a>,
     pub geometry: Geometry,
     pub options: RepairOptions,
-    judge: &'a mut dyn RepairPrompter,
+    prompter: &'a mut dyn RepairPrompter,
     pub superblock: Superblock,
     /// An earlier run was interrupted.
     pub was_repair_interrupted: bool,
@@ -97,7 +97,7 @@ impl<'a> RepairRun<'a> {
             store: RepairDisk::new(disk, geometry, options.is_dry_run),
             geometry,
             options,
-            judge: prompter,
+            prompter,
             was_repair_interrupted: superblock.lock_protocol.starts_with(FSCK_PREFIX),
             superblock,
             map: AllocationMap::default(),
@@ -113,7 +113,7 @@ impl<'a> RepairRun<'a> {
     pub fn finish(mut self) -> RepairResult<RepairOutcome> {
         let done = self.steps();
         match done {
-            Err(RepairError::Io(_)) if self.store.is_overlay_full() => return Err(RepairError::TooMuch),
+            Err(RepairError::Io(_)) if self.store.is_overlay_full() => return Err(RepairError::OverlayFull),
             Err(RepairError::Io(error)) => return Err(error.into()),
             _ => {}
         }
@@ -166,21 +166,21 @@ impl<'a> RepairRun<'a> {
                 vec![fault(self.superblock.block(), "the directory entry count", 0u64, missing.to_string())]
             }
         };
-        faults.into_iter().for_each(|fault| self.give_up(fault, "Run fsck.gfs2 again"));
+        faults.into_iter().for_each(|fault| self.report_unrepaired(fault, "Run fsck.gfs2 again"));
         Ok(())
     }
 
     pub fn progress(&mut self, pass: RepairPass, done: usize, all: usize) {
-        self.judge.progress(pass, done as u64, all as u64);
+        self.prompter.progress(pass, done as u64, all as u64);
     }
 
     /// Asks the prompter, and returns whether the repair is to be written to the disk.
     fn ask(&mut self, finding: &Finding) -> RepairResult<bool> {
         let decision = if self.store.is_dry_run {
-            self.judge.tell(finding);
+            self.prompter.tell(finding);
             RepairDecision::No
         } else {
-            self.judge.ask(finding)
+            self.prompter.ask(finding)
         };
         match decision {
             RepairDecision::Stop => return Err(RepairError::Stopped),
@@ -196,20 +196,20 @@ impl<'a> RepairRun<'a> {
     }
 
     /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
-    pub fn settle(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
+    pub fn offer_required_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
-    /// Like `settle`, for a repair that discards something.
+    /// Like `offer_required_repair`, for a repair that discards something.
     pub fn offer_risky_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 
-    /// Like `settle`, for fields that are set to their expected values.
-    pub fn settle_all(&mut self, faults: Vec<FieldFault>) -> RepairResult {
-        faults.into_iter().try_for_each(|fault| self.settle(fault, "Correct the value"))
+    /// Like `offer_required_repair`, for fields that are set to their expected values.
+    pub fn offer_field_repairs(&mut self, faults: Vec<FieldFault>) -> RepairResult {
+        faults.into_iter().try_for_each(|fault| self.offer_required_repair(fault, "Correct the value"))
     }
 
     /// Asks about a count that nothing depends on. Returns whether to correct it.
@@ -217,9 +217,9 @@ impl<'a> RepairRun<'a> {
         self.ask(&Finding { fault, remedy: "Correct the value", is_risky: false })
     }
 
-    pub fn give_up(&mut self, fault: FieldFault, remedy: &'static str) {
+    pub fn report_unrepaired(&mut self, fault: FieldFault, remedy: &'static str) {
         self.outcome.left += 1;
-        self.judge.tell(&Finding { fault, remedy, is_risky: false });
+        self.prompter.tell(&Finding { fault, remedy, is_risky: false });
     }
 
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
@@ -231,7 +231,7 @@ impl<'a> RepairRun<'a> {
             needed,
             "must not exceed the number of free blocks",
         );
-        self.give_up(problem, "Remove files or grow the file system, and run fsck.gfs2 again");
+        self.report_unrepaired(problem, "Remove files or grow the file system, and run fsck.gfs2 again");
         Ok(None)
     }
 

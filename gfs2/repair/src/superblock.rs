@@ -156,7 +156,7 @@ impl RepairRun<'_> {
             .write(&mut expected);
         let mut faults = MetaType::Superblock.check(at, &found).list();
         faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &expected));
-        self.settle_all(faults)?;
+        self.offer_field_repairs(faults)?;
         // By now, this run may have set the `fsck_` prefix itself.
         let lock_protocol =
             if self.was_repair_interrupted { old.lock_protocol } else { field(protocol.as_bytes()) };
@@ -169,7 +169,7 @@ impl RepairRun<'_> {
         for problem in seen.check(&found, self.blocks).list() {
             match (problem.field, is_known, is_nolock) {
                 ("sb_lockproto", true, _) => {
-                    self.settle(problem, "Restore the lock protocol when this run completes")?
+                    self.offer_required_repair(problem, "Restore the lock protocol when this run completes")?
                 }
                 ("sb_lockproto", _, true) => {
                     self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?

@@ -21,7 +21,7 @@ struct DirectoryLink {
     of: u64,
     /// The directory that holds the entry, and the hash of its name.
     parent: (u64, u32),
-    is_sure: bool,
+    is_trusted: bool,
 }
 
 #[derive(Default)]
@@ -31,8 +31,8 @@ struct Survey {
     /// Directories that must be rebuilt.
     broken: Vec<u64>,
     /// Some directory entries may be lost.
-    is_lacking: bool,
-    rivals: Vec<DirectoryLink>,
+    may_have_lost_entries: bool,
+    extra_links: Vec<DirectoryLink>,
     /// The number of inodes according to the bitmaps.
     expected: usize,
 }
@@ -50,7 +50,7 @@ impl RepairRun<'_> {
                 0
             };
             let inode = self.inode_at(top.addr, Some((formal, InodeType::Directory as u16)))?;
-            survey.is_lacking |= inode.is_none();
+            survey.may_have_lost_entries |= inode.is_none();
             self.enter(&mut survey, inode)?;
         }
         for top in [&mut self.superblock.master, &mut self.superblock.root] {
@@ -64,20 +64,20 @@ impl RepairRun<'_> {
                 self.visit_unreferenced(&mut survey, at)?;
             }
         }
-        if survey.is_lacking {
+        if survey.may_have_lost_entries {
             self.scan_unclaimed_blocks(&mut survey)?;
         }
         if let Some(at) = self.map.misplaced {
             let expected = "must be 0: a resource group has lost its index entry and its header, and the start block inferred from its \
                      neighbors is in use";
-            return Err(RepairError::Hopeless(fault(
+            return Err(RepairError::Unrepairable(fault(
                 at,
                 "the number of references to the block",
                 1u64,
                 expected,
             )));
         }
-        survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
+        survey.extra_links.into_iter().for_each(|claim| self.choose_parent(claim));
         self.resolve_duplicate_inums();
         Ok(())
     }
@@ -91,7 +91,7 @@ impl RepairRun<'_> {
     }
 
     fn enter(&mut self, survey: &mut Survey, inode: Option<LoadedInode>) -> RepairResult {
-        let Some(LoadedInode { known: summary, mut dinode, mut block }) = inode else { return Ok(()) };
+        let Some(LoadedInode { summary, mut dinode, mut block }) = inode else { return Ok(()) };
         let at = dinode.inum.addr;
         self.progress(RepairPass::Survey, self.inodes.len(), survey.expected);
         self.inodes.insert(at, summary);
@@ -109,7 +109,7 @@ impl RepairRun<'_> {
         while let Some(at) = survey.todo.pop() {
             let directory = self.directory(at)?;
             directory.blocks.iter().try_for_each(|block| self.see(*block))?;
-            survey.is_lacking |= !directory.faults.is_empty();
+            survey.may_have_lost_entries |= !directory.faults.is_empty();
             survey.broken.extend(directory.is_broken.then_some(at));
             directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
         }
@@ -132,25 +132,25 @@ impl RepairRun<'_> {
             self.enter(survey, inode)?;
         }
         let Some(summary) = self.inodes.get_mut(&at) else {
-            survey.is_lacking = true;
+            survey.may_have_lost_entries = true;
             return Ok(());
         };
         let is_same = summary.formal == name.inum.formal;
         let claim = DirectoryLink {
             of: at,
             parent: (directory, dirents::hash(&name.name)),
-            is_sure: is_same && !name.is_salvaged,
+            is_trusted: is_same && !name.is_salvaged,
         };
-        survey.is_lacking |= !is_same;
+        survey.may_have_lost_entries |= !is_same;
         match summary.kind {
             _ if name.is_salvaged && !is_same => {}
             InodeType::Directory if is_new => {
-                (summary.parent, summary.sure) = (claim.parent, claim.is_sure.into());
+                (summary.parent, summary.trusted_links) = (claim.parent, claim.is_trusted.into());
             }
             InodeType::Directory => {
-                survey.rivals.extend((survey.rivals.len() < DUPLICATE_LINKS_MAX).then_some(claim));
+                survey.extra_links.extend((survey.extra_links.len() < DUPLICATE_LINKS_MAX).then_some(claim));
             }
-            _ => summary.sure = summary.sure.saturating_add(claim.is_sure.into()),
+            _ => summary.trusted_links = summary.trusted_links.saturating_add(claim.is_trusted.into()),
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl RepairRun<'_> {
             own.retain(|leaf| self.map.see(*leaf));
             let mut directory = self.directory(at)?;
             directory.names.clear();
-            own.iter().try_for_each(|leaf| self.stray(&mut directory, *leaf))?;
+            own.iter().try_for_each(|leaf| self.salvage_orphaned_leaf(&mut directory, *leaf))?;
             self.orphaned_leaves.insert(at, own);
             directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
             self.drain(survey)?;
@@ -195,16 +195,17 @@ impl RepairRun<'_> {
     }
 
     /// Places a directory under the parent with the most credible entry, unless that parent is one of its descendants.
-    fn weigh(&mut self, claim: DirectoryLink) {
+    fn choose_parent(&mut self, claim: DirectoryLink) {
         let Some(summary) = self.inodes.get(&claim.of) else { return };
-        let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == summary.dots);
-        let is_better = weight(claim.parent.0, claim.is_sure) > weight(summary.parent.0, summary.sure > 0);
+        let weight = |parent: u64, is_trusted: bool| (parent != 0, is_trusted, parent == summary.dots);
+        let is_better =
+            weight(claim.parent.0, claim.is_trusted) > weight(summary.parent.0, summary.trusted_links > 0);
         let mut above = std::iter::successors(Some(claim.parent.0), |at| {
             self.inodes.get(at).map(|summary| summary.parent.0)
         });
         if is_better && !self.is_master_or_root(claim.of) && above.all(|at| at != claim.of) {
             self.update_inode_summary(claim.of, |summary| {
-                (summary.parent, summary.sure) = (claim.parent, claim.is_sure.into());
+                (summary.parent, summary.trusted_links) = (claim.parent, claim.is_trusted.into());
             });
         }
     }

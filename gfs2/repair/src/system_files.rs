@@ -43,7 +43,7 @@ impl RepairRun<'_> {
         let Some(inode) = self.inode_at(inum.addr, Some((inum.formal, InodeType::File as u16)))? else {
             return Ok(Vec::new());
         };
-        if inode.known.kind != InodeType::File {
+        if inode.summary.kind != InodeType::File {
             return Ok(Vec::new());
         }
         self.bytes(&inode.dinode, &inode.block, max_bytes)
@@ -139,7 +139,10 @@ impl RepairRun<'_> {
                     "must be 0 for {:?} in this system directory",
                     String::from_utf8_lossy(&name.name)
                 );
-                self.settle(fault(at, "the directory entry count", 1u64, expected), "Remove the entry")?;
+                self.offer_required_repair(
+                    fault(at, "the directory entry count", 1u64, expected),
+                    "Remove the entry",
+                )?;
                 let done = self.unlink(at, &name.name);
                 self.tolerate_no_space(at, done)?;
             }
@@ -184,11 +187,11 @@ impl RepairRun<'_> {
             format!("must be 1 for the system inode {name}"),
         );
         match (spare, role) {
-            (Some(_), _) => self.settle(problem, "Relink the lost inode")?,
+            (Some(_), _) => self.offer_required_repair(problem, "Relink the lost inode")?,
             (_, SystemFileRole::Quota | SystemFileRole::Journal) => {
                 self.offer_risky_repair(problem, "Create an empty file")?;
             }
-            _ => self.settle(problem, "Recreate the inode")?,
+            _ => self.offer_required_repair(problem, "Recreate the inode")?,
         }
         self.unlink(directory, name.as_bytes())?;
         let flags = DinodeFlags::SYSTEM
@@ -261,7 +264,7 @@ impl RepairRun<'_> {
         if expected == found {
             return Ok(());
         }
-        self.settle_all(differences(at, Dinode::FIELDS, &found, &expected))?;
+        self.offer_field_repairs(differences(at, Dinode::FIELDS, &found, &expected))?;
         self.put_inode(&dinode, found)
     }
 
@@ -270,7 +273,7 @@ impl RepairRun<'_> {
         let dinode = Dinode::read(&block);
         match role {
             SystemFileRole::Small(size) if dinode.size != size as u64 || !dinode.is_stuffed() => {
-                self.settle(
+                self.offer_required_repair(
                     fault(
                         at,
                         "di_size",
@@ -282,7 +285,7 @@ impl RepairRun<'_> {
                 self.rebuild_system_file(at, size as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if dinode.size == 0 => {
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "di_size", 0u64, "must be large enough for root's quota records"),
                     "Rewrite the file",
                 )?;
@@ -293,7 +296,7 @@ impl RepairRun<'_> {
                 let max_bytes =
                     if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
                 let size = dinode.size.next_multiple_of(each).min(max_bytes / each * each);
-                self.settle(
+                self.offer_required_repair(
                     fault(at, "di_size", dinode.size, format!("must be {size}, a multiple of {each}")),
                     "Correct the value",
                 )?;
@@ -337,7 +340,9 @@ impl RepairRun<'_> {
                 problem,
                 "Rebuild the index from the resource group headers, inferring the locations of lost ones",
             )?,
-            false => self.settle(problem, "Rebuild the index from the resource group headers")?,
+            false => {
+                self.offer_required_repair(problem, "Rebuild the index from the resource group headers")?
+            }
         }
         let each = self.geometry.block_bytes;
         self.rebuild_system_file(at, expected.len() as u64, &|slot, _, block| {
@@ -349,7 +354,7 @@ impl RepairRun<'_> {
         let (at, bytes) = (dinode.inum.addr, self.geometry.bytes());
         let walk = self.list(dinode, block)?;
         let size = (walk.reached.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
-        let mut problem = (dinode.size != size || walk.unbroken() as u64 * bytes != size)
+        let mut problem = (dinode.size != size || walk.blocks_before_first_hole() as u64 * bytes != size)
             .then(|| fault(at, "di_size", dinode.size, format!("must be {size}, without holes")));
         for (_, part) in &walk.content {
             if problem.is_none() {
@@ -357,7 +362,7 @@ impl RepairRun<'_> {
             }
         }
         let Some(problem) = problem else { return Ok(()) };
-        self.settle(problem, "Rewrite the node's quota change file")?;
+        self.offer_required_repair(problem, "Rewrite the node's quota change file")?;
         self.rebuild_system_file(at, size, &|_, _, block| MetaType::QuotaChange.begin(block))
     }
 }

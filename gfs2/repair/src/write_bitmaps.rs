@@ -78,7 +78,10 @@ impl RepairRun<'_> {
         let states = bitmap_state_fault(&self.map.parts[number]);
         let is_changed = states.is_some();
         if let Some(problem) = states {
-            self.settle(problem, "Rebuild the resource group's bitmap from the block references")?;
+            self.offer_required_repair(
+                problem,
+                "Rebuild the resource group's bitmap from the block references",
+            )?;
         }
         let mut done = 0;
         for part in 0..index.length {
@@ -118,8 +121,10 @@ impl RepairRun<'_> {
                 header.seal(&mut block);
             }
             match faults.first().filter(|_| !is_present) {
-                Some(first) => self.settle(first.clone(), "Rewrite this resource group block")?,
-                None => self.settle_all(faults)?,
+                Some(first) => {
+                    self.offer_required_repair(first.clone(), "Rewrite this resource group block")?
+                }
+                None => self.offer_field_repairs(faults)?,
             }
             if block != found && !self.store.is_dry_run {
                 self.store.put(at, &block)?;

@@ -27,8 +27,8 @@ impl RepairRun<'_> {
         }
         let flags = dinode.flags & !DinodeFlags::EA_INDIRECT
             | if is_indirect && dinode.attributes != 0 { DinodeFlags::EA_INDIRECT } else { 0 };
-        if flags != dinode.flags && dinode.attributes == first && walk.mode == WalkMode::Mend {
-            self.settle(
+        if flags != dinode.flags && dinode.attributes == first && walk.mode == WalkMode::Repair {
+            self.offer_required_repair(
                 fault(
                     at,
                     "di_flags",
@@ -47,7 +47,7 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(expected) => {
                 return self
-                    .leave_out(
+                    .skip_faulty(
                         walk,
                         fault(from, "di_eattr", at, expected.to_string()),
                         "Discard the inode's extended attributes",
@@ -63,8 +63,8 @@ impl RepairRun<'_> {
         // Readers stop at the first 0.
         new.retain(|to| *to != 0);
         let gap = old.iter().position(|to| *to == 0).filter(|gap| old[*gap..].iter().any(|to| *to != 0));
-        if gap.is_some() && walk.mode == WalkMode::Mend {
-            self.settle(
+        if gap.is_some() && walk.mode == WalkMode::Repair {
+            self.offer_required_repair(
                 fault(at, "a pointer", 0u64, "may be 0 only after the last pointer"),
                 "Close the gap",
             )?;
@@ -89,7 +89,7 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(expected) => {
                 return self
-                    .leave_out(
+                    .skip_faulty(
                         walk,
                         fault(from, field, at, expected.to_string()),
                         "Discard these extended attributes",
@@ -103,7 +103,11 @@ impl RepairRun<'_> {
             let entry = match entry {
                 Ok(entry) => entry,
                 Err(problem) => {
-                    self.leave_out(walk, problem, "Discard the remaining extended attributes in the block")?;
+                    self.skip_faulty(
+                        walk,
+                        problem,
+                        "Discard the remaining extended attributes in the block",
+                    )?;
                     is_changed = true;
                     break;
                 }
@@ -114,14 +118,14 @@ impl RepairRun<'_> {
                 }
                 let problem =
                     fault(at, "ea_num_ptrs", entry.attribute.pointers, "must be 0 in an unused record");
-                self.leave_out(walk, problem, "Clear the record")?;
+                self.skip_faulty(walk, problem, "Clear the record")?;
                 is_changed = true;
                 continue;
             };
             let blocks = match self.value(walk, at, &entry)? {
                 Ok(blocks) => blocks,
                 Err(problem) => {
-                    self.leave_out(walk, problem, "Discard the extended attribute")?;
+                    self.skip_faulty(walk, problem, "Discard the extended attribute")?;
                     is_changed = true;
                     continue;
                 }

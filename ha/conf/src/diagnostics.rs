@@ -137,7 +137,7 @@ impl Diagnostics {
     /// Reads an optional attribute. An empty one counts as absent.
     pub fn optional<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         if node.attribute(name)?.trim().is_empty() {
-            self.note(place(node, name), format!("{name} has no effect: it is empty"));
+            self.note(attribute_offset(node, name), format!("{name} has no effect: it is empty"));
             return None;
         }
         self.text(node, name)
@@ -147,11 +147,14 @@ impl Diagnostics {
     fn text<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         let value = node.attribute(name)?;
         if value.trim().is_empty() {
-            self.problem(place(node, name), format!("{name} is empty"));
+            self.problem(attribute_offset(node, name), format!("{name} is empty"));
             return None;
         }
         if value.chars().any(char::is_control) {
-            self.problem(place(node, name), format!("{name} contains line breaks or control characters"));
+            self.problem(
+                attribute_offset(node, name),
+                format!("{name} contains line breaks or control characters"),
+            );
             return None;
         }
         Some(value)
@@ -164,8 +167,8 @@ impl Diagnostics {
         if number.is_none() {
             self.spoiled.insert(name.to_owned());
             let (from, to) = range.into_inner();
-            let message = format!("{name} is {}; expected a number from {from} to {to}", shown(value));
-            self.problem(place(node, name), message);
+            let message = format!("{name} is {}; expected a number from {from} to {to}", quote_value(value));
+            self.problem(attribute_offset(node, name), message);
         }
         number
     }
@@ -179,7 +182,10 @@ impl Diagnostics {
             _ => None,
         };
         if flag.is_none() {
-            self.problem(place(node, name), format!("{name} is {}; expected 1 or 0", shown(value)));
+            self.problem(
+                attribute_offset(node, name),
+                format!("{name} is {}; expected 1 or 0", quote_value(value)),
+            );
         }
         flag
     }
@@ -198,9 +204,11 @@ impl Diagnostics {
         };
         let ms = digits(number).zip(factor).and_then(|(n, f)| n.checked_mul(f)).filter(|ms| *ms > 0);
         if ms.is_none() {
-            let message =
-                format!("{name} is {}; expected seconds (\"30\") or milliseconds (\"500ms\")", shown(value));
-            self.problem(place(node, name), message);
+            let message = format!(
+                "{name} is {}; expected seconds (\"30\") or milliseconds (\"500ms\")",
+                quote_value(value)
+            );
+            self.problem(attribute_offset(node, name), message);
         }
         ms
     }
@@ -217,12 +225,12 @@ pub(crate) fn start(node: Node) -> usize {
 }
 
 /// Returns an attribute's byte offset, or its element's if the attribute is absent.
-pub(crate) fn place(node: Node, name: &str) -> usize {
+pub(crate) fn attribute_offset(node: Node, name: &str) -> usize {
     node.attribute_node(name).map_or_else(|| start(node), |a| a.range().start)
 }
 
 /// Quotes and truncates a value for a message.
-pub(crate) fn shown(value: &str) -> String {
+pub(crate) fn quote_value(value: &str) -> String {
     if value.chars().nth(QUOTED_CHARS_MAX).is_none() {
         return format!("{value:?}");
     }

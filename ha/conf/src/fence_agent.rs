@@ -268,7 +268,7 @@ fn said(node: Node, name: &str) -> String {
     named(node, name).next().and_then(|n| n.text()).unwrap_or_default().trim().to_owned()
 }
 
-fn yes(node: Node, name: &str) -> bool {
+fn is_true(node: Node, name: &str) -> bool {
     matches!(node.attribute(name), Some("1" | "true" | "yes"))
 }
 
@@ -277,20 +277,20 @@ fn parameter(node: Node) -> FenceAgentParameter {
     let of_content = |name| content.and_then(|c| c.attribute(name)).map(str::to_owned);
     FenceAgentParameter {
         name: value(node, "name"),
-        required: yes(node, "required"),
+        required: is_true(node, "required"),
         kind: of_content("type").unwrap_or_else(|| "string".into()),
         default: of_content("default"),
         options: content.into_iter().flat_map(|c| named(c, "option")).map(|o| value(o, "value")).collect(),
         short: said(node, "shortdesc"),
         obsoletes: node.attribute("obsoletes").map(str::to_owned),
-        deprecated: yes(node, "deprecated"),
+        deprecated: is_true(node, "deprecated"),
     }
 }
 
 fn action(node: Node) -> AgentAction {
     AgentAction {
         name: value(node, "name"),
-        on_target: yes(node, "on_target"),
-        automatic: yes(node, "automatic"),
+        on_target: is_true(node, "on_target"),
+        automatic: is_true(node, "automatic"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use roxmltree::Node as Xml;
 
-use crate::diagnostics::{Diagnostics, place, shown, start};
+use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::fence_agent::{FenceAgentMetadata, FenceAgentParameter};
 use crate::fence_request::{BUILT_IN, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off};
 use crate::xml::{named, open};
@@ -34,13 +34,15 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
     for (method, read) in methods.zip(&node.methods) {
         let name = method.attribute("name").unwrap_or_default();
         if !names.insert(name) {
-            diagnostics
-                .problem(place(method, "name"), format!("duplicate method {} for this node", shown(name)));
+            diagnostics.problem(
+                attribute_offset(method, "name"),
+                format!("duplicate method {} for this node", quote_value(name)),
+            );
         }
         let devices: Vec<Xml> = named(method, "device").collect();
         if devices.is_empty() {
             diagnostics.warn(start(method), "a method without a device can never fence");
-        } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| harmless(&a))) {
+        } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| is_non_fencing_action(&a))) {
             diagnostics.problem(start(method), "no action in this method turns the node off");
         }
         devices.iter().zip(&read.devices).for_each(|(xml, read)| device(diagnostics, *xml, read, conf));
@@ -93,7 +95,7 @@ fn action(device: Xml, conf: &ClusterConf) -> Option<String> {
 }
 
 /// Whether `action` leaves the node's power and storage access intact.
-fn harmless(action: &str) -> bool {
+fn is_non_fencing_action(action: &str) -> bool {
     matches!(
         action,
         "on" | "enable" | "status" | "monitor" | "list" | "list-status" | "metadata" | "validate-all"
@@ -107,7 +109,10 @@ fn device(diagnostics: &mut Diagnostics, xml: Xml, device: &MethodDevice, conf: 
         }
     } else if let Some(name) = xml.attribute("name") {
         let hint = diagnostics.hint(name, conf.devices.keys().map(String::as_str));
-        diagnostics.problem(place(xml, "name"), format!("unknown fencedevice {}{hint}", shown(name)));
+        diagnostics.problem(
+            attribute_offset(xml, "name"),
+            format!("unknown fencedevice {}{hint}", quote_value(name)),
+        );
     }
 }
 
@@ -119,8 +124,10 @@ pub(crate) fn unused(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterCon
     for device in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
         let name = device.attribute("name").unwrap_or_default();
         if !used.contains(name) {
-            diagnostics
-                .note(start(device), format!("fencedevice {} has no effect: no node uses it", shown(name)));
+            diagnostics.note(
+                start(device),
+                format!("fencedevice {} has no effect: no node uses it", quote_value(name)),
+            );
         }
     }
 }
@@ -134,7 +141,7 @@ impl ClusterConf {
 }
 
 /// Warns about nodes that can only be fenced manually.
-pub(crate) fn lost(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
+pub(crate) fn warn_manual_only_fencing(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
     let manual_only = conf.nodes.iter().filter(|n| !n.methods.iter().any(|m| conf.is_automatic(m)));
     let names: Vec<&str> = manual_only.map(|n| n.name.as_str()).collect();
     if !names.is_empty() && conf.nodes.len() > 1 {
@@ -161,9 +168,12 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
         let Ok(parameters) = conf.parameters(&device) else { continue };
         match devices.entry(device.name).or_insert_with(|| probe_agent(&parameters)) {
             AgentProbe::Missing(error) => {
-                diagnostics.warn(place(xml, "agent"), format!("this device can never fence: {error}"));
+                diagnostics
+                    .warn(attribute_offset(xml, "agent"), format!("this device can never fence: {error}"));
             }
-            AgentProbe::Told(metadata) => strangers(&mut diagnostics, xml, agent_name(&parameters), metadata),
+            AgentProbe::Told(metadata) => {
+                warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata)
+            }
             AgentProbe::Silent => {}
         }
     }
@@ -181,7 +191,7 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
         for (xml, device) in all.chain(unfence_devices) {
             let Ok(parameters) = conf.parameters(device) else { continue };
             let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { continue };
-            strangers(&mut diagnostics, xml, agent_name(&parameters), metadata);
+            warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata);
             let missing = metadata.missing(&parameters);
             if !missing.is_empty() {
                 let message = format!(
@@ -220,14 +230,14 @@ pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Ag
                 "{agent} has no metadata that lists its actions, so a node that it fences is not turned on again; set action=\"reboot\" if it controls \
                  power, or add an <unfence> entry to each node if it does not"
             );
-            diagnostics.note(place(xml, "agent"), message);
+            diagnostics.note(attribute_offset(xml, "agent"), message);
         }
     }
     diagnostics.finish(text).map_or_else(|problems| problems, |(notes, _)| notes)
 }
 
 /// Warns about attributes of an element that its agent does not accept.
-fn strangers(diagnostics: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
+fn warn_unknown_parameters(diagnostics: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
     // The fence agent library accepts both `-` and `_`.
     let same = |p: &FenceAgentParameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
     let accepts = |name: &str| agent.parameters.iter().any(|p| same(p, name));
@@ -240,7 +250,7 @@ fn strangers(diagnostics: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceA
             Some(new) => format!("; it is now called {new}"),
             None => diagnostics.hint(a.name(), agent.parameters.iter().map(|p| p.name.as_str())),
         };
-        diagnostics.warn(a.range().start, format!("{name} has no parameter {}{hint}", shown(a.name())));
+        diagnostics.warn(a.range().start, format!("{name} has no parameter {}{hint}", quote_value(a.name())));
     }
 }
 

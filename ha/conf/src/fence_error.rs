@@ -1,6 +1,6 @@
 //! The errors in a fence device's configuration.
 
-use crate::diagnostics::shown;
+use crate::diagnostics::quote_value;
 
 /// Why a fence device can never fence a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,13 +12,13 @@ pub enum FenceDeviceError {
     #[error("fence device {0:?} has no agent")]
     NoAgent(String),
     /// This agent is neither a plain name nor an absolute path.
-    #[error("invalid agent {}: expected a name such as fence_apc, or an absolute path", shown(.0))]
+    #[error("invalid agent {}: expected a name such as fence_apc, or an absolute path", quote_value(.0))]
     InvalidAgent(String),
     /// This fabric device is configured to reboot.
     #[error("{0} cuts off storage access and cannot reboot a node; use the action off")]
     FabricReboot(String),
     /// The action is unknown.
-    #[error("invalid action {} for {device}: expected off, on or reboot", shown(.action))]
+    #[error("invalid action {} for {device}: expected off, on or reboot", quote_value(.action))]
     InvalidAction {
         /// The device's name.
         device: String,
@@ -26,7 +26,7 @@ pub enum FenceDeviceError {
         action: String,
     },
     /// The delay is not a number of seconds.
-    #[error("invalid delay {} for {device}: expected a number of seconds", shown(.delay))]
+    #[error("invalid delay {} for {device}: expected a number of seconds", quote_value(.delay))]
     InvalidDelay {
         /// The device's name.
         device: String,

@@ -117,7 +117,7 @@ impl Timers {
     }
 
     /// Returns a message if `keepalive` exceeds that longest interval.
-    pub fn rare(&self) -> Option<String> {
+    pub fn keepalive_note(&self) -> Option<String> {
         let (dead, max_interval) = (self.dead_after(), self.keepalive_max());
         let keepalive = self.keepalive.filter(|&keepalive| keepalive > max_interval)?;
         Some(format!(

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use roxmltree::Node as Xml;
 
-use crate::diagnostics::{Diagnostics, place, shown, start};
+use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::model::{INTERVALS_MAX, TOKEN_DEFAULT_MS};
 use crate::schema::{CLUSTER, ElementRule, ElementSchema};
 use crate::xml::{elements, named, open, part};
@@ -41,7 +41,8 @@ pub fn read(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
     let root = document.root_element();
     let mut diagnostics = Diagnostics::default();
     if root.tag_name().name() != CLUSTER.name {
-        let message = format!("the root element is {}; expected cluster", shown(root.tag_name().name()));
+        let message =
+            format!("the root element is {}; expected cluster", quote_value(root.tag_name().name()));
         return Err(vec![Diagnostic::at(text, start(root), message)]);
     }
     check(&mut diagnostics, root, &CLUSTER);
@@ -58,12 +59,14 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     }
     if let Some(namespace) = node.namespaces().next() {
         let name = namespace.name().unwrap_or("xmlns");
-        diagnostics.problem(start(node), format!("namespace {} is not allowed outside rm", shown(name)));
+        diagnostics
+            .problem(start(node), format!("namespace {} is not allowed outside rm", quote_value(name)));
     }
     for a in node.attributes() {
         let at = a.range().start;
         if a.namespace().is_some() {
-            diagnostics.problem(at, format!("attribute {} has an unknown namespace prefix", shown(a.name())));
+            diagnostics
+                .problem(at, format!("attribute {} has an unknown namespace prefix", quote_value(a.name())));
             continue;
         }
         if schema.read.contains(&a.name()) || schema.rule == ElementRule::Agent {
@@ -77,9 +80,8 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         let hint = diagnostics.hint(a.name(), known.copied());
         match schema.others.filter(|_| hint.is_empty()) {
             Some(reason) => diagnostics.note(at, format!("{} has no effect: {reason}", a.name())),
-            None => {
-                diagnostics.problem(at, format!("{element_name} has no attribute {}{hint}", shown(a.name())))
-            }
+            None => diagnostics
+                .problem(at, format!("{element_name} has no attribute {}{hint}", quote_value(a.name()))),
         }
     }
     // Detects duplicate elements, and duplicate attributes of elements that may be repeated.
@@ -87,7 +89,8 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     for child in node.children() {
         let text = child.is_text().then(|| child.text()).flatten().map_or("", str::trim);
         if !text.is_empty() {
-            diagnostics.problem(start(child), format!("unexpected text {} in {element_name}", shown(text)));
+            diagnostics
+                .problem(start(child), format!("unexpected text {} in {element_name}", quote_value(text)));
         }
         if !child.is_element() {
             continue;
@@ -95,8 +98,10 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         let name = child.tag_name().name();
         let Some(inner) = schema.children.iter().find(|c| c.name == name) else {
             let hint = diagnostics.hint(name, schema.children.iter().map(|c| c.name));
-            diagnostics
-                .problem(start(child), format!("unknown element {} in {element_name}{hint}", shown(name)));
+            diagnostics.problem(
+                start(child),
+                format!("unknown element {} in {element_name}{hint}", quote_value(name)),
+            );
             continue;
         };
         match inner.rule {
@@ -143,8 +148,10 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
         diagnostics.required(device, "agent");
         let read = fence_device(diagnostics, device);
         if conf.devices.insert(read.name.clone(), read.parameters).is_some() && !read.name.is_empty() {
-            diagnostics
-                .problem(place(device, "name"), format!("duplicate fencedevice {}", shown(&read.name)));
+            diagnostics.problem(
+                attribute_offset(device, "name"),
+                format!("duplicate fencedevice {}", quote_value(&read.name)),
+            );
         }
     }
     if let Some(disk) = section("quorumd") {
@@ -161,8 +168,8 @@ fn cman(diagnostics: &mut Diagnostics, root: Xml) -> Cman {
         of("auto_tie_breaker_node").map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
         && which != "lowest"
     {
-        let message = format!("auto_tie_breaker_node is {}; only lowest is supported", shown(which));
-        diagnostics.problem(place(cman, "auto_tie_breaker_node"), message);
+        let message = format!("auto_tie_breaker_node is {}; only lowest is supported", quote_value(which));
+        diagnostics.problem(attribute_offset(cman, "auto_tie_breaker_node"), message);
     }
     let mut number = |name, max| of(name).and_then(|c| diagnostics.number(c, name, 1..=max));
     let (port, id) = (number("port", u16::MAX.into()), number("cluster_id", u16::MAX.into()));
@@ -247,7 +254,7 @@ fn fence_device(diagnostics: &mut Diagnostics, device: Xml) -> MethodDevice {
     let mut parameters = Parameters::new();
     for a in device.attributes().filter(|a| a.name() != "name") {
         if a.value().chars().any(char::is_control) {
-            let message = format!("{} contains line breaks or control characters", shown(a.name()));
+            let message = format!("{} contains line breaks or control characters", quote_value(a.name()));
             diagnostics.problem(a.range().start, message);
         }
         parameters.insert(a.name().to_owned(), a.value().to_owned());
@@ -268,7 +275,7 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
         let given = diagnostics.number(disk, name, 0..=max).unwrap_or(default);
         if given < min {
             diagnostics.note(
-                place(disk, name),
+                attribute_offset(disk, name),
                 format!("{name} is {given}, which is below the minimum; using {min}"),
             );
         }
@@ -285,7 +292,7 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
     if master_wins == Some(true) && !simple {
         let message = "master_wins has no effect: it applies only to two nodes without heuristics, and only the master's partition gets the \
                  votes anyway";
-        diagnostics.note(place(disk, "master_wins"), message);
+        diagnostics.note(attribute_offset(disk, "master_wins"), message);
     }
     Quorumd {
         tko_up,

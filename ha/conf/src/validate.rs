@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::NODES_MAX;
 use roxmltree::Node as Xml;
 
-use crate::diagnostics::{Diagnostics, place, shown, start};
+use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::qdisk::{LABEL_BYTES_MAX, SLOTS};
 use crate::schema::QUORUMD;
 use crate::xml::{named, part};
@@ -45,7 +45,7 @@ pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf
 }
 
 fn name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
-    let at = place(root, "name");
+    let at = attribute_offset(root, "name");
     if name.len() > NAME_BYTES_MAX {
         diagnostics.problem(
             at,
@@ -72,20 +72,22 @@ fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf
         let message = format!("too many nodes ({}); the maximum is {NODES_MAX}", nodes.len());
         diagnostics.problem(start(section), message);
     }
-    fence_devices::lost(diagnostics, section, conf);
+    fence_devices::warn_manual_only_fencing(diagnostics, section, conf);
     let (mut ids, mut names) = (BTreeMap::new(), BTreeSet::new());
     for (xml, node) in nodes.iter().zip(&conf.nodes) {
         if node.id.0 > 0 && ids.insert(node.id, &node.name).is_some() {
-            diagnostics.problem(place(*xml, "nodeid"), format!("duplicate nodeid {}", node.id));
+            diagnostics.problem(attribute_offset(*xml, "nodeid"), format!("duplicate nodeid {}", node.id));
         }
-        let aliases = named(*xml, "altname").map(|a| (place(a, "name"), a.attribute("name")));
-        for (at, name) in std::iter::once((place(*xml, "name"), xml.attribute("name"))).chain(aliases) {
+        let aliases = named(*xml, "altname").map(|a| (attribute_offset(a, "name"), a.attribute("name")));
+        for (at, name) in
+            std::iter::once((attribute_offset(*xml, "name"), xml.attribute("name"))).chain(aliases)
+        {
             let name = name.unwrap_or_default();
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
             if !name.chars().all(is_allowed) || name.len() > HOST_BYTES_MAX {
-                diagnostics.problem(at, format!("{} is not a valid host name or address", shown(name)));
+                diagnostics.problem(at, format!("{} is not a valid host name or address", quote_value(name)));
             } else if !name.is_empty() && !names.insert(name) {
-                diagnostics.problem(at, format!("duplicate node name or address {}", shown(name)));
+                diagnostics.problem(at, format!("duplicate node name or address {}", quote_value(name)));
             }
         }
         fence_devices::node(diagnostics, *xml, node, conf);
@@ -93,8 +95,8 @@ fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf
 }
 
 /// Returns the byte offset of an attribute in a section.
-fn spot(root: Xml, section: &str, name: &str) -> usize {
-    part(root, section, name).map_or_else(|| start(root), |s| place(s, name))
+fn section_attribute_offset(root: Xml, section: &str, name: &str) -> usize {
+    part(root, section, name).map_or_else(|| start(root), |s| attribute_offset(s, name))
 }
 
 /// Checks `expected_votes`. Too few would let both halves of a cluster continue, and too many would make quorum impossible.
@@ -103,7 +105,7 @@ fn votes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     if diagnostics.spoiled(&["votes"]) {
         return;
     }
-    let (at, all) = (spot(root, "cman", "expected_votes"), conf.all_votes());
+    let (at, all) = (section_attribute_offset(root, "cman", "expected_votes"), conf.all_votes());
     let disk = if conf.quorumd.is_some() { " and quorumd" } else { "" };
     if expected < all {
         let message = format!(
@@ -125,7 +127,7 @@ fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     if !conf.cman.two_node {
         return;
     }
-    let at = spot(root, "cman", "two_node");
+    let at = section_attribute_offset(root, "cman", "two_node");
     if conf.device_votes().is_some_and(|v| v > 0) {
         let expected = conf.cman.expected_votes.map_or("", |_| " and expected_votes");
         let message = format!(
@@ -144,11 +146,11 @@ fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
         diagnostics.problem(at, "two_node requires each node to have one vote");
     }
     if conf.cman.expected_votes.is_some_and(|e| e != 1) {
-        let at = spot(root, "cman", "expected_votes");
+        let at = section_attribute_offset(root, "cman", "expected_votes");
         diagnostics.problem(at, "with two_node, expected_votes must be 1 or omitted");
     }
     if conf.cman.auto_tie_breaker {
-        let at = spot(root, "cman", "auto_tie_breaker");
+        let at = section_attribute_offset(root, "cman", "auto_tie_breaker");
         diagnostics.problem(at, "two_node cannot be combined with auto_tie_breaker");
     }
 }
@@ -158,7 +160,7 @@ fn tie_breakers(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let set = &conf.cman;
     let odd = conf.nodes.len() % 2 == 1;
     if set.last_man_standing {
-        let at = spot(root, "cman", "last_man_standing");
+        let at = section_attribute_offset(root, "cman", "last_man_standing");
         if conf.quorumd.is_some() {
             diagnostics.problem(at, "last_man_standing cannot be combined with quorumd");
         }
@@ -172,11 +174,11 @@ fn tie_breakers(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
             );
         }
     } else if set.last_man_standing_window.is_some() {
-        let at = spot(root, "cman", "last_man_standing_window");
+        let at = section_attribute_offset(root, "cman", "last_man_standing_window");
         diagnostics.note(at, "last_man_standing_window has no effect: last_man_standing is off");
     }
     if set.auto_tie_breaker {
-        let at = spot(root, "cman", "auto_tie_breaker");
+        let at = section_attribute_offset(root, "cman", "auto_tie_breaker");
         if conf.quorumd.is_some() {
             diagnostics.problem(at, "auto_tie_breaker cannot be combined with quorumd");
         }
@@ -190,12 +192,12 @@ fn tie_breakers(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
 /// Checks the settings of a witness, which is a host outside the cluster that replaces the quorum disk.
 fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read: &Quorumd) {
     let server = read.witness.as_deref().unwrap_or_default();
-    let at = place(section, "witness");
+    let at = attribute_offset(section, "witness");
     match crate::server(server) {
         None => {
             diagnostics.problem(
                 at,
-                format!("witness is {}; expected HOST, HOST:PORT or [IPV6]:PORT", shown(server)),
+                format!("witness is {}; expected HOST, HOST:PORT or [IPV6]:PORT", quote_value(server)),
             );
         }
         Some((host, _)) if conf.node_named(host).is_some() => {
@@ -203,7 +205,7 @@ fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read
                 at,
                 format!(
                     "witness is {}, which is a cluster node; it must be a host outside the cluster",
-                    shown(host)
+                    quote_value(host)
                 ),
             );
         }
@@ -233,7 +235,7 @@ fn device_votes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf,
 
 /// Checks the quorum disk's settings. See qdisk(5), 1.4 and 3.1.
 fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
-    let at = |name| place(disk, name);
+    let at = |name| attribute_offset(disk, name);
     match (&read.label, &read.device) {
         // The label wins, as in qdiskd. `ccs --setquorumd` and luci write both attributes.
         (Some(_), Some(_)) => {
@@ -283,7 +285,7 @@ fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterCo
                 "{name} is {value}, which exceeds tko ({}); electing a new master takes that long",
                 read.tko
             );
-            diagnostics.note(place(disk, name), message);
+            diagnostics.note(attribute_offset(disk, name), message);
         }
     }
     let Some(token) = conf.timers.token else { return };
@@ -293,7 +295,7 @@ fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterCo
              the disk's votes wait that long",
             read.recovery_ms(),
         );
-        diagnostics.note(spot(root, "totem", "token"), message);
+        diagnostics.note(section_attribute_offset(root, "totem", "token"), message);
     }
 }
 
@@ -304,21 +306,23 @@ fn heartbeats(diagnostics: &mut Diagnostics, heartbeat: Xml, conf: &ClusterConf)
     let mut less = |name: &str, a: Option<u32>, than: &str, b: Option<u32>| {
         if let Some((a, b)) = a.zip(b).filter(|(a, b)| a >= b) {
             let message = format!("{name} is {a} ms, but must be less than {than} ({b} ms)");
-            diagnostics.problem(place(heartbeat, name), message);
+            diagnostics.problem(attribute_offset(heartbeat, name), message);
         }
     };
     less("keepalive", t.keepalive, "warntime", t.warntime);
     less("keepalive", t.keepalive, "deadtime", t.deadtime);
     less("warntime", t.warntime, "deadtime", t.deadtime);
-    if let Some(message) = t.rare().filter(|_| t.deadtime.is_none_or(|dead| t.keepalive < Some(dead))) {
-        diagnostics.note(place(heartbeat, "keepalive"), message);
+    if let Some(message) =
+        t.keepalive_note().filter(|_| t.deadtime.is_none_or(|dead| t.keepalive < Some(dead)))
+    {
+        diagnostics.note(attribute_offset(heartbeat, "keepalive"), message);
     }
     if let Some((dead, init)) = t.deadtime.zip(t.initdead).filter(|(dead, init)| *init / 2 < *dead) {
         let message = format!("initdead is {init} ms, but must be at least twice deadtime ({dead} ms)");
-        diagnostics.problem(place(heartbeat, "initdead"), message);
+        diagnostics.problem(attribute_offset(heartbeat, "initdead"), message);
     }
     if t.token.is_some() && t.deadtime.is_some() {
-        let at = place(heartbeat, "deadtime");
+        let at = attribute_offset(heartbeat, "deadtime");
         diagnostics.problem(
             at,
             "deadtime and totem's token both set when a node is declared dead; use only one of them",

@@ -23,20 +23,20 @@ enum CcsToolError {
     /// Print the subcommand's usage.
     Usage,
     /// Print an error message, prefixed with the tool's name.
-    Die(String),
+    Prefixed(String),
     /// Print an error message without the prefix.
-    Say(String),
+    Unprefixed(String),
 }
 
 impl From<ConfFileError> for CcsToolError {
     fn from(e: ConfFileError) -> Self {
-        CcsToolError::Die(e.to_string())
+        CcsToolError::Prefixed(e.to_string())
     }
 }
 
 impl From<EditError> for CcsToolError {
     fn from(e: EditError) -> Self {
-        CcsToolError::Die(e.to_string())
+        CcsToolError::Prefixed(e.to_string())
     }
 }
 
@@ -49,7 +49,8 @@ struct SubcommandArgs {
 
 impl SubcommandArgs {
     fn number(&self, letter: char) -> Result<Option<u32>, CcsToolError> {
-        let bad = |text: &str| CcsToolError::Die(format!("argument to {letter} ({text}) is not an integer"));
+        let bad =
+            |text: &str| CcsToolError::Prefixed(format!("argument to {letter} ({text}) is not an integer"));
         self.line.option(letter).map(|text| text.parse().map_err(|_| bad(text))).transpose()
     }
 
@@ -235,11 +236,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.complain(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
             i32::from(!args.iter().any(|a| a == "-h" || a == "--help"))
         }
-        Err(CcsToolError::Die(reason)) => {
+        Err(CcsToolError::Prefixed(reason)) => {
             t.complain(&format!("ccs_tool: {reason}\n"));
             1
         }
-        Err(CcsToolError::Say(reason)) => {
+        Err(CcsToolError::Unprefixed(reason)) => {
             t.complain(&format!("{reason}\n"));
             1
         }
@@ -281,9 +282,9 @@ fn list(
 ) -> Result<(), CcsToolError> {
     let conf = read(&given.config)?;
     if given.line.has(JSON) {
-        let conf =
-            ha_conf::parse(&conf).map_err(|p| CcsToolError::Die(UpdateError::Problems(p).to_string()))?;
-        return t.json(&conf).map_err(|e| CcsToolError::Die(e.to_string()));
+        let conf = ha_conf::parse(&conf)
+            .map_err(|p| CcsToolError::Prefixed(UpdateError::Problems(p).to_string()))?;
+        return t.json(&conf).map_err(|e| CcsToolError::Prefixed(e.to_string()));
     }
     let shown = text(&conf, given.line.has('v')).map_err(|e| said(given, &e))?;
     t.print(&shown);
@@ -291,7 +292,7 @@ fn list(
 }
 
 fn said(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
-    CcsToolError::Die(e.said(&given.config.display().to_string()))
+    CcsToolError::Prefixed(e.said(&given.config.display().to_string()))
 }
 
 /// Reads the file, applies `change`, and writes the result to the requested output.
@@ -308,14 +309,14 @@ fn edit(
         Some(path) => replace_with_backup(Path::new(path), &text)?,
         None => {
             replace_with_backup(&given.config, &text)?;
-            remind(given, t);
+            remind_to_update(given, t);
         }
     }
     Ok(())
 }
 
 /// Reminds the user to run `update`, because a running cluster does not reread the file.
-fn remind(given: &SubcommandArgs, t: &mut Terminal<'_>) {
+fn remind_to_update(given: &SubcommandArgs, t: &mut Terminal<'_>) {
     if given.config == t.root.join(CONFIG_PATH)
         && let Ok(cluster) = cluster(&t.root)
     {
@@ -341,11 +342,11 @@ fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolE
     let parameters = given.parameters(1)?;
     let device = given.line.option('f').map(str::to_owned);
     if device.is_none() && !parameters.is_empty() {
-        return Err(CcsToolError::Die("fence options require -f to name the fence device".into()));
+        return Err(CcsToolError::Prefixed("fence options require -f to name the fence device".into()));
     }
     let node = NewNode {
         name,
-        id: given.number('n')?.ok_or_else(|| CcsToolError::Die("nodeid not specified\n".into()))?,
+        id: given.number('n')?.ok_or_else(|| CcsToolError::Prefixed("nodeid not specified\n".into()))?,
         votes: given.number('v')?.unwrap_or(1),
         alternative: given.line.option('a').map(str::to_owned),
         fence: device.map(|d| (d, parameters)),
@@ -397,31 +398,32 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
 fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let installed = t.root.join(CONFIG_PATH);
     let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
-    let failed = |reason: String| CcsToolError::Say(format!("{reason}\n\nFailed to update config file."));
+    let failed =
+        |reason: String| CcsToolError::Unprefixed(format!("{reason}\n\nFailed to update config file."));
     let text = read(&path).map_err(|e| failed(e.to_string()))?;
-    let validated =
-        validate_conf_text(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
-    validated.tell(&path, t);
+    let validated = validate_conf_text(&text)
+        .map_err(|p| CcsToolError::Unprefixed(UpdateError::Problems(p).to_string()))?;
+    validated.print_report(&path, t);
     match tool::request::<ConfigureCluster>(
         &t.root,
         &ConfigureRequest { text: text.clone() },
         LONG_REQUEST_TIMEOUT,
     ) {
         Ok(done) => {
-            tell(&done, t);
+            print_report(&done, t);
             Ok(())
         }
         Err(e) if is_not_in_cluster(&e) => update_locally(&installed, &path, &text, t),
         // These messages already describe the file's problem in ccs_tool's wording.
         Err(CallError::Refused(f)) if [NOT_NEWER, OTHER_CLUSTER, Failure::INVALID].contains(&f.kind) => {
-            Err(CcsToolError::Say(f.message))
+            Err(CcsToolError::Unprefixed(f.message))
         }
         Err(e) => Err(failed(e.to_string())),
     }
 }
 
 /// Reports that every member has the new configuration.
-pub fn tell(done: &ConfigureReply, t: &mut Terminal<'_>) {
+pub fn print_report(done: &ConfigureReply, t: &mut Terminal<'_>) {
     let ConfigureReply { from, to, later } = done;
     t.print(&format!("Config file updated from version {from} to {to}\n\nUpdate complete.\n"));
     later.iter().for_each(|line| t.complain(&format!("Note: {line}\n")));
@@ -447,14 +449,15 @@ fn update_locally(
     }
     if !installed.exists() {
         state::write_durably(installed, text.as_bytes(), CONFIG_FILE_MODE)
-            .map_err(|e| CcsToolError::Say(format!("{}: {e}", installed.display())))?;
+            .map_err(|e| CcsToolError::Unprefixed(format!("{}: {e}", installed.display())))?;
         t.complain(&format!("{}: installed; {copy_hint}\n", installed.display()));
         return Ok(());
     }
-    let current = read(installed).map_err(|e| CcsToolError::Say(e.to_string()))?;
-    let current = ha_conf::parse(&current)
-        .map_err(|p| CcsToolError::Say(format!("{}: {}", installed.display(), UpdateError::Problems(p))))?;
-    let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Say(e.to_string()))?;
+    let current = read(installed).map_err(|e| CcsToolError::Unprefixed(e.to_string()))?;
+    let current = ha_conf::parse(&current).map_err(|p| {
+        CcsToolError::Unprefixed(format!("{}: {}", installed.display(), UpdateError::Problems(p)))
+    })?;
+    let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Unprefixed(e.to_string()))?;
     replace_with_backup(installed, text)?;
     t.print(&format!("{update}\n"));
     t.complain(&format!("{}: {copy_hint}\n", installed.display()));

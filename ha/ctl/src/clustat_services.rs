@@ -29,21 +29,21 @@ fn number(state: ServiceState) -> i32 {
 
 /// One line of the service list.
 pub struct ClustatServiceRow<'a> {
-    told: &'a ServiceStatus,
+    service_status: &'a ServiceStatus,
     /// The bit, letter and name of each flag that is set.
     flags: Vec<(u8, char, &'static str)>,
 }
 
 impl<'a> ClustatServiceRow<'a> {
-    pub fn of(snapshot: &ServiceSnapshot, told: &'a ServiceStatus) -> ClustatServiceRow<'a> {
-        let frozen = told.frozen.then_some((1, 'Z', "frozen"));
-        let partial = snapshot.is_partial(told).then_some((2, 'P', "partial"));
-        ClustatServiceRow { told, flags: frozen.into_iter().chain(partial).collect() }
+    pub fn of(snapshot: &ServiceSnapshot, service_status: &'a ServiceStatus) -> ClustatServiceRow<'a> {
+        let frozen = service_status.frozen.then_some((1, 'Z', "frozen"));
+        let partial = snapshot.is_partial(service_status).then_some((2, 'P', "partial"));
+        ClustatServiceRow { service_status, flags: frozen.into_iter().chain(partial).collect() }
     }
 
     /// The exit code of `clustat -s`.
     pub fn exit_code(&self) -> i32 {
-        match self.told.state {
+        match self.service_status.state {
             ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
             other => number(other),
         }
@@ -52,19 +52,20 @@ impl<'a> ClustatServiceRow<'a> {
     /// Whether no node is currently running the service.
     fn is_idle(&self) -> bool {
         use ServiceState::{Disabled, Failed, Recoverable, Stopped};
-        matches!(self.told.state, Stopped | Disabled | Recoverable | Failed)
+        matches!(self.service_status.state, Stopped | Disabled | Recoverable | Failed)
     }
 
     fn owner(&self) -> String {
-        let is_owned = !self.is_idle() && !self.told.owners.is_empty();
-        if is_owned { shown(&self.told.owners.join(",")).into_owned() } else { "none".into() }
+        let is_owned = !self.is_idle() && !self.service_status.owners.is_empty();
+        if is_owned { shown(&self.service_status.owners.join(",")).into_owned() } else { "none".into() }
     }
 
     fn last_owner(&self) -> String {
         // An idle service that still has owners failed on those nodes, or was lost with them.
-        let stale_owners =
-            (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
-        shown(stale_owners.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
+        let stale_owners = (self.is_idle() && !self.service_status.owners.is_empty())
+            .then(|| self.service_status.owners.join(","));
+        shown(stale_owners.as_deref().or(self.service_status.last_owner.as_deref()).unwrap_or("none"))
+            .into_owned()
     }
 
     fn bits(&self) -> u8 {
@@ -79,8 +80,8 @@ impl<'a> ClustatServiceRow<'a> {
         let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
         let letters: String = self.flags.iter().map(|flag| flag.1).collect();
         let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
-        let (word, w) = (self.told.state.word(), STATE_WIDTH - flags.len());
-        [shown(&self.told.name).into_owned(), owner, format!("{word:w$}{flags}")]
+        let (word, w) = (self.service_status.state.word(), STATE_WIDTH - flags.len());
+        [shown(&self.service_status.name).into_owned(), owner, format!("{word:w$}{flags}")]
     }
 }
 
@@ -103,15 +104,15 @@ pub fn list(groups: &[ClustatServiceRow]) -> String {
 pub fn long(groups: &[ClustatServiceRow]) -> String {
     let mut text = String::from("Service Information\n------- -----------\n\n");
     for group in groups {
-        let (number, word) = (number(group.told.state), group.told.state.word());
+        let (number, word) = (number(group.service_status.state), group.service_status.state.word());
         let flags = if group.flags.is_empty() { "none".into() } else { group.words(", ") };
-        let _ = writeln!(text, "Service Name      : {}", shown(&group.told.name));
+        let _ = writeln!(text, "Service Name      : {}", shown(&group.service_status.name));
         for (what, value) in [
             ("Current State", format!("{word} ({number})")),
             ("Flags", format!("{flags} ({})", group.bits())),
             ("Owner", group.owner()),
             ("Last Owner", group.last_owner()),
-            ("Last Transition", time::ctime(group.told.changed_unix)),
+            ("Last Transition", time::ctime(group.service_status.changed_unix)),
         ] {
             let _ = writeln!(text, "  {what:15} : {value}");
         }
@@ -123,18 +124,18 @@ pub fn long(groups: &[ClustatServiceRow]) -> String {
 /// Formats the services for `-x`.
 pub fn xml(groups: &[ClustatServiceRow]) -> String {
     let line = |group: &ClustatServiceRow| {
-        let (number, word) = (number(group.told.state), group.told.state.word());
+        let (number, word) = (number(group.service_status.state), group.service_status.state.word());
         let element = Element::new("group")
-            .with("name", &group.told.name)
+            .with("name", &group.service_status.name)
             .with("state", number)
             .with("state_str", word)
             .with("flags", group.bits())
             .with("flags_str", group.words(" "))
             .with("owner", group.owner())
             .with("last_owner", group.last_owner())
-            .with("restarts", group.told.restarts)
-            .with("last_transition", group.told.changed_unix)
-            .with("last_transition_str", time::ctime(group.told.changed_unix));
+            .with("restarts", group.service_status.restarts)
+            .with("last_transition", group.service_status.changed_unix)
+            .with("last_transition_str", time::ctime(group.service_status.changed_unix));
         format!("    {element}")
     };
     format!("  <groups>\n{}  </groups>\n", groups.iter().map(line).collect::<String>())

@@ -126,7 +126,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let mut call = ClusvcadmInvocation { given, t };
     let snapshot = match ServiceSnapshot::call(&call.t.root) {
         Ok(snapshot) => snapshot,
-        Err(e) => return call.gives_up("Could not connect to cluster service", &e.to_string()),
+        Err(e) => return call.fail_with("Could not connect to cluster service", &e.to_string()),
     };
     match ACTIONS.iter().find(|(option, _)| option == letter) {
         Some(&action) => call.service(snapshot, action, name),
@@ -135,7 +135,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 impl ClusvcadmInvocation<'_, '_> {
-    fn say(&mut self, text: &str) {
+    fn print_progress(&mut self, text: &str) {
         if !self.given.has('q') && !self.given.has(JSON) {
             self.t.print(text);
             let _ = self.t.out.flush();
@@ -157,8 +157,8 @@ impl ClusvcadmInvocation<'_, '_> {
         code
     }
 
-    fn gives_up(&mut self, message: &'static str, reason: &str) -> i32 {
-        self.say(&format!("{message}\n"));
+    fn fail_with(&mut self, message: &'static str, reason: &str) -> i32 {
+        self.print_progress(&format!("{message}\n"));
         self.finish(RgmanagerResult(1, message), &[reason.to_owned()], json!({}))
     }
 
@@ -174,11 +174,15 @@ impl ClusvcadmInvocation<'_, '_> {
         };
         match after {
             Ok(ManagerStatus { locked, .. }) if letter == 'S' || locked == (letter == 'l') => {
-                self.say(if locked { "Resource groups locked\n" } else { "Resource groups unlocked\n" });
+                self.print_progress(if locked {
+                    "Resource groups locked\n"
+                } else {
+                    "Resource groups unlocked\n"
+                });
                 self.finish(SUCCESS, &[], json!({ "locked": locked }))
             }
-            Ok(_) => self.gives_up(failed, "a concurrent request reversed the change"),
-            Err(e) => self.gives_up(failed, &e.to_string()),
+            Ok(_) => self.fail_with(failed, "a concurrent request reversed the change"),
+            Err(e) => self.fail_with(failed, &e.to_string()),
         }
     }
 
@@ -191,19 +195,19 @@ impl ClusvcadmInvocation<'_, '_> {
         if let Some(found) = all.iter().find(|other| same_name(other, &name)) {
             return Ok(Some((*found).to_owned()));
         }
-        self.say(&format!("'{}' not in membership list\n", shown(&name)));
+        self.print_progress(&format!("'{}' not in membership list\n", shown(&name)));
         let is_close_match = |other: &&&str| {
             (!name.is_empty() && other.starts_with(&name)) || name.split('.').next() == Some(other)
         };
         let message = match all.iter().filter(is_close_match).collect::<Vec<_>>()[..] {
             [found] => {
-                self.say(&format!("Closest match: '{}'\n", shown(found)));
+                self.print_progress(&format!("Closest match: '{}'\n", shown(found)));
                 return Ok(Some((*found).to_owned()));
             }
             [] => "No matches",
             _ => "More than one possible match",
         };
-        self.say(&format!("{message} for '{}' found\n", shown(&name)));
+        self.print_progress(&format!("{message} for '{}' found\n", shown(&name)));
         Err(self.finish(
             RgmanagerResult(1, NO_NODE.1),
             &[format!("known nodes: {}", all.join(", "))],
@@ -229,25 +233,29 @@ impl ClusvcadmInvocation<'_, '_> {
             (_, None) => format!("Local machine {verb} {name}"),
             (_, Some(node)) => format!("Member {node} {verb} {name}"),
         };
-        self.say(&format!("{}...", shown(&progress)));
-        let (before, previous) = (places(&snapshot, &name), snapshot.status.failures.clone());
+        self.print_progress(&format!("{}...", shown(&progress)));
+        let (before, previous) = (active_nodes(&snapshot, &name), snapshot.status.failures.clone());
         let (outcome, reasons) = match self.carry_out(&snapshot, letter, &name, node.clone()) {
             Ok(status) => {
                 snapshot.status = status;
-                let outcome = judge(&snapshot, letter, &name, &before);
+                let outcome = evaluate_outcome(&snapshot, letter, &name, &before);
                 let is_on_other_node =
-                    node.as_ref().is_some_and(|node| !places(&snapshot, &name).contains(node));
+                    node.as_ref().is_some_and(|node| !active_nodes(&snapshot, &name).contains(node));
                 snapshot.status.failures.retain(|one| outcome != SUCCESS || !previous.contains(one));
                 let explained = outcome != SUCCESS || (is_on_other_node && "er".contains(letter));
                 (outcome, if explained { reasons(&snapshot, &name) } else { Vec::new() })
             }
             Err(refused) => refused,
         };
-        self.say(&format!("{}\n", outcome.1));
+        self.print_progress(&format!("{}\n", outcome.1));
         if outcome == SUCCESS && "er".contains(letter) {
-            let now = places(&snapshot, &name);
+            let now = active_nodes(&snapshot, &name);
             let warning = if node.is_some_and(|node| !now.contains(&node)) { "Warning: " } else { "" };
-            self.say(&format!("{warning}{} is now running on {}\n", shown(&name), shown(&now.join(", "))));
+            self.print_progress(&format!(
+                "{warning}{} is now running on {}\n",
+                shown(&name),
+                shown(&now.join(", "))
+            ));
         }
         self.finish(outcome, &reasons, json!({ "service": snapshot.service(&name) }))
     }
@@ -285,7 +293,7 @@ impl ClusvcadmInvocation<'_, '_> {
                 Ok(snapshot.status.clone())
             }
             Err(e) => {
-                let outcome = end_of(&e);
+                let outcome = result_of(&e);
                 Err((outcome, if outcome == ALREADY_RUNNING { Vec::new() } else { vec![e.to_string()] }))
             }
         }
@@ -303,7 +311,7 @@ impl ClusvcadmInvocation<'_, '_> {
             let me = daemon_client::cluster(&self.t.root)?.me;
             let node = snapshot.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
             match self.wish(&AdminRequest::Enable { service: service.clone(), node }) {
-                Err(e) if matches!(end_of(&e), NOT_RUNNABLE | NO_NODE) => {}
+                Err(e) if matches!(result_of(&e), NOT_RUNNABLE | NO_NODE) => {}
                 reply => return reply,
             }
         }
@@ -311,7 +319,7 @@ impl ClusvcadmInvocation<'_, '_> {
     }
 }
 
-fn end_of(e: &CallError) -> RgmanagerResult {
+fn result_of(e: &CallError) -> RgmanagerResult {
     let CallError::Refused(failure) = e else { return FAILURE };
     REFUSALS
         .iter()
@@ -320,7 +328,7 @@ fn end_of(e: &CallError) -> RgmanagerResult {
 }
 
 /// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
-fn places(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
+fn active_nodes(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = snapshot.service(name) else { return Vec::new() };
     let first = snapshot.rm.named(&service.name).map(|all| &snapshot.rm.resources[all.start].name);
     let promoted = snapshot
@@ -333,13 +341,18 @@ fn places(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
 }
 
 /// Derives the result from whether the service has reached the requested state.
-fn judge(snapshot: &ServiceSnapshot, letter: char, name: &str, before: &[String]) -> RgmanagerResult {
+fn evaluate_outcome(
+    snapshot: &ServiceSnapshot,
+    letter: char,
+    name: &str,
+    before: &[String],
+) -> RgmanagerResult {
     let Some(service @ ServiceStatus { state, frozen, .. }) = snapshot.service(name) else {
         return NO_SERVICE;
     };
     let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
     let is_reached = match letter {
-        'r' if is_up && places(snapshot, name) == before => return RELOCATE_FAILED,
+        'r' if is_up && active_nodes(snapshot, name) == before => return RELOCATE_FAILED,
         'Z' => *frozen,
         'U' => !frozen,
         'd' => is_down && *state == ServiceState::Disabled,

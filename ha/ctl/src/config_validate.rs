@@ -37,7 +37,7 @@ pub fn validate_conf_text(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>
 
 impl ValidatedConfig {
     /// Prints the notes and warnings for the file at `path`, in file order.
-    pub fn tell(&self, path: &Path, t: &mut Terminal<'_>) {
+    pub fn print_report(&self, path: &Path, t: &mut Terminal<'_>) {
         let mut all: Vec<&Diagnostic> = self.notes.iter().chain(&self.warnings).collect();
         all.sort();
         all.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
@@ -66,7 +66,7 @@ pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result
             problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
         }
         Ok(validated) => {
-            validated.tell(&path, t);
+            validated.print_report(&path, t);
             t.print(&summary(&path, &validated.conf));
         }
     }
@@ -145,7 +145,7 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 return EXIT_OLD_VERSION;
             }
             if !quiet {
-                validated.tell(&path, t);
+                validated.print_report(&path, t);
                 t.print("Configuration validates\n");
             }
             0

@@ -24,7 +24,7 @@ pub fn fencing(root: &Root) -> Result<FenceDomain, CallError> {
 }
 
 /// Whether the failure means that the daemon is not in a cluster, or has no cluster engine.
-fn is_elsewhere(kind: &control::FailureKind) -> bool {
+fn is_not_joined(kind: &control::FailureKind) -> bool {
     *kind == NOT_JOINED || *kind == Failure::UNKNOWN_OP
 }
 
@@ -32,7 +32,7 @@ fn is_elsewhere(kind: &control::FailureKind) -> bool {
 pub fn is_not_in_cluster(e: &CallError) -> bool {
     match e {
         CallError::NoDaemon { source, .. } => source.kind() != ErrorKind::PermissionDenied,
-        CallError::Refused(failure) => is_elsewhere(&failure.kind),
+        CallError::Refused(failure) => is_not_joined(&failure.kind),
         _ => false,
     }
 }
@@ -45,7 +45,7 @@ pub fn perror_text(e: &CallError) -> String {
             text.split(" (os error").next().unwrap_or_default().to_owned()
         }
         // In this case, cman's socket would not exist.
-        CallError::Refused(failure) if is_elsewhere(&failure.kind) => "No such file or directory".into(),
+        CallError::Refused(failure) if is_not_joined(&failure.kind) => "No such file or directory".into(),
         other => other.to_string(),
     }
 }

@@ -149,7 +149,7 @@ fn plain(name: &str) -> String {
     name.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-fn who(party: &LockParty) -> String {
+fn describe_party(party: &LockParty) -> String {
     let command = if party.command.is_empty() { String::new() } else { format!(" ({})", party.command) };
     let unfenced = if party.is_lost { ", which has failed and is not fenced yet" } else { "" };
     let orphan = if party.is_orphan { " (orphaned: the process has exited)" } else { "" };
@@ -172,12 +172,16 @@ fn text(name: &str, contention: &ResourceContention) -> String {
     let age = |party: &LockParty| age(party.seconds);
     for party in &contention.holders {
         let mode = party.mode.map_or("", |mode| mode.name());
-        let _ = writeln!(text, "{name} is held as {mode} by {}, for {}.", who(party), age(party));
+        let _ = writeln!(text, "{name} is held as {mode} by {}, for {}.", describe_party(party), age(party));
     }
     for party in &contention.waiters {
         let mode = party.wanted.map_or("", |mode| mode.name());
-        let _ =
-            writeln!(text, "{name} is requested as {mode} by {}, waiting for {}.", who(party), age(party));
+        let _ = writeln!(
+            text,
+            "{name} is requested as {mode} by {}, waiting for {}.",
+            describe_party(party),
+            age(party)
+        );
     }
     if contention.more > 0 {
         let _ = writeln!(text, "{} more holders or waiters are not shown.", contention.more);

@@ -70,9 +70,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("status") => status(t),
         Some("lockdump") => named().and_then(|name| dump(name, given.has('M'), t)),
         Some("lockdebug") => named().and_then(|name| print_by_resource(name, given.has('v'), t)),
-        Some("join") => named().and_then(|name| come(name, t)),
-        Some("leave") => named().and_then(|name| go(name, t)),
-        Some("dump") => diary(t),
+        Some("join") => named().and_then(|name| join_lockspace(name, t)),
+        Some("leave") => named().and_then(|name| leave_lockspace(name, t)),
+        Some("dump") => print_event_log(t),
         Some("fence_ack") => Err(
             "fence_ack is not supported; run `fence_ack_manual NAME` to confirm that a node is powered off"
                 .into(),
@@ -211,15 +211,15 @@ fn status(t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn diary(t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn print_event_log(t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let all: Vec<EventLogEntry> =
         tool::request::<api::ReadEventLog>(&t.root, &(), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
-    t.print(&all.iter().map(noted).collect::<String>());
+    t.print(&all.iter().map(format_event).collect::<String>());
     Ok(())
 }
 
 /// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
-fn noted(line: &EventLogEntry) -> String {
+fn format_event(line: &EventLogEntry) -> String {
     let separator = if line.lockspace.is_empty() { "" } else { " " };
     format!("{} {}{separator}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
 }
@@ -308,7 +308,7 @@ fn order<O: Operation<Request = LockQuery>>(name: &str, t: &Terminal<'_>) -> Res
     tool::request::<O>(&t.root, &query, limit).map(drop).map_err(|e| e.to_string().into())
 }
 
-fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn join_lockspace(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
     // Ignore errors here, because the join request reports them next.
     if let Some(cluster) = daemon_client::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
@@ -319,7 +319,7 @@ fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn go(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn leave_lockspace(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Leaving lockspace \"{name}\"\n"));
     order::<api::LeaveLockspace>(name, t)?;
     t.print("done\n");
@@ -363,7 +363,7 @@ mod tests {
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
         );
         let formatted = |lockspace: &str| {
-            noted(&EventLogEntry { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() })
+            format_event(&EventLogEntry { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() })
         };
         assert_eq!([formatted("clvmd"), formatted("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
         let forged = line(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);

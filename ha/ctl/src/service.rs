@@ -72,7 +72,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let done = match command {
         ServiceCommand::Explain { name, config: Some(path), without } => {
-            tell(&path, &name, &without, json, t)
+            print_report(&path, &name, &without, json, t)
         }
         ServiceCommand::Explain { name, config: None, without } => {
             ask(&ExplainRequest { service: name, without }, json, t)
@@ -164,7 +164,7 @@ fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     .into())
 }
 
-fn tell(
+fn print_report(
     path: &Path,
     name: &str,
     without: &[String],

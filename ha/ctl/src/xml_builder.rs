@@ -32,17 +32,17 @@ impl Element {
         self
     }
 
-    pub fn maybe(self, name: &str, value: Option<impl Display>) -> Element {
+    pub fn with_optional(self, name: &str, value: Option<impl Display>) -> Element {
         value.into_iter().fold(self, |element, value| element.with(name, value))
     }
 
-    pub fn holding(mut self, children: impl IntoIterator<Item = Element>) -> Element {
+    pub fn with_children(mut self, children: impl IntoIterator<Item = Element>) -> Element {
         self.children.extend(children);
         self
     }
 
     /// Returns the element, or `None` if it has no children.
-    pub fn filled(self) -> Option<Element> {
+    pub fn non_empty(self) -> Option<Element> {
         (!self.children.is_empty()).then_some(self)
     }
 

@@ -33,7 +33,7 @@ impl CommandReport {
         self.out.extend([line.as_ref(), "\n"]);
     }
 
-    pub fn say(&mut self, what: impl Into<String>) {
+    pub fn add_message(&mut self, what: impl Into<String>) {
         self.remarks.push(MessageLevel::Plain(what.into()));
     }
 
@@ -45,7 +45,7 @@ impl CommandReport {
         self.remarks.push(MessageLevel::Omitted(what.into()));
     }
 
-    pub fn tell(&mut self, name: &str, value: Value) {
+    pub fn add_result(&mut self, name: &str, value: Value) {
         self.json.insert(name.into(), value);
     }
 
@@ -109,7 +109,7 @@ impl CommandAttempt<'_> {
             report: CommandReport::default(),
             expected: Vec::new(),
         };
-        let next = command(&mut attempt).and_then(|()| attempt.conclude(text, taken));
+        let next = command(&mut attempt).and_then(|()| attempt.finalize(text, taken));
         if next.is_err() {
             // The command failed, so its messages about completed steps are no longer true.
             attempt
@@ -121,7 +121,7 @@ impl CommandAttempt<'_> {
         AttemptResult { report: attempt.report, expected: attempt.expected, next }
     }
 
-    fn conclude(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
+    fn finalize(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
         if self.conf.text()? == before {
             return Ok(None);
         }
@@ -163,7 +163,8 @@ impl CommandAttempt<'_> {
     /// Notes that a resource listing omits rgmanager-style services, if there are any.
     pub fn note_rgmanager_services(&mut self) {
         if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
-            self.report.say("rgmanager-style services are not shown; run `rg_test test` to list them.");
+            self.report
+                .add_message("rgmanager-style services are not shown; run `rg_test test` to list them.");
         }
     }
 
@@ -179,7 +180,7 @@ impl CommandAttempt<'_> {
     }
 
     /// Reports a problem that `--force` overrides: as a warning with `--force`, and otherwise by adding it to `errors`.
-    pub fn doubt(&mut self, what: String, errors: &mut Vec<String>) {
+    pub fn report_forceable(&mut self, what: String, errors: &mut Vec<String>) {
         if self.force {
             self.report.warn(what);
         } else {
@@ -210,11 +211,11 @@ impl CommandAttempt<'_> {
 
     /// Reports the constraints that were removed together with a resource.
     pub fn removed(&mut self, constraints: Vec<String>) {
-        constraints.into_iter().for_each(|id| self.report.say(format!("Removing Constraint - {id}")));
+        constraints.into_iter().for_each(|id| self.report.add_message(format!("Removing Constraint - {id}")));
     }
 
     /// The IDs of a resource and of all resources inside it.
-    pub fn family(&self, id: &str) -> Vec<String> {
+    pub fn self_and_descendants(&self, id: &str) -> Vec<String> {
         let inner = self.conf.resource(id).map(within).unwrap_or_default();
         std::iter::once(id).chain(inner.iter().map(|inner| inner.id())).map(Into::into).collect()
     }

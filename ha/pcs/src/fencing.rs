@@ -122,7 +122,7 @@ impl CommandAttempt<'_> {
             AgentProbe::Told(metadata) => Some(metadata),
             AgentProbe::Silent => None,
             AgentProbe::Missing(reason) => {
-                self.doubt(
+                self.report_forceable(
                     format!(
                         "Agent 'stonith:{agent}' is not installed or does not provide valid metadata: {reason}"
                     ),
@@ -275,7 +275,7 @@ impl CommandAttempt<'_> {
         let uses = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
         if let Some(reason) = uses.filter(|used| used.name == name).find_map(|used| conf.request(used).err())
         {
-            self.doubt(format!("'{name}' would never be able to fence: {reason}"), errors);
+            self.report_forceable(format!("'{name}' would never be able to fence: {reason}"), errors);
         }
         Ok(())
     }
@@ -298,7 +298,7 @@ impl CommandAttempt<'_> {
             .collect();
         if !unknown.is_empty() {
             let allowed = quoted(agent.parameters.iter().map(|parameter| parameter.name.as_str()));
-            self.doubt(
+            self.report_forceable(
                 format!(
                     "invalid stonith option{} {}, allowed options are: {allowed}",
                     plural(unknown.len()),
@@ -313,7 +313,10 @@ impl CommandAttempt<'_> {
         let missing = agent.missing(&all);
         if !missing.is_empty() {
             let (s, are) = (plural(missing.len()), if missing.len() == 1 { "is" } else { "are" });
-            self.doubt(format!("required stonith option{s} {} {are} missing", quoted(missing)), errors);
+            self.report_forceable(
+                format!("required stonith option{s} {} {are} missing", quoted(missing)),
+                errors,
+            );
         }
     }
 }
@@ -341,7 +344,7 @@ impl Session<'_, '_> {
         while begin.elapsed() < DEFAULT_WAIT_TIMEOUT {
             match last(self)?.filter(|record| Some(record) != before.as_ref()) {
                 Some(record) if record.success => {
-                    self.report.say(format!("Node: {name} fenced"));
+                    self.report.add_message(format!("Node: {name} fenced"));
                     return Ok(());
                 }
                 Some(record) => {
@@ -376,7 +379,7 @@ impl Session<'_, '_> {
             &NodeRequest { node: name.into() },
             LONG_REQUEST_TIMEOUT,
         )?;
-        self.report.say(format!("Node: {name} confirmed fenced"));
+        self.report.add_message(format!("Node: {name} confirmed fenced"));
         Ok(())
     }
 }

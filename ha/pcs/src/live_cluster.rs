@@ -29,7 +29,7 @@ pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a In
 }
 
 /// The nodes on which all enabled parts of the resource run, each with its role.
-fn places<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
+fn active_locations<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
     let own = &rm.resources[rm.named(id).unwrap_or_default()];
     let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
     let running = status
@@ -41,13 +41,16 @@ fn places<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Rol
 
 /// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
 fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
-    let places = places(rm, status, id);
+    let active_locations = active_locations(rm, status, id);
     let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
     let plain =
         if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
     let on = |(role, word): (Role, &str)| {
-        let nodes: BTreeSet<&str> =
-            places.iter().filter(|location| location.1 == role).map(|location| location.0).collect();
+        let nodes: BTreeSet<&str> = active_locations
+            .iter()
+            .filter(|location| location.1 == role)
+            .map(|location| location.0)
+            .collect();
         (!nodes.is_empty()).then(|| format!("{word} on node{} {}", plural(nodes.len()), quoted(nodes)))
     };
     let all: Vec<String> =
@@ -67,7 +70,7 @@ fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
 
 impl Session<'_, '_> {
     /// The current services and their configuration.
-    pub fn seen(&self) -> Result<ServiceSnapshot> {
+    pub fn live_snapshot(&self) -> Result<ServiceSnapshot> {
         if self.mode.file.is_some() {
             return refuse("Specified option '-f' is not supported in this command");
         }
@@ -87,15 +90,19 @@ impl Session<'_, '_> {
         })
     }
 
-    /// Like `seen`, but returns `None` if no cluster is running or the command works on a file.
+    /// Like `live_snapshot`, but returns `None` if no cluster is running or the command works on a file.
     pub fn snapshot_if_live(&self) -> Result<Option<ServiceSnapshot>> {
-        if self.mode.file.is_some() || self.cluster()?.is_none() { Ok(None) } else { self.seen().map(Some) }
+        if self.mode.file.is_some() || self.cluster()?.is_none() {
+            Ok(None)
+        } else {
+            self.live_snapshot().map(Some)
+        }
     }
 
-    /// Like `seen`, with the cluster's name. For a file, reports the status as if nothing were running.
+    /// Like `live_snapshot`, with the cluster's name. For a file, reports the status as if nothing were running.
     pub fn snapshot_or_idle(&self) -> Result<(String, ServiceSnapshot)> {
         if self.mode.file.is_none() {
-            return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.seen()?));
+            return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.live_snapshot()?));
         }
         let text = self.text()?;
         let conf = ha_conf::parse(&text).map_err(diagnostics_to_error)?;
@@ -133,23 +140,25 @@ impl Session<'_, '_> {
             snapshot.status.instances.retain(|instance| is_own(&instance.resource));
             snapshot.status.failures.retain(|failure| is_own(&failure.resource));
         }
-        self.report.tell("status", ha_ctl::mon::json(&snapshot));
+        self.report.add_result("status", ha_ctl::mon::json(&snapshot));
         Ok(())
     }
 
     /// Prints where a resource runs, in the format of `crm_resource --locate`.
     pub fn locate(&mut self, id: &str) -> Result {
         let (ServiceSnapshot { rm, status, .. }, _) = self.snapshot_for_resource(Some(id), None)?;
-        let places = places(&rm, &status, id);
-        for (node, role) in &places {
+        let active_locations = active_locations(&rm, &status, id);
+        for (node, role) in &active_locations {
             let role = if *role == Role::Promoted { " Promoted" } else { "" };
             self.report.line(format!("resource {id} is running on: {node}{role}"));
         }
-        if places.is_empty() {
+        if active_locations.is_empty() {
             self.report.line(format!("resource {id} is NOT running"));
         }
-        self.report
-            .tell("nodes", places.iter().map(|(node, role)| json!({ "node": node, "role": role })).collect());
+        self.report.add_result(
+            "nodes",
+            active_locations.iter().map(|(node, role)| json!({ "node": node, "role": role })).collect(),
+        );
         Ok(())
     }
 
@@ -190,32 +199,37 @@ impl Session<'_, '_> {
             ha_conf::parse(text).map_err(diagnostics_to_error)?.version,
             ha_conf::rm::read(text).map_err(diagnostics_to_error)?.rm,
         );
-        self.report.say("Waiting for the cluster to apply configuration changes...");
+        self.report.add_message("Waiting for the cluster to apply configuration changes...");
         let status = self.settle(version, limit)?;
-        self.judge(&rm, &status, expected)
+        self.check_expected(&rm, &status, expected)
     }
 
     /// Reports where resources run, and fails if that is not what was expected.
-    pub fn judge(&mut self, rm: &Rm, status: &ManagerStatus, expected: &[(String, ExpectedState)]) -> Result {
+    pub fn check_expected(
+        &mut self,
+        rm: &Rm,
+        status: &ManagerStatus,
+        expected: &[(String, ExpectedState)],
+    ) -> Result {
         let mut errors = Vec::new();
         for (id, expected) in expected {
-            let places = places(rm, status, id);
-            let is_on = |node: &str| places.iter().any(|(own, _)| base::text::same_name(own, node));
+            let active_locations = active_locations(rm, status, id);
+            let is_on = |node: &str| active_locations.iter().any(|(own, _)| base::text::same_name(own, node));
             let is_expected = match expected {
-                ExpectedState::Running => !places.is_empty(),
+                ExpectedState::Running => !active_locations.is_empty(),
                 ExpectedState::Stopped => instances(rm, status, id).is_empty(),
                 ExpectedState::On(node) => is_on(node),
                 ExpectedState::NotOn(node) => !is_on(node),
-                ExpectedState::Promoted(node) => places.contains(&(node, Role::Promoted)),
+                ExpectedState::Promoted(node) => active_locations.contains(&(node, Role::Promoted)),
                 ExpectedState::Anything => true,
             };
             if is_expected {
-                self.report.say(location_text(rm, status, id));
+                self.report.add_message(location_text(rm, status, id));
             } else {
                 errors.push(location_text(rm, status, id) + &self.reasons(rm, status, id));
             }
         }
-        self.report.tell("status", json!(status));
+        self.report.add_result("status", json!(status));
         refuse_all(errors)
     }
 
@@ -266,7 +280,7 @@ impl Session<'_, '_> {
         id: Option<&str>,
         node: Option<&str>,
     ) -> Result<(ServiceSnapshot, Option<String>)> {
-        let snapshot = self.seen()?;
+        let snapshot = self.live_snapshot()?;
         if let Some(id) = id.filter(|id| snapshot.rm.named(id).is_none()) {
             return refuse(format!("resource '{id}' does not exist"));
         }
@@ -289,22 +303,23 @@ impl Session<'_, '_> {
         let Some(status) = self.wish(AdminRequest::Move { service: id.into(), node: node.clone() })? else {
             return Ok(());
         };
-        let stayed = node.is_none() && places(&rm, &before, id) == places(&rm, &status, id);
+        let stayed =
+            node.is_none() && active_locations(&rm, &before, id) == active_locations(&rm, &status, id);
         let expected = match node {
             Some(node) if promotes => ExpectedState::Promoted(node),
             Some(node) => ExpectedState::On(node),
             None => ExpectedState::Running,
         };
         let reason = "the resource did not move, or moved back because of its scores; use move-with-constraint to override them";
-        self.judge(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(reason))?;
+        self.check_expected(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(reason))?;
         if stayed { refuse(reason) } else { Ok(()) }
     }
 
     pub fn restart(&mut self, id: &str) -> Result {
         let (ServiceSnapshot { rm, .. }, _) = self.snapshot_for_resource(Some(id), None)?;
         let Some(status) = self.wish(AdminRequest::Restart { resource: id.into() })? else { return Ok(()) };
-        self.judge(&rm, &status, &[(id.into(), ExpectedState::Running)])?;
-        self.report.say(format!("{id} successfully restarted"));
+        self.check_expected(&rm, &status, &[(id.into(), ExpectedState::Running)])?;
+        self.report.add_message(format!("{id} successfully restarted"));
         Ok(())
     }
 
@@ -325,7 +340,7 @@ impl Session<'_, '_> {
         let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
         for id in id.map_or_else(|| failed.collect(), |id| vec![id]) {
             let stuck = instances(&rm, &status, id).iter().any(|i| i.failed == Some(Operation::Stop));
-            let reason = if stuck || places(&rm, &status, id).is_empty() {
+            let reason = if stuck || active_locations(&rm, &status, id).is_empty() {
                 self.reasons(&rm, &status, id)
             } else {
                 String::new()
@@ -334,7 +349,7 @@ impl Session<'_, '_> {
             self.report.line(&summary);
             self.report.json.entry("resources").or_insert(json!({}))[id] = json!(summary);
         }
-        self.report.tell("status", json!(status));
+        self.report.add_result("status", json!(status));
         Ok(())
     }
 }

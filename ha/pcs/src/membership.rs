@@ -51,7 +51,7 @@ impl Session<'_, '_> {
         match tool::request::<JoinCluster>(&self.t.root, &(), LONG_REQUEST_TIMEOUT) {
             Err(CallError::Refused(failure)) if failure.kind == JOINED => {}
             Err(e) => return refuse(format!("Unable to start the cluster: {e}")),
-            Ok(_) => self.report.say("Starting Cluster..."),
+            Ok(_) => self.report.add_message("Starting Cluster..."),
         }
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
@@ -75,7 +75,7 @@ impl Session<'_, '_> {
                 if cluster.quorum.quorate {
                     self.settle(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
                 }
-                self.report.say("Started");
+                self.report.add_message("Started");
                 return Ok(());
             }
             if begin.elapsed() >= limit {
@@ -108,7 +108,7 @@ impl Session<'_, '_> {
             if all || !named.is_empty() {
                 return refuse(NOT_RUNNING);
             }
-            self.report.say(NOT_RUNNING);
+            self.report.add_message(NOT_RUNNING);
             return Ok(());
         };
         let others = others(&cluster, named, all, true)?;
@@ -137,7 +137,7 @@ impl Session<'_, '_> {
         if !is_leaving && others.is_empty() {
             return Ok(());
         }
-        self.report.say("Stopping Cluster...");
+        self.report.add_message("Stopping Cluster...");
         self.flush();
         let limit = self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT);
         // Halt the services first. Otherwise each would move to the last node, only to be stopped there.

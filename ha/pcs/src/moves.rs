@@ -31,7 +31,7 @@ pub fn expiry(constraint: &Element) -> Option<u64> {
 
 impl CommandAttempt<'_> {
     /// Checks that `request` names a resource that can be placed.
-    pub fn check_order(&self, request: MoveRequest) -> Result {
+    pub fn check_move_request(&self, request: MoveRequest) -> Result {
         let MoveRequest { id, promoted, .. } = request;
         if self.conf.resource(id).is_none() && !self.conf.has_rgmanager_service(id) {
             return refuse(format!("bundle/clone/group/resource '{id}' does not exist"));
@@ -73,15 +73,15 @@ impl CommandAttempt<'_> {
         location = location.with("node", node).with("score", score);
         if let Some(end) = request.lifetime.map(|seconds| self.around.now().saturating_add(seconds)) {
             location.set("expires", &end.to_string());
-            self.report.say(format!("Migration will take effect until: {}", tool::time::iso(end)));
+            self.report.add_message(format!("Migration will take effect until: {}", tool::time::iso(end)));
         }
         self.conf.set_constraint(location);
-        self.report.tell("constraint", json!(id));
+        self.report.add_result("constraint", json!(id));
     }
 
     /// Bans a resource from a node. Returns the constraint's ID and the node.
     pub fn ban(&mut self, request: MoveRequest) -> Result<(String, String)> {
-        self.check_order(request)?;
+        self.check_move_request(request)?;
         let node = self.node_of(request)?;
         let id = format!("{BAN_ID_PREFIX}{}-on-{node}", request.id);
         self.locate(&id, request, &node, "-INFINITY");
@@ -94,7 +94,7 @@ impl CommandAttempt<'_> {
 
     /// Pins a resource to the node that `request` names.
     pub fn prefer(&mut self, request: MoveRequest) -> Result {
-        self.check_order(request)?;
+        self.check_move_request(request)?;
         if let Some(clone) = self.conf.enclosing_clone(request.id).filter(|_| !request.promoted) {
             let advice = format!(
                 "to move promotable clone resources you must use --promoted and the promotable clone id ({})",
@@ -115,7 +115,7 @@ impl CommandAttempt<'_> {
 
     /// Removes the constraints that moves and bans have left, and returns their IDs.
     pub fn clear(&mut self, request: MoveRequest, only_expired: bool) -> Result<Vec<String>> {
-        self.check_order(request)?;
+        self.check_move_request(request)?;
         let (node, now) = (request.node.map(|node| self.node(node)).transpose()?, self.around.now());
         let short = |name: &'_ str| name.rsplit(':').next().unwrap_or_default().to_owned();
         self.expect(request.id, ExpectedState::Anything);

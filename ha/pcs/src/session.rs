@@ -49,12 +49,12 @@ pub struct Session<'a, 't> {
     pub report: CommandReport,
     message_prefixes: MessagePrefixes,
     /// Number of remarks that have already been printed.
-    told: usize,
+    printed_remarks: usize,
 }
 
 impl<'a, 't> Session<'a, 't> {
     pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
-        Session { t, mode, report: CommandReport::default(), message_prefixes, told: 0 }
+        Session { t, mode, report: CommandReport::default(), message_prefixes, printed_remarks: 0 }
     }
 
     /// Prints the output so far, unless the output format is JSON.
@@ -62,18 +62,18 @@ impl<'a, 't> Session<'a, 't> {
         if self.mode.json {
             return;
         }
-        for remark in &self.report.remarks[self.told..] {
-            self.t.complain(&harmless(&match remark {
+        for remark in &self.report.remarks[self.printed_remarks..] {
+            self.t.complain(&sanitize(&match remark {
                 MessageLevel::Plain(text) => format!("{}{text}\n", self.message_prefixes.plain),
                 MessageLevel::Warning(text) | MessageLevel::Omitted(text) => {
                     format!("{}{text}\n", self.message_prefixes.warning)
                 }
             }));
         }
-        self.told = self.report.remarks.len();
+        self.printed_remarks = self.report.remarks.len();
         let out = std::mem::take(&mut self.report.out);
         let is_exact = std::mem::take(&mut self.report.is_exact) && !std::io::stdout().is_terminal();
-        self.t.print(&if is_exact { out } else { harmless(&out) });
+        self.t.print(&if is_exact { out } else { sanitize(&out) });
     }
 
     /// Prints the remaining output, and returns the exit code.
@@ -85,7 +85,7 @@ impl<'a, 't> Session<'a, 't> {
             Err(error) => &error.messages(),
         };
         let begin = if *done == Err(Error::Usage) { "" } else { self.message_prefixes.error };
-        errors.iter().for_each(|error| self.t.complain(&harmless(&format!("{begin}{error}\n"))));
+        errors.iter().for_each(|error| self.t.complain(&sanitize(&format!("{begin}{error}\n"))));
         if self.mode.json {
             let CommandReport { remarks, mut json, .. } = self.report;
             let (mut messages, mut warnings) = (Vec::new(), Vec::new());
@@ -163,7 +163,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Runs `command` on the configuration, and commits its change.
-    pub fn work(&mut self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
+    pub fn run_command(&mut self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
         if let Some(path) = self.mode.file.clone() {
             if self.mode.wait.is_some() {
                 return refuse("Cannot use '-f' together with '--wait'");
@@ -225,7 +225,7 @@ impl<'a, 't> Session<'a, 't> {
             ));
         }
         self.report.append(result.report);
-        self.report.tell("config_version", json!(version));
+        self.report.add_result("config_version", json!(version));
         Ok(())
     }
 
@@ -259,7 +259,7 @@ impl<'a, 't> Session<'a, 't> {
                 Ok(done) => {
                     self.report.append(report);
                     done.later.into_iter().for_each(|note| self.report.warn(note));
-                    self.report.tell("config_version", json!(version));
+                    self.report.add_result("config_version", json!(version));
                     return self.await_expected(&text, &expected);
                 }
                 Err(CallError::Refused(failure))
@@ -285,9 +285,9 @@ impl<'a, 't> Session<'a, 't> {
         });
         removed.iter().for_each(|line| self.report.line(format!("-{line}")));
         added.iter().for_each(|line| self.report.line(format!("+{line}")));
-        self.report.tell("removed", json!(removed));
-        self.report.tell("added", json!(added));
-        self.report.say("Dry run: nothing was changed.");
+        self.report.add_result("removed", json!(removed));
+        self.report.add_result("added", json!(added));
+        self.report.add_message("Dry run: nothing was changed.");
     }
 
     /// Prints the steps that the cluster would take.
@@ -297,7 +297,7 @@ impl<'a, 't> Session<'a, 't> {
         for (number, concurrent) in steps.iter().enumerate() {
             concurrent.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
         }
-        self.report.tell("steps", json!(steps));
+        self.report.add_result("steps", json!(steps));
         Ok(())
     }
 }
@@ -316,7 +316,7 @@ pub fn write(path: &Path, text: &str) -> Result {
 }
 
 /// Makes all control characters except tabs and line endings safe to print.
-fn harmless(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(base::text::shown).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }

@@ -44,7 +44,7 @@ impl BenchArgs {
         ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds must be at least 1");
         ensure!(self.depth <= bench::DEPTH_MAX, "--depth must be at most {}", bench::DEPTH_MAX);
         let unit = sessions.open_logical_unit(&self.url)?;
-        let reactor_thread = sessions.home().context("no iSCSI session is open")?;
+        let reactor_thread = sessions.reactor_thread().context("no iSCSI session is open")?;
         let time = Duration::from_secs(self.seconds);
         let load =
             BenchParams { write: self.write, random: !self.sequential, block_bytes, depth: self.depth, time };

@@ -52,7 +52,7 @@ impl CopyArgs {
         let checkpoint = self.state.as_ref().map(|path| Checkpoint::new(path, &from, &to));
         let partial = checkpoint.as_ref().map(|c| c.load(created)).transpose()?.flatten();
         if partial.is_none() {
-            to.start_anew(size)?;
+            to.reset_to_zeroes(size)?;
         }
         let (start, hash) = partial.unwrap_or_default();
         let progress = Progress::bytes(Some(size), json);
@@ -89,12 +89,13 @@ impl CopyArgs {
         checkpoint: Option<&Checkpoint>,
         progress: &Progress,
     ) -> Result<CopyResult> {
-        let lane = IoPipeline::new()?;
+        let pipeline = IoPipeline::new()?;
         let reading = || format!("reading {}", from.name);
         let writing = || format!("writing {}", to.name);
-        let mut reader = PipelinedReader::new(&lane, &from.device, (start, end), self.flow.depth())
+        let mut reader = PipelinedReader::new(&pipeline, &from.device, (start, end), self.flow.depth())
             .with_context(reading)?;
-        let mut writer = PipelinedWriter::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
+        let mut writer =
+            PipelinedWriter::new(&pipeline, &to.device, self.flow.depth()).with_context(writing)?;
         let (mut at, mut saved, mut zero_bytes) = (start, start, 0);
         while let Some(piece) = reader.next().with_context(reading)? {
             let len = piece.len();
@@ -158,10 +159,10 @@ pub fn hash_zeroes(hash: &mut Sha256, len: u64) {
 
 /// The SHA-256 of the first `size` bytes.
 pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progress) -> Result<String> {
-    let lane = IoPipeline::new()?;
+    let pipeline = IoPipeline::new()?;
     let reading = || format!("reading {}", of.name);
     let mut reader =
-        PipelinedReader::new(&lane, &of.device, (0, size), flow.depth()).with_context(reading)?;
+        PipelinedReader::new(&pipeline, &of.device, (0, size), flow.depth()).with_context(reading)?;
     let (mut hash, mut at) = (Sha256::default(), 0);
     while let Some(piece) = reader.next().with_context(reading)? {
         at += piece.len();

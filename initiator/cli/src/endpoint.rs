@@ -146,7 +146,7 @@ impl OpenEndpoint {
     }
 
     /// Resets a regular file to `size_bytes` of zeroes.
-    pub fn start_anew(&mut self, size_bytes: u64) -> Result<()> {
+    pub fn reset_to_zeroes(&mut self, size_bytes: u64) -> Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         // Try the new size first, so that the content survives if the file system rejects that size.
         let sized =
@@ -175,7 +175,7 @@ impl LunSessions {
     }
 
     /// The reactor thread that handles the sessions' requests.
-    pub fn home(&self) -> Option<&ReactorThread> {
+    pub fn reactor_thread(&self) -> Option<&ReactorThread> {
         self.engine.as_ref().map(|(reactor_thread, _)| reactor_thread)
     }
 

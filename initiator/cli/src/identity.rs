@@ -15,7 +15,7 @@ pub struct Identity {
     /// The numbers that all names of the file or device share. `None` for a LUN.
     node: Option<FileNumbers>,
     /// The backing file of a loop device.
-    below: Option<FileNumbers>,
+    backing: Option<FileNumbers>,
     /// A value that changes if the file or disk is replaced. `None` if a replacement cannot be detected.
     pub mark: Option<String>,
 }
@@ -43,27 +43,27 @@ impl Identity {
     fn of(path: &Path, time: impl Fn(&Metadata) -> Option<String>) -> io::Result<Identity> {
         let meta = std::fs::metadata(path)?;
         if meta.file_type().is_block_device() {
-            let below = backing_file(meta.rdev()).and_then(|file| std::fs::metadata(file).ok());
-            let below = below.map(|file| (false, file.dev(), file.ino()));
+            let backing = backing_file(meta.rdev()).and_then(|file| std::fs::metadata(file).ok());
+            let backing = backing.map(|file| (false, file.dev(), file.ino()));
             return Ok(Identity {
                 node: Some((true, meta.rdev(), 0)),
-                below,
+                backing,
                 mark: kernel_disk_identity(meta.rdev()),
             });
         }
         // Omit the file system's device number, because it can change after a reboot.
         let mark = format!("inode {} {}", meta.ino(), time(&meta).unwrap_or_default());
-        Ok(Identity { node: Some((false, meta.dev(), meta.ino())), below: None, mark: Some(mark) })
+        Ok(Identity { node: Some((false, meta.dev(), meta.ino())), backing: None, mark: Some(mark) })
     }
 
     /// Whether both refer to the same file or device, or one is a loop device backed by the other.
     pub fn is_same(&self, other: &Identity) -> bool {
         let same = |a: Option<FileNumbers>, b: Option<FileNumbers>| a.is_some() && a == b;
-        same(self.node, other.node) || same(self.below, other.node) || same(self.node, other.below)
+        same(self.node, other.node) || same(self.backing, other.node) || same(self.node, other.backing)
     }
 }
 
-fn folder(number: u64) -> PathBuf {
+fn sysfs_dir(number: u64) -> PathBuf {
     let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
     PathBuf::from(format!("/sys/dev/block/{major}:{minor}"))
 }
@@ -71,7 +71,7 @@ fn folder(number: u64) -> PathBuf {
 /// The backing file of a loop device, or of a partition's parent loop device. Devices from `plinth attach` have no named backing
 /// file.
 fn backing_file(number: u64) -> Option<String> {
-    let read = |name| std::fs::read_to_string(folder(number).join(name)).ok();
+    let read = |name| std::fs::read_to_string(sysfs_dir(number).join(name)).ok();
     let file = read("loop/backing_file").or_else(|| read("../loop/backing_file"))?;
     Some(file.trim_end_matches('\n').to_owned()).filter(|file| file != "/")
 }
@@ -79,7 +79,7 @@ fn backing_file(number: u64) -> Option<String> {
 /// The kernel's identifier for a disk, independent of its current name. A disk without a persistent ID counts as a different disk
 /// after a reboot.
 fn kernel_disk_identity(number: u64) -> Option<String> {
-    let read = |name: &str| std::fs::read_to_string(folder(number).join(name)).ok();
+    let read = |name: &str| std::fs::read_to_string(sysfs_dir(number).join(name)).ok();
     let disk = ["wwid", "device/wwid", "dm/uuid", "../wwid", "../device/wwid"].into_iter().find_map(read);
     let disk = disk.or_else(|| backing_file(number)).or_else(|| {
         let count = read("diskseq").or_else(|| read("../diskseq"))?;
@@ -111,7 +111,7 @@ mod tests {
             assert_eq!(Identity::of_destination(&path_of(name)).unwrap().is_same(&source), same, "{name}");
         }
         assert!(!Identity::from_lun_wwid(None).is_same(&Identity::from_lun_wwid(None)));
-        let device = |number, below| Identity { node: Some((true, number, 0)), below, mark: None };
+        let device = |number, backing| Identity { node: Some((true, number, 0)), backing, mark: None };
         assert!(device(7, source.node).is_same(&source) && source.is_same(&device(7, source.node)));
         assert!(!device(7, source.node).is_same(&device(8, source.node)), "two partitions of one image");
         let initial_mark = Identity::of_destination(&path_of("a")).unwrap().mark;

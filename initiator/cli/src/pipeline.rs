@@ -78,15 +78,15 @@ impl ContentChunk {
 }
 
 enum ReadSlot {
-    Waits,
-    Here(Result<ContentChunk, IoError>),
+    Pending,
+    Ready(Result<ContentChunk, IoError>),
 }
 
 /// Reads a range of a device in order.
 pub struct PipelinedReader {
-    lane: Rc<IoPipeline>,
+    pipeline: Rc<IoPipeline>,
     channel: Rc<dyn Channel>,
-    back: Rc<CompletedRequests>,
+    completed: Rc<CompletedRequests>,
     depth: usize,
     /// Whether the device reports holes.
     maps: bool,
@@ -101,15 +101,15 @@ pub struct PipelinedReader {
 impl PipelinedReader {
     /// Reads `device` from `start` to `end` with `depth` requests in flight.
     pub fn new(
-        lane: &Rc<IoPipeline>,
+        pipeline: &Rc<IoPipeline>,
         device: &Arc<dyn BlockDevice>,
         (start, end): (u64, u64),
         depth: usize,
     ) -> Result<PipelinedReader, IoError> {
         Ok(PipelinedReader {
-            lane: Rc::clone(lane),
-            channel: lane.open(device)?,
-            back: Rc::default(),
+            pipeline: Rc::clone(pipeline),
+            channel: pipeline.open(device)?,
+            completed: Rc::default(),
             depth,
             maps: device.features().maps,
             mapped: VecDeque::new(),
@@ -126,13 +126,13 @@ impl PipelinedReader {
             self.fill()?;
             self.sort();
             match self.window.pop_front() {
-                Some(ReadSlot::Here(piece)) => {
+                Some(ReadSlot::Ready(piece)) => {
                     self.first += 1;
                     return piece.map(Some);
                 }
-                Some(ReadSlot::Waits) => {
-                    self.window.push_front(ReadSlot::Waits);
-                    self.lane.turn()?;
+                Some(ReadSlot::Pending) => {
+                    self.window.push_front(ReadSlot::Pending);
+                    self.pipeline.turn()?;
                 }
                 None => return Ok(None),
             }
@@ -141,14 +141,14 @@ impl PipelinedReader {
 
     fn submit(&mut self, mut request: Request) {
         let token = self.first + self.window.len() as u64;
-        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, token);
-        self.window.push_back(ReadSlot::Waits);
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, token);
+        self.window.push_back(ReadSlot::Pending);
         self.channel.submit(request);
     }
 
     fn fill(&mut self) -> Result<(), IoError> {
         while self.next < self.end && self.window.len() < self.depth {
-            if self.maps && self.mapped.is_empty() && !self.ask()? {
+            if self.maps && self.mapped.is_empty() && !self.request_extents()? {
                 continue;
             }
             let run = self.mapped.front().copied().filter(|_| self.maps);
@@ -156,9 +156,9 @@ impl PipelinedReader {
             let hole = run.is_some_and(|e| e.state == ExtentState::Hole);
             let len = left.min(if hole { MAP_RANGE_BYTES } else { CHUNK_BYTES });
             if hole {
-                self.window.push_back(ReadSlot::Here(Ok(ContentChunk::Hole(len))));
+                self.window.push_back(ReadSlot::Ready(Ok(ContentChunk::Hole(len))));
             } else {
-                let buf = self.lane.0.pool().get(len as usize);
+                let buf = self.pipeline.0.pool().get(len as usize);
                 self.submit(Request::read(self.next, std::iter::once(buf).collect()));
             }
             self.next += len;
@@ -170,17 +170,17 @@ impl PipelinedReader {
     }
 
     /// Requests the extents from `next` on. Returns false if the device turns out not to report them.
-    fn ask(&mut self) -> Result<bool, IoError> {
+    fn request_extents(&mut self) -> Result<bool, IoError> {
         // Wait only for this request. Earlier reads stay in flight in the meantime.
         let token = u64::MAX;
         let mut request = Request::new(Op::Map, self.next, MAP_RANGE_BYTES.min(self.end - self.next));
-        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, token);
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, token);
         self.channel.submit(request);
         let done = loop {
-            let at = self.back.0.borrow().iter().position(|(t, _)| *t == token);
-            match at.and_then(|at| self.back.0.borrow_mut().remove(at)) {
+            let at = self.completed.0.borrow().iter().position(|(t, _)| *t == token);
+            match at.and_then(|at| self.completed.0.borrow_mut().remove(at)) {
                 Some((_, done)) => break done,
-                None => self.lane.turn()?,
+                None => self.pipeline.turn()?,
             }
         };
         // Accept the reply only if its extents start at `next` and are contiguous.
@@ -196,7 +196,7 @@ impl PipelinedReader {
     }
 
     fn sort(&mut self) {
-        while let Some((token, mut request)) = self.back.0.borrow_mut().pop_front() {
+        while let Some((token, mut request)) = self.completed.0.borrow_mut().pop_front() {
             let slot = token.checked_sub(self.first).and_then(|at| self.window.get_mut(at as usize));
             let piece = match (request.result, request.bufs.pop()) {
                 (Ok(()), Some(buf)) => Ok(ContentChunk::Data(buf)),
@@ -204,7 +204,7 @@ impl PipelinedReader {
                 (Err(e), _) => Err(e),
             };
             if let Some(slot) = slot {
-                *slot = ReadSlot::Here(piece);
+                *slot = ReadSlot::Ready(piece);
             }
         }
     }
@@ -213,9 +213,9 @@ impl PipelinedReader {
 impl Drop for PipelinedReader {
     /// Waits for the reads in flight and discards them, because the ring must outlive them.
     fn drop(&mut self) {
-        while self.window.iter().any(|slot| matches!(slot, ReadSlot::Waits)) {
+        while self.window.iter().any(|slot| matches!(slot, ReadSlot::Pending)) {
             self.sort();
-            if self.lane.turn().is_err() {
+            if self.pipeline.turn().is_err() {
                 return;
             }
             self.sort();
@@ -225,11 +225,11 @@ impl Drop for PipelinedReader {
 
 /// Writes to a device with several requests in flight.
 pub struct PipelinedWriter {
-    lane: Rc<IoPipeline>,
+    pipeline: Rc<IoPipeline>,
     channel: Rc<dyn Channel>,
-    back: Rc<CompletedRequests>,
+    completed: Rc<CompletedRequests>,
     depth: usize,
-    out: usize,
+    in_flight: usize,
     /// Whether the device supports write-zeroes requests.
     zeroes: bool,
     failed: Option<IoError>,
@@ -238,17 +238,17 @@ pub struct PipelinedWriter {
 impl PipelinedWriter {
     /// Writes `device` with `depth` requests in flight.
     pub fn new(
-        lane: &Rc<IoPipeline>,
+        pipeline: &Rc<IoPipeline>,
         device: &Arc<dyn BlockDevice>,
         depth: usize,
     ) -> Result<PipelinedWriter, IoError> {
-        let channel = lane.open(device)?;
+        let channel = pipeline.open(device)?;
         Ok(PipelinedWriter {
-            lane: Rc::clone(lane),
+            pipeline: Rc::clone(pipeline),
             channel,
-            back: Rc::default(),
+            completed: Rc::default(),
             depth,
-            out: 0,
+            in_flight: 0,
             zeroes: true,
             failed: None,
         })
@@ -280,8 +280,8 @@ impl PipelinedWriter {
 
     fn submit(&mut self, mut request: Request) -> Result<(), IoError> {
         self.wait_for(self.depth - 1)?;
-        request.push_frame(Rc::clone(&self.back) as Rc<dyn CompletionHandler>, 0);
-        self.out += 1;
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, 0);
+        self.in_flight += 1;
         self.channel.submit(request);
         Ok(())
     }
@@ -290,8 +290,8 @@ impl PipelinedWriter {
     fn wait_for(&mut self, max_in_flight: usize) -> Result<(), IoError> {
         loop {
             let mut unsupported = Vec::new();
-            while let Some((_, request)) = self.back.0.borrow_mut().pop_front() {
-                self.out -= 1;
+            while let Some((_, request)) = self.completed.0.borrow_mut().pop_front() {
+                self.in_flight -= 1;
                 match request.result {
                     Err(e)
                         if e.kind == IoErrorKind::Unsupported
@@ -310,10 +310,10 @@ impl PipelinedWriter {
                 self.zeroes = false;
                 self.put_zeroes(offset, len)?;
             }
-            if self.out <= max_in_flight {
+            if self.in_flight <= max_in_flight {
                 return Ok(());
             }
-            self.lane.turn()?;
+            self.pipeline.turn()?;
         }
     }
 
@@ -327,11 +327,11 @@ impl PipelinedWriter {
 
 impl Drop for PipelinedWriter {
     fn drop(&mut self) {
-        while self.out > 0 {
-            while self.back.0.borrow_mut().pop_front().is_some() {
-                self.out -= 1;
+        while self.in_flight > 0 {
+            while self.completed.0.borrow_mut().pop_front().is_some() {
+                self.in_flight -= 1;
             }
-            if self.out > 0 && self.lane.turn().is_err() {
+            if self.in_flight > 0 && self.pipeline.turn().is_err() {
                 return;
             }
         }

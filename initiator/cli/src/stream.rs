@@ -124,9 +124,9 @@ impl ReadArgs {
         let mut sink = Sink::open(self.file.as_ref())?;
         let is_stream = matches!(sink, Sink::Stream(_));
         let progress = Progress::bytes(Some(length), json);
-        let lane = IoPipeline::new()?;
+        let pipeline = IoPipeline::new()?;
         let reading = || format!("reading {}", from.name);
-        let mut reader = PipelinedReader::new(&lane, &from.device, (low, high), self.flow.depth())
+        let mut reader = PipelinedReader::new(&pipeline, &from.device, (low, high), self.flow.depth())
             .with_context(reading)?;
         let mut at = low;
         while let Some(piece) = reader.next().with_context(reading)? {
@@ -179,10 +179,11 @@ impl WriteArgs {
                 to.name
             );
         }
-        let lane = IoPipeline::new()?;
+        let pipeline = IoPipeline::new()?;
         let writing = || format!("writing {}", to.name);
         let progress = Progress::bytes(total, json);
-        let mut writer = PipelinedWriter::new(&lane, &to.device, self.flow.depth()).with_context(writing)?;
+        let mut writer =
+            PipelinedWriter::new(&pipeline, &to.device, self.flow.depth()).with_context(writing)?;
         let mut at = start;
         loop {
             let mut buf = Buf::zeroed(CHUNK_BYTES as usize);
@@ -190,7 +191,7 @@ impl WriteArgs {
             ensure!(len as u64 <= size - at, "the input extends beyond the end of {}", to.name);
             buf.truncate(len);
             if !(len as u64).is_multiple_of(block) {
-                buf = pad_with_existing_data(&lane, &to, &buf, at, block).with_context(writing)?;
+                buf = pad_with_existing_data(&pipeline, &to, &buf, at, block).with_context(writing)?;
             }
             if len > 0 {
                 writer.put(at, ContentChunk::Data(buf)).with_context(writing)?;
@@ -227,7 +228,7 @@ fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
 
 /// Pads `buf` to a whole block with the device's existing data, so that the bytes after the end of the stream are preserved.
 fn pad_with_existing_data(
-    lane: &std::rc::Rc<IoPipeline>,
+    pipeline: &std::rc::Rc<IoPipeline>,
     to: &OpenEndpoint,
     buf: &[u8],
     at: u64,
@@ -237,7 +238,7 @@ fn pad_with_existing_data(
     let last = len - len % block;
     let mut padded = Buf::zeroed((last + block) as usize);
     if let Some(ContentChunk::Data(old)) =
-        PipelinedReader::new(lane, &to.device, (at + last, at + last + block), 1)?.next()?
+        PipelinedReader::new(pipeline, &to.device, (at + last, at + last + block), 1)?.next()?
     {
         padded[last as usize..].copy_from_slice(&old);
     }

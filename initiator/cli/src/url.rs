@@ -51,7 +51,7 @@ pub struct UrlError {
     what: String,
 }
 
-fn wrong<T>(what: impl Into<String>) -> Result<T, UrlError> {
+fn url_error<T>(what: impl Into<String>) -> Result<T, UrlError> {
     Err(UrlError { what: what.into() })
 }
 
@@ -67,7 +67,7 @@ impl FromStr for Url {
 
     fn from_str(text: &str) -> Result<Url, UrlError> {
         if !is_url(text) {
-            return wrong(format!("{text} does not begin with {SCHEME}"));
+            return url_error(format!("{text} does not begin with {SCHEME}"));
         }
         let rest = text.get(SCHEME.len()..).unwrap_or_default();
         // Split at the last @. The password may contain a slash or an @, but the names after it contain no @.
@@ -78,15 +78,15 @@ impl FromStr for Url {
         let mut parts = address.split('/');
         let (portal, target, lun) = (parts.next(), parts.next(), parts.next());
         let (Some(portal), Some(target), Some(lun), None) = (portal, target, lun, parts.next()) else {
-            return wrong("the URL must consist of a portal, a target and a LUN");
+            return url_error("the URL must consist of a portal, a target and a LUN");
         };
         let (host, port) = split_portal(portal)?;
         if target.is_empty() {
-            return wrong("the target's name is missing");
+            return url_error("the target's name is missing");
         }
-        let Ok(lun) = lun.parse() else { return wrong(format!("the LUN {lun:?} is not a number")) };
+        let Ok(lun) = lun.parse() else { return url_error(format!("the LUN {lun:?} is not a number")) };
         let (user, password) = match login.map(|l| l.split_once('%').unwrap_or((l, ""))) {
-            Some(("", _)) => return wrong("the user before the @ is missing"),
+            Some(("", _)) => return url_error("the user before the @ is missing"),
             Some((user, password)) => (Some(user), Some(password).filter(|p| !p.is_empty())),
             None => (None, None),
         };
@@ -104,23 +104,23 @@ impl FromStr for Url {
 fn split_portal(text: &str) -> Result<(&str, u16), UrlError> {
     let (host, port) = match text.strip_prefix('[').map(|t| t.split_once(']')) {
         Some(Some((host, rest))) => (host, rest.strip_prefix(':').or(rest.is_empty().then_some(""))),
-        Some(None) => return wrong("the host has no closing ]"),
+        Some(None) => return url_error("the host has no closing ]"),
         None => match text.split_once(':') {
-            Some((_, port)) if port.contains(':') => return wrong("an IPv6 address needs brackets"),
+            Some((_, port)) if port.contains(':') => return url_error("an IPv6 address needs brackets"),
             Some((host, port)) => (host, Some(port)),
             None => (text, Some("")),
         },
     };
     if host.is_empty() {
-        return wrong("the host is missing");
+        return url_error("the host is missing");
     }
     match port {
         Some("") => Ok((host, PORT)),
         Some(port) => match port.parse() {
             Ok(port) if port != 0 => Ok((host, port)),
-            _ => wrong(format!("the port {port:?} is not a number from 1 to 65535")),
+            _ => url_error(format!("the port {port:?} is not a number from 1 to 65535")),
         },
-        None => wrong("the ] is not followed by a port"),
+        None => url_error("the ] is not followed by a port"),
     }
 }
 

@@ -73,10 +73,10 @@ impl VerifyArgs {
         size: u64,
         progress: &Progress,
     ) -> Result<String> {
-        let lane = IoPipeline::new()?;
+        let pipeline = IoPipeline::new()?;
         let mut sides = [
-            ComparedDevice::new(&lane, one, size, self.flow)?,
-            ComparedDevice::new(&lane, other, size, self.flow)?,
+            ComparedDevice::new(&pipeline, one, size, self.flow)?,
+            ComparedDevice::new(&pipeline, other, size, self.flow)?,
         ];
         let (mut hash, mut at) = (Sha256::default(), 0);
         while at < size {
@@ -108,8 +108,8 @@ struct ComparedDevice<'a> {
 }
 
 impl<'a> ComparedDevice<'a> {
-    fn new(lane: &Rc<IoPipeline>, of: &'a OpenEndpoint, size: u64, flow: IoOptions) -> Result<Self> {
-        let reader = PipelinedReader::new(lane, &of.device, (0, size), flow.depth());
+    fn new(pipeline: &Rc<IoPipeline>, of: &'a OpenEndpoint, size: u64, flow: IoOptions) -> Result<Self> {
+        let reader = PipelinedReader::new(pipeline, &of.device, (0, size), flow.depth());
         let reader = reader.with_context(|| format!("reading {}", of.name))?;
         Ok(ComparedDevice { reader, name: &of.name, piece: ContentChunk::Hole(0), used: 0 })
     }

@@ -45,7 +45,7 @@ enum ProbeStep {
     Provisioning,
     Map,
     Groups,
-    Over,
+    Finished,
 }
 
 /// What a probe queries.
@@ -147,22 +147,22 @@ impl LunProbe {
     }
 
     /// Whether this is a full probe.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_full_probe(&self) -> bool {
         self.scope == ProbeScope::All
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.failure.is_some() || (self.step == ProbeStep::Over && !self.out)
+    pub(crate) fn is_finished(&self) -> bool {
+        self.failure.is_some() || (self.step == ProbeStep::Finished && !self.out)
     }
 
     /// Returns the time at which a paused probe continues.
     pub(crate) fn deadline(&self) -> Mono {
-        if self.out || self.is_over() { Mono::NEVER } else { self.not_before }
+        if self.out || self.is_finished() { Mono::NEVER } else { self.not_before }
     }
 
     /// Returns the next command, or `None` if one is in flight, or if the probe is paused or finished.
     pub(crate) fn poll(&mut self, cx: &mut DiskContext<'_>) -> Option<Command> {
-        if self.out || self.is_over() || cx.now < self.not_before {
+        if self.out || self.is_finished() || cx.now < self.not_before {
             return None;
         }
         let (cdb, allocation) = self.ask();
@@ -179,7 +179,7 @@ impl LunProbe {
         match self.step {
             // Request only the 36 bytes that every device has, because some devices fail on more.
             ProbeStep::Inquiry => (cdb::inquiry(None, 36), 36),
-            ProbeStep::Ready | ProbeStep::Over => (cdb::test_unit_ready(), 0),
+            ProbeStep::Ready | ProbeStep::Finished => (cdb::test_unit_ready(), 0),
             // Some devices read only one byte of the allocation length.
             ProbeStep::Pages => (cdb::inquiry(Some(0x00), 255), 255),
             ProbeStep::Serial => (cdb::inquiry(Some(0x80), 255), 255),
@@ -314,7 +314,7 @@ impl LunProbe {
                 let own = |g: &&parameter_data::PortGroup| Some(g.id) == self.identification.port_group;
                 self.access = groups.iter().find(own).map(|g| PathAccessState::from_code(g.state));
             }
-            ProbeStep::Ready | ProbeStep::Over => {}
+            ProbeStep::Ready | ProbeStep::Finished => {}
         }
         self.step = self.after(self.step);
     }
@@ -322,7 +322,7 @@ impl LunProbe {
     /// Returns the next step that applies to this LUN.
     fn after(&self, step: ProbeStep) -> ProbeStep {
         if self.scope != ProbeScope::All {
-            return ProbeStep::Over;
+            return ProbeStep::Finished;
         }
         let disk = self.inquiry.device_type == 0;
         let has = |page| disk && self.pages.contains(&page);
@@ -344,7 +344,7 @@ impl LunProbe {
             (ProbeStep::Groups, self.inquiry.port_groups && self.identification.port_group.is_some()),
         ];
         let next = order.iter().skip_while(|s| s.0 != step).skip(1).find(|s| s.1);
-        next.map_or(ProbeStep::Over, |s| s.0)
+        next.map_or(ProbeStep::Finished, |s| s.0)
     }
 
     /// Returns the unit attentions that the probe received.

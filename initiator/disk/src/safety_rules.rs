@@ -18,7 +18,7 @@ pub(crate) enum SafetyRule {
     /// Durable writes are also retained if older writes are.
     KeepDurable,
     /// A flush covers only the writes that were acknowledged before it was sent.
-    CoverAnswered,
+    CoverAcknowledged,
     /// A LUN reset counts as a cache loss.
     LossByReset,
     /// A recovered session counts as a cache loss.
@@ -52,7 +52,7 @@ impl SafetyRule {
         SafetyRule::WaitForReplays,
         SafetyRule::KeepWrites,
         SafetyRule::KeepDurable,
-        SafetyRule::CoverAnswered,
+        SafetyRule::CoverAcknowledged,
         SafetyRule::LossByReset,
         SafetyRule::LossByLogin,
         SafetyRule::LossByFlushError,
@@ -69,13 +69,13 @@ impl SafetyRule {
 
 #[cfg(test)]
 thread_local! {
-    pub(crate) static LEFT_OUT: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
+    pub(crate) static DISABLED_RULE: std::cell::Cell<Option<SafetyRule>> = const { std::cell::Cell::new(None) };
 }
 
 /// Whether the rule holds.
 #[cfg(test)]
 pub(crate) fn holds(rule: SafetyRule) -> bool {
-    LEFT_OUT.get() != Some(rule)
+    DISABLED_RULE.get() != Some(rule)
 }
 
 /// Whether the rule holds.

@@ -116,7 +116,7 @@ impl LunScan {
     pub fn completed(&mut self, cx: &mut DiskContext<'_>, completed: CompletedCommand) {
         if let Some(probe) = &mut self.probe {
             probe.completed(cx, &completed);
-            if probe.is_over() {
+            if probe.is_finished() {
                 self.probed();
             }
         } else if std::mem::take(&mut self.out) {
@@ -137,7 +137,7 @@ impl LunScan {
     fn list(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
         let (status, sense) = match &completed.outcome {
             CommandOutcome::Lost { .. } => return self.fail(ScanError::SessionLost),
-            CommandOutcome::Aborted => return self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted),
+            CommandOutcome::Aborted => return self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted),
             CommandOutcome::TimedOut => return self.fail(ScanError::TimedOut),
             CommandOutcome::Answered { status, sense, .. } => (*status, Sense::parse(sense)),
         };
@@ -152,14 +152,14 @@ impl LunScan {
             // Devices older than SPC-3 need not support the command. They have one LUN.
             (Status::CheckCondition, SenseKey::IllegalRequest) => self.begin(vec![0]),
             (Status::CheckCondition, SenseKey::UnitAttention) => {
-                self.again(cx, Duration::ZERO, ScanError::Sense(sense));
+                self.requeue(cx, Duration::ZERO, ScanError::Sense(sense));
             }
-            (Status::CheckCondition, _) => self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Sense(sense)),
-            _ => self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Status(status)),
+            (Status::CheckCondition, _) => self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Sense(sense)),
+            _ => self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Status(status)),
         }
     }
 
-    fn again(&mut self, cx: &DiskContext<'_>, pause: Duration, error: ScanError) {
+    fn requeue(&mut self, cx: &DiskContext<'_>, pause: Duration, error: ScanError) {
         self.retries += 1;
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {

@@ -175,7 +175,8 @@ pub struct DiscoveredTarget {
     pub group: u16,
     /// If set, this entry is not a target, but describes an invalid part of the portal's response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub odd: Option<String>,
+    #[serde(rename = "odd")]
+    pub invalid_entry: Option<String>,
 }
 
 /// The status of a session's LUN.

@@ -79,16 +79,16 @@ pub fn run(
     if !is_aligned || load.depth == 0 || load.depth > DEPTH_MAX {
         return Err(IoErrorKind::Misaligned.into());
     }
-    let places = geometry.size_bytes / block;
-    if places == 0 {
+    let block_count = geometry.size_bytes / block;
+    if block_count == 0 {
         return Err(IoErrorKind::OutOfRange.into());
     }
     let done = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&done);
-    let (answer, result_rx) = sync_channel(1);
+    let (reply_tx, result_rx) = sync_channel(1);
     let started = reactor_thread.run(move |context| {
-        if let Err(e) = BenchRunner::start(context, &device, load, places, count, answer.clone()) {
-            let _ = answer.send(Err(e));
+        if let Err(e) = BenchRunner::start(context, &device, load, block_count, count, reply_tx.clone()) {
+            let _ = reply_tx.send(Err(e));
         }
     });
     if !started {
@@ -110,7 +110,7 @@ struct BenchRunner {
     me: std::rc::Weak<BenchRunner>,
     channel: Rc<dyn Channel>,
     load: BenchParams,
-    places: u64,
+    block_count: u64,
     until: Mono,
     began: Mono,
     cpu: Duration,
@@ -121,7 +121,7 @@ struct BenchRunner {
     out: Cell<u32>,
     measured: RefCell<BenchResult>,
     count: Arc<AtomicU64>,
-    answer: SyncSender<Result<BenchResult, IoError>>,
+    reply_tx: SyncSender<Result<BenchResult, IoError>>,
 }
 
 fn process_cpu() -> Duration {
@@ -134,9 +134,9 @@ impl BenchRunner {
         context: &Rc<ReactorContext>,
         device: &Arc<dyn BlockDevice>,
         load: BenchParams,
-        places: u64,
+        block_count: u64,
         count: Arc<AtomicU64>,
-        answer: SyncSender<Result<BenchResult, IoError>>,
+        reply_tx: SyncSender<Result<BenchResult, IoError>>,
     ) -> Result<(), IoError> {
         let ring = context.ring();
         let channel = device.open(&ring.channel_context())?;
@@ -145,7 +145,7 @@ impl BenchRunner {
             me: me.clone(),
             channel,
             load,
-            places,
+            block_count,
             until: began + load.time,
             began,
             cpu: process_cpu(),
@@ -155,7 +155,7 @@ impl BenchRunner {
             out: Cell::new(load.depth),
             measured: RefCell::default(),
             count,
-            answer,
+            reply_tx,
         });
         for token in 0..u64::from(load.depth) {
             let mut buf = ring.pool().get(load.block_bytes as usize);
@@ -173,10 +173,10 @@ impl BenchRunner {
 
     fn submit(&self, me: &Rc<BenchRunner>, token: u64, mut request: Request, now: Mono) {
         let block_index = if self.load.random {
-            self.random.borrow_mut().below(self.places)
+            self.random.borrow_mut().below(self.block_count)
         } else {
             let at = self.next.get();
-            self.next.set((at + 1) % self.places);
+            self.next.set((at + 1) % self.block_count);
             at
         };
         request.offset = block_index * u64::from(self.load.block_bytes);
@@ -210,7 +210,7 @@ impl CompletionHandler for BenchRunner {
         if self.out.get() == 0 {
             measured.elapsed = now.since(self.began);
             measured.cpu = process_cpu().saturating_sub(self.cpu);
-            let _ = self.answer.send(Ok(std::mem::take(&mut *measured)));
+            let _ = self.reply_tx.send(Ok(std::mem::take(&mut *measured)));
         }
     }
 }

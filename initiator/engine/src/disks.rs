@@ -92,7 +92,7 @@ pub(crate) struct PathEntry {
 
 /// A disk's state machine and its registered block device.
 pub(crate) struct DiskEntry {
-    pub machine: Disk,
+    pub state_machine: Disk,
     pub called: bool,
     /// Whether the incarnation that the disk belonged to was fenced or has ended.
     pub fenced: bool,
@@ -129,7 +129,11 @@ impl InitiatorEngine {
         if !std::mem::replace(&mut entry.called, true) {
             self.disks_to_poll.push(disk);
         }
-        call(&mut entry.machine, &mut DiskContext { now: self.now, pool: self.ring.pool() }, PathId(path));
+        call(
+            &mut entry.state_machine,
+            &mut DiskContext { now: self.now, pool: self.ring.pool() },
+            PathId(path),
+        );
     }
 
     /// Runs the actions of a disk.
@@ -138,12 +142,13 @@ impl InitiatorEngine {
         if let Some(entry) = self.disks.get_mut(key as usize) {
             entry.called = false;
         }
-        while let Some(action) = self.disks.get_mut(key as usize).and_then(|d| d.machine.poll_action()) {
+        while let Some(action) = self.disks.get_mut(key as usize).and_then(|d| d.state_machine.poll_action())
+        {
             any = true;
             self.disk_action(key, action);
         }
         if let Some(entry) = self.disks.get(key as usize) {
-            self.due = self.due.min(entry.machine.next_deadline());
+            self.due = self.due.min(entry.state_machine.next_deadline());
         }
         any
     }
@@ -169,7 +174,7 @@ impl InitiatorEngine {
             }
             DiskAction::Changed => {
                 if let Some(entry) = self.disks.get(key as usize) {
-                    let info = entry.machine.info();
+                    let info = entry.state_machine.info();
                     entry.device.update(info.geometry, info.features);
                 }
             }
@@ -261,7 +266,7 @@ impl InitiatorEngine {
             let disk = path.and_then(|p| self.disks.get(p.disk as usize));
             // A standby path reports no size.
             let size = unit.info.geometry.size_bytes;
-            size == 0 || disk.is_none_or(|d| d.machine.info().geometry.size_bytes == size)
+            size == 0 || disk.is_none_or(|d| d.state_machine.info().geometry.size_bytes == size)
         })
     }
 
@@ -358,7 +363,7 @@ impl InitiatorEngine {
         }
         Arc::make_mut(&mut lock(&self.feed.disk_ids)).insert(id);
         self.disks.insert(DiskEntry {
-            machine: Disk::new(info.clone(), config),
+            state_machine: Disk::new(info.clone(), config),
             called: false,
             fenced: false,
             id,
@@ -395,7 +400,7 @@ impl InitiatorEngine {
         let Some(entry) = self.disks.get(removed.disk as usize) else { return };
         let shared = self.paths.iter().any(|(_, p)| p.disk == removed.disk && p.alias == removed.alias);
         if !shared && entry.device.name() != removed.alias {
-            self.unname(removed.disk, &removed.alias);
+            self.unregister_name(removed.disk, &removed.alias);
         }
         if !self.paths.iter().any(|(_, p)| p.disk == removed.disk) {
             self.retire(removed.disk);
@@ -403,7 +408,7 @@ impl InitiatorEngine {
     }
 
     /// Removes a name from the registry, if it belongs to this disk.
-    fn unname(&self, disk: u32, name: &str) {
+    fn unregister_name(&self, disk: u32, name: &str) {
         let Some(entry) = self.disks.get(disk as usize) else { return };
         let device: Arc<dyn BlockDevice> = Arc::clone(&entry.device) as _;
         if self.registry.get(name).is_none_or(|d| !Arc::ptr_eq(&d, &device)) {
@@ -423,24 +428,25 @@ impl InitiatorEngine {
         entry.port.close();
         let name = entry.device.name().to_owned();
         let target = entry.target.clone();
-        self.unname(disk, &name);
+        self.unregister_name(disk, &name);
         let paths: Vec<u32> =
             self.paths.iter().filter(|(_, p)| p.disk == disk).map(|(path, _)| path as u32).collect();
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.remove_path(cx, path));
             if let Some(alias) = self.paths.try_remove(path as usize).map(|p| p.alias) {
-                self.unname(disk, &alias);
+                self.unregister_name(disk, &alias);
             }
         }
         // Ignore the state machine's remaining path actions, but complete its finished requests.
-        while let Some(action) = self.disks.get_mut(disk as usize).and_then(|d| d.machine.poll_action()) {
+        while let Some(action) = self.disks.get_mut(disk as usize).and_then(|d| d.state_machine.poll_action())
+        {
             if let DiskAction::Finish { request, result } = action {
                 self.ring.completions().push(request, result);
             }
         }
         let entry = self.disks.remove(disk as usize);
         let fenced = entry.fenced;
-        if entry.machine.has_stale_writes() {
+        if entry.state_machine.has_stale_writes() {
             self.stale_units.truncate(STALE_UNITS_MAX - 1);
             self.stale_units.push_front(StaleUnit { unit: entry.unit.clone(), target });
         }
@@ -500,7 +506,7 @@ impl InitiatorEngine {
     /// Returns the status of a session's LUNs.
     pub fn unit_views(&self, session: u32) -> Vec<UnitView> {
         let Some(entry) = self.sessions.get(session as usize) else { return Vec::new() };
-        let state = match (entry.up, entry.given_up) {
+        let state = match (entry.up, entry.is_recovery_timed_out) {
             (true, _) => "running",
             (false, false) => "blocked",
             (false, true) => "offline",
@@ -515,7 +521,8 @@ impl InitiatorEngine {
                 vendor: info.vendor.clone(),
                 product: info.product.clone(),
                 revision: info.revision.clone(),
-                size_bytes: disk.map_or(info.geometry.size_bytes, |d| d.machine.info().geometry.size_bytes),
+                size_bytes: disk
+                    .map_or(info.geometry.size_bytes, |d| d.state_machine.info().geometry.size_bytes),
                 state: state.to_owned(),
             }
         };
@@ -528,7 +535,7 @@ impl InitiatorEngine {
     }
 
     fn disk_view(&self, key: u32, entry: &DiskEntry) -> DiskView {
-        let info = entry.machine.info();
+        let info = entry.state_machine.info();
         let own = self.paths.iter().filter(|(_, p)| p.disk == key);
         let mut aliases: Vec<String> = own.map(|(_, p)| p.alias.clone()).collect();
         aliases.sort();
@@ -542,7 +549,7 @@ impl InitiatorEngine {
             vendor: info.vendor.clone(),
             product: info.product.clone(),
             size_bytes: info.geometry.size_bytes,
-            paths: entry.machine.paths().iter().filter_map(|view| self.path_view(view)).collect(),
+            paths: entry.state_machine.paths().iter().filter_map(|view| self.path_view(view)).collect(),
         }
     }
 

@@ -35,12 +35,12 @@ pub(crate) enum CommandOwner {
     /// A scan, identified by its number.
     Scan(u64),
     /// A caller that is waiting for the result of a raw command.
-    Raw { lun: u64, answer: SyncSender<Result<RawResponse, InitiatorError>> },
+    Raw { lun: u64, reply_tx: SyncSender<Result<RawResponse, InitiatorError>> },
 }
 
 /// The initiator's handler on its reactor, which owns all sessions and disks.
 pub(crate) struct InitiatorEngine {
-    pub lane: u8,
+    pub token_range: u8,
     /// A reference to this engine, for the threads that it starts.
     pub me: HandlerRef<InitiatorEngine>,
     pub ring: Rc<Ring>,
@@ -94,7 +94,7 @@ macro_rules! with_session {
                 pool: $self.ring.pool(),
                 entropy: &mut $self.entropy,
             };
-            entry.machine.$method(&mut cx $(, $arg)*)
+            entry.state_machine.$method(&mut cx $(, $arg)*)
         })
     }};
 }
@@ -109,7 +109,7 @@ macro_rules! with_disk {
                 $self.disks_to_poll.push(key);
             }
             let mut cx = initiator_disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
-            entry.machine.$method(&mut cx $(, $arg)*);
+            entry.state_machine.$method(&mut cx $(, $arg)*);
         }
     }};
 }
@@ -118,13 +118,13 @@ pub(crate) use with_disk;
 impl InitiatorEngine {
     pub fn new(
         context: &ReactorContext,
-        lane: u8,
+        token_range: u8,
         registry: Arc<Registry>,
         feed: Arc<ChangeFeed>,
     ) -> InitiatorEngine {
         InitiatorEngine {
-            lane,
-            me: context.handler_ref(lane),
+            token_range,
+            me: context.handler_ref(token_range),
             ring: Rc::clone(context.ring()),
             entropy: SystemEntropy,
             now: reactor::clock::now(),
@@ -172,7 +172,7 @@ impl InitiatorEngine {
                 self.on_path_command_done(path);
             }
             Some(CommandOwner::Scan(number)) => self.on_scan_command_done(session, number, completed),
-            Some(CommandOwner::Raw { lun, answer }) => self.raw_done(session, lun, &answer, &completed),
+            Some(CommandOwner::Raw { lun, reply_tx }) => self.raw_done(session, lun, &reply_tx, &completed),
             None => debug_assert!(false, "completion for a command that is not in flight"),
         }
     }

@@ -60,7 +60,7 @@ pub enum DiskChange {
 #[derive(Clone, Debug)]
 pub struct Initiator {
     engine: HandlerRef<InitiatorEngine>,
-    marks: LoginMarkers,
+    markers: LoginMarkers,
     feed: Arc<ChangeFeed>,
 }
 
@@ -68,7 +68,7 @@ fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorErro
     InitiatorError { kind, message: message.into() }
 }
 
-fn unanswered(e: ReactorCallError) -> InitiatorError {
+fn not_responding(e: ReactorCallError) -> InitiatorError {
     failed(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
 }
 
@@ -92,20 +92,20 @@ impl Initiator {
     ) -> io::Result<Initiator> {
         let feed = ChangeFeed::start(watch)?;
         let given = Arc::clone(&feed);
-        let engine = reactor_thread.install(ENGINE_REPLY_TIMEOUT, move |context, lane| {
-            Ok(InitiatorEngine::new(context, lane, registry, given))
+        let engine = reactor_thread.install(ENGINE_REPLY_TIMEOUT, move |context, token_range| {
+            Ok(InitiatorEngine::new(context, token_range, registry, given))
         });
         if engine.is_err() {
             feed.close();
         }
-        Ok(Initiator { engine: engine?, marks: LoginMarkers::default(), feed })
+        Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), feed })
     }
 
     /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
     /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
     pub fn remember(&mut self, root: &Root) -> Result<(), InitiatorError> {
         let (markers, leftover_targets) = LoginMarkers::open(root);
-        self.marks = markers;
+        self.markers = markers;
         self.ask(move |engine| engine.inherited = leftover_targets)
     }
 
@@ -117,7 +117,7 @@ impl Initiator {
             engine.refresh_now();
             job(engine)
         });
-        result.map_err(unanswered)
+        result.map_err(not_responding)
     }
 
     /// Fails immediately if the host name cannot be resolved, because a session would keep retrying.
@@ -170,7 +170,7 @@ impl Initiator {
         let limit = initial_login_time_limit(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
         let (reply_tx, reply_rx) = sync_channel(1);
         let given = connect.clone();
-        let mut markers = self.marks.hold();
+        let mut markers = self.markers.hold();
         markers.put(connect.target.as_deref().unwrap_or_default());
         let sid = self.ask(move |engine| engine.login(given, config, reply_tx))??;
         drop(markers);
@@ -213,9 +213,9 @@ impl Initiator {
     /// Removes a target's marker, if the target has no sessions and no stale writes left.
     fn forget(&self, target: Option<String>) -> Result<(), InitiatorError> {
         let Some(target) = target else { return Ok(()) };
-        let mut markers = self.marks.hold();
+        let mut markers = self.markers.hold();
         let name = target.clone();
-        if self.ask(move |engine| engine.has_left(&name))? {
+        if self.ask(move |engine| engine.is_target_unused(&name))? {
             markers.take(&target);
         }
         Ok(())
@@ -337,6 +337,6 @@ fn wait<T>(
     match reply_rx.recv_timeout(limit) {
         Ok(result) => Some(result),
         Err(RecvTimeoutError::Timeout) => None,
-        Err(RecvTimeoutError::Disconnected) => Some(Err(unanswered(ReactorCallError::Gone))),
+        Err(RecvTimeoutError::Disconnected) => Some(Err(not_responding(ReactorCallError::Gone))),
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct LoginMarkers(Option<Arc<MarkerDirectory>>);
 struct MarkerDirectory {
     dir: PathBuf,
     /// The targets that have a marker.
-    there: Mutex<BTreeSet<String>>,
+    marked: Mutex<BTreeSet<String>>,
 }
 
 /// A lock on the markers. While it is held, no login or logout can change them.
@@ -54,12 +54,15 @@ impl LoginMarkers {
             }
         };
         let leftover: BTreeSet<String> = files.filter_map(|file| read(&file.path())).collect();
-        (LoginMarkers(Some(Arc::new(MarkerDirectory { dir, there: Mutex::new(leftover.clone()) }))), leftover)
+        (
+            LoginMarkers(Some(Arc::new(MarkerDirectory { dir, marked: Mutex::new(leftover.clone()) }))),
+            leftover,
+        )
     }
 
     pub fn hold(&self) -> MarkersGuard<'_> {
         let directory = self.0.as_deref();
-        MarkersGuard(directory.map(|p| (&*p.dir, p.there.lock().unwrap_or_else(PoisonError::into_inner))))
+        MarkersGuard(directory.map(|p| (&*p.dir, p.marked.lock().unwrap_or_else(PoisonError::into_inner))))
     }
 }
 

@@ -46,13 +46,13 @@ fn failed(kind: InitiatorErrorKind, message: String) -> InitiatorError {
 }
 
 impl InitiatorEngine {
-    /// Sends a raw command. `answer` receives its result.
+    /// Sends a raw command. `reply_tx` receives its result.
     pub fn raw(
         &mut self,
         sid: Sid,
         lun: u32,
         raw: &RawCommand,
-        answer: SyncSender<Result<RawResponse, InitiatorError>>,
+        reply_tx: SyncSender<Result<RawResponse, InitiatorError>>,
     ) -> Result<(), InitiatorError> {
         let session = self.session_of(sid)?;
         if !self.sessions[session as usize].up {
@@ -82,7 +82,7 @@ impl InitiatorEngine {
             (false, _) => CommandData::Out(std::iter::once(block::Buf::copy_of(&raw.out)).collect()),
         };
         let command = Command { lun, cdb: raw.cdb, data, timeout: raw.limit.min(COMMAND_TIMEOUT_MAX) };
-        self.issue(session, CommandOwner::Raw { lun, answer }, command);
+        self.issue(session, CommandOwner::Raw { lun, reply_tx }, command);
         Ok(())
     }
 
@@ -91,7 +91,7 @@ impl InitiatorEngine {
         &mut self,
         session: u32,
         lun: u64,
-        answer: &SyncSender<Result<RawResponse, InitiatorError>>,
+        reply_tx: &SyncSender<Result<RawResponse, InitiatorError>>,
         completed: &CompletedCommand,
     ) {
         let result = match &completed.outcome {
@@ -113,7 +113,7 @@ impl InitiatorEngine {
             }
         };
         // The caller may have timed out.
-        let _ = answer.send(result);
+        let _ = reply_tx.send(result);
     }
 
     /// Forwards a unit attention to the LUN's disk, because a LUN reports it only once.

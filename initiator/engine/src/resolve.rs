@@ -27,7 +27,7 @@ pub(crate) enum LookupError {
     NoAddress(String),
     /// The resolver timed out.
     #[error("cannot resolve host name {host}: timed out after {} seconds", limit.as_secs())]
-    Silent { host: String, limit: Duration },
+    TimedOut { host: String, limit: Duration },
 }
 
 type LookupResult = Result<Vec<SocketAddr>, LookupError>;
@@ -75,7 +75,7 @@ pub(crate) fn resolve_with_timeout(host: &str, port: u16, limit: Duration) -> Lo
     look_up(host.to_owned(), port, move |found| drop(result_tx.send(found)));
     result_rx
         .recv_timeout(limit)
-        .unwrap_or_else(|_| Err(LookupError::Silent { host: host.to_owned(), limit }))
+        .unwrap_or_else(|_| Err(LookupError::TimedOut { host: host.to_owned(), limit }))
 }
 
 #[cfg(test)]

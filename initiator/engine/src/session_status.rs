@@ -17,7 +17,7 @@ impl InitiatorEngine {
     }
 
     fn session_view(&self, key: u32, entry: &SessionEntry) -> SessionView {
-        let info = entry.machine.info();
+        let info = entry.state_machine.info();
         SessionView {
             is_scanned: entry.is_scanned,
             sid: entry.sid,

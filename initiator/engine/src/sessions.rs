@@ -34,7 +34,7 @@ pub(crate) struct ActiveScan {
     pub number: u64,
     pub scan: LunScan,
     /// The callers that are waiting for the scan.
-    pub asked: Vec<ReplySender<()>>,
+    pub waiters: Vec<ReplySender<()>>,
 }
 
 /// A session's state machine, with its sockets, LUNs and waiters.
@@ -44,14 +44,14 @@ pub(crate) struct SessionEntry {
     pub connect: ConnectParams,
     /// The cluster node incarnation that the session declared, or `None` outside a cluster.
     pub life: Option<NodeIncarnation>,
-    pub machine: Session,
+    pub state_machine: Session,
     pub called: bool,
     pub sockets: SmallVec<[(ConnId, u32); 2]>,
     /// Whether the session is in the full feature phase.
     pub up: bool,
     pub was_up: bool,
     /// Whether the session has been down for the replacement timeout.
-    pub given_up: bool,
+    pub is_recovery_timed_out: bool,
     /// The number of connection attempts since the session was last up.
     pub attempts: u32,
     /// Whether the last attempt established a TCP connection.
@@ -68,7 +68,7 @@ pub(crate) struct SessionEntry {
     pub refused: Option<InitiatorError>,
     pub login: Option<ReplySender<Sid>>,
     /// The deadline for replying to the login, even if the LUNs have not responded.
-    pub login_by: Mono,
+    pub login_deadline: Mono,
     pub logout: Vec<ReplySender<()>>,
     pub discovery: Option<(ReplySender<Vec<DiscoveredTarget>>, Vec<DiscoveredTarget>)>,
 }
@@ -98,17 +98,17 @@ impl InitiatorEngine {
     fn add_session(&mut self, sid: Sid, connect: ConnectParams, config: SessionConfig) -> u32 {
         let mut cx = SessionContext { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
         let incarnation = config.life.clone();
-        let machine = Session::new(&mut cx, config);
+        let state_machine = Session::new(&mut cx, config);
         let key = self.sessions.insert(SessionEntry {
             sid,
             connect,
             life: incarnation,
-            machine,
+            state_machine,
             called: true,
             sockets: SmallVec::new(),
             up: false,
             was_up: false,
-            given_up: false,
+            is_recovery_timed_out: false,
             attempts: 0,
             reached: false,
             timed_out: 0,
@@ -118,7 +118,7 @@ impl InitiatorEngine {
             rescan_waiters: None,
             refused: None,
             login: None,
-            login_by: Mono::NEVER,
+            login_deadline: Mono::NEVER,
             logout: Vec::new(),
             discovery: None,
         }) as u32;
@@ -126,12 +126,12 @@ impl InitiatorEngine {
         key
     }
 
-    /// Starts a login. `answer` receives the result after the LUNs have been scanned, or the reason why the login failed.
+    /// Starts a login. `reply_tx` receives the result after the LUNs have been scanned, or the reason why the login failed.
     pub fn login(
         &mut self,
         connect: ConnectParams,
         config: SessionConfig,
-        answer: ReplySender<Sid>,
+        reply_tx: ReplySender<Sid>,
     ) -> Result<Sid, InitiatorError> {
         self.reject_ended_incarnation(config.life.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
@@ -148,7 +148,7 @@ impl InitiatorEngine {
         self.last_sid += 1;
         let sid = self.last_sid;
         let key = self.add_session(sid, connect, config);
-        self.sessions[key as usize].login = Some(answer);
+        self.sessions[key as usize].login = Some(reply_tx);
         Ok(sid)
     }
 
@@ -157,10 +157,10 @@ impl InitiatorEngine {
         &mut self,
         connect: ConnectParams,
         config: SessionConfig,
-        answer: ReplySender<Vec<DiscoveredTarget>>,
+        reply_tx: ReplySender<Vec<DiscoveredTarget>>,
     ) {
         let key = self.add_session(0, connect, config);
-        self.sessions[key as usize].discovery = Some((answer, Vec::new()));
+        self.sessions[key as usize].discovery = Some((reply_tx, Vec::new()));
     }
 
     pub fn session_of(&self, sid: Sid) -> Result<u32, InitiatorError> {
@@ -171,9 +171,9 @@ impl InitiatorEngine {
     }
 
     /// Begins a logout.
-    pub fn logout(&mut self, sid: Sid, answer: ReplySender<()>) -> Result<(), InitiatorError> {
+    pub fn logout(&mut self, sid: Sid, reply_tx: ReplySender<()>) -> Result<(), InitiatorError> {
         let key = self.session_of(sid)?;
-        self.sessions[key as usize].logout.push(answer);
+        self.sessions[key as usize].logout.push(reply_tx);
         with_session!(self, key, logout);
         Ok(())
     }
@@ -197,13 +197,15 @@ impl InitiatorEngine {
         if let Some(entry) = self.sessions.get_mut(key as usize) {
             entry.called = false;
         }
-        while let Some(action) = self.sessions.get_mut(key as usize).and_then(|s| s.machine.poll_action()) {
+        while let Some(action) =
+            self.sessions.get_mut(key as usize).and_then(|s| s.state_machine.poll_action())
+        {
             any = true;
             self.session_action(key, action);
         }
         self.drive_scan(key);
         if let Some(entry) = self.sessions.get(key as usize) {
-            self.due = self.due.min(entry.machine.next_deadline()).min(entry.login_by);
+            self.due = self.due.min(entry.state_machine.next_deadline()).min(entry.login_deadline);
         }
         any
     }
@@ -253,9 +255,9 @@ impl InitiatorEngine {
                 c.iface
             );
         }
-        (entry.up, entry.was_up, entry.given_up, entry.attempts) = (true, true, false, 0);
+        (entry.up, entry.was_up, entry.is_recovery_timed_out, entry.attempts) = (true, true, false, 0);
         if entry.login.is_some() {
-            entry.login_by = self.now + SCAN_TIMEOUT;
+            entry.login_deadline = self.now + SCAN_TIMEOUT;
         }
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
@@ -271,7 +273,7 @@ impl InitiatorEngine {
         (entry.up, entry.attempts) = (false, 0);
         // The scan's results may be outdated, so its waiters wait for the next scan.
         if let Some(old) = entry.scan.take() {
-            entry.rescan_waiters.get_or_insert_default().extend(old.asked);
+            entry.rescan_waiters.get_or_insert_default().extend(old.waiters);
         }
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
@@ -283,7 +285,7 @@ impl InitiatorEngine {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let after = entry.connect.limits.replacement_timeout;
         tracing::error!("session{}: session recovery timed out after {after} secs", entry.sid);
-        entry.given_up = true;
+        entry.is_recovery_timed_out = true;
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.path_failed(cx, path));
@@ -304,7 +306,9 @@ impl InitiatorEngine {
             self.remove_unit(&unit);
         }
         // Complete the commands that disks submitted before they learned that the session had ended.
-        while let Some(action) = self.sessions.get_mut(key as usize).and_then(|s| s.machine.poll_action()) {
+        while let Some(action) =
+            self.sessions.get_mut(key as usize).and_then(|s| s.state_machine.poll_action())
+        {
             self.session_action(key, action);
         }
         self.drop_paths(key);
@@ -333,19 +337,19 @@ impl InitiatorEngine {
     fn discovered(&mut self, key: u32, response: Discovered) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some((_, found)) = &mut entry.discovery else { return };
-        for odd in &response.left_out {
+        for invalid_entry in &response.left_out {
             tracing::warn!(
                 portal = %entry.connect.host,
-                error = %odd,
+                error = %invalid_entry,
                 "skipping an invalid entry in the discovery response"
             );
-            let odd = Some(odd.to_string());
+            let invalid_entry = Some(invalid_entry.to_string());
             found.push(DiscoveredTarget {
                 target: String::new(),
                 host: String::new(),
                 port: 0,
                 group: 0,
-                odd,
+                invalid_entry,
             });
         }
         for record in response.records {
@@ -353,7 +357,7 @@ impl InitiatorEngine {
             if record.addresses.is_empty() {
                 // RFC 7143 appendix C: the target is at the address that was queried.
                 let (host, port) = (entry.connect.host.clone(), entry.connect.port);
-                found.push(DiscoveredTarget { target, host, port, group: 1, odd: None });
+                found.push(DiscoveredTarget { target, host, port, group: 1, invalid_entry: None });
                 continue;
             }
             found.extend(record.addresses.iter().map(|at| DiscoveredTarget {
@@ -361,22 +365,22 @@ impl InitiatorEngine {
                 host: host_text(&at.host),
                 port: at.port,
                 group: at.group.unwrap_or(1),
-                odd: None,
+                invalid_entry: None,
             }));
         }
     }
 
     /// Starts a scan, or schedules one if a scan is running or the session is down.
-    pub fn scan(&mut self, key: u32, asked: Option<ReplySender<()>>) {
+    pub fn scan(&mut self, key: u32, waiters: Option<ReplySender<()>>) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if entry.scan.is_some() || !entry.up {
-            entry.rescan_waiters.get_or_insert_default().extend(asked);
+            entry.rescan_waiters.get_or_insert_default().extend(waiters);
             return;
         }
         let mut all = entry.rescan_waiters.take().unwrap_or_default();
-        all.extend(asked);
+        all.extend(waiters);
         self.scans += 1;
-        entry.scan = Some(Box::new(ActiveScan { number: self.scans, scan: LunScan::new(), asked: all }));
+        entry.scan = Some(Box::new(ActiveScan { number: self.scans, scan: LunScan::new(), waiters: all }));
         if !std::mem::replace(&mut entry.called, true) {
             self.sessions_to_poll.push(key);
         }
@@ -395,7 +399,7 @@ impl InitiatorEngine {
             self.due = self.due.min(scanning.scan.next_deadline());
             return;
         };
-        let asked = entry.scan.take().map(|s| s.asked).unwrap_or_default();
+        let waiters = entry.scan.take().map(|s| s.waiters).unwrap_or_default();
         let sid = entry.sid;
         let result = match result {
             Ok(scanned) => {
@@ -410,8 +414,8 @@ impl InitiatorEngine {
                 ))
             }
         };
-        for answer in asked {
-            let _ = answer.send(result.clone());
+        for reply_tx in waiters {
+            let _ = reply_tx.send(result.clone());
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         // The login succeeds even if the session has no LUNs.
@@ -454,7 +458,7 @@ impl InitiatorEngine {
 
     /// Completes the overdue logins, which succeed even if some LUNs have not responded.
     pub fn complete_overdue_logins(&mut self) {
-        for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_by <= self.now) {
+        for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_deadline <= self.now) {
             tracing::warn!(session = entry.sid, "logged in, but not all LUNs have responded");
             entry.logged_in();
         }
@@ -467,7 +471,7 @@ impl InitiatorEngine {
     }
 
     /// Whether `target` has neither a session nor stale writes that it may still execute.
-    pub fn has_left(&self, target: &str) -> bool {
+    pub fn is_target_unused(&self, target: &str) -> bool {
         let is_target = |other: Option<&str>| other == Some(target);
         !self.sessions.iter().any(|(_, s)| is_target(s.connect.target.as_deref()))
             && !self.stale_units.iter().any(|h| is_target(Some(&h.target)))
@@ -477,7 +481,7 @@ impl InitiatorEngine {
 
 impl SessionEntry {
     fn logged_in(&mut self) {
-        self.login_by = Mono::NEVER;
+        self.login_deadline = Mono::NEVER;
         if let Some(login) = self.login.take() {
             let _ = login.send(Ok(self.sid));
         }
@@ -486,7 +490,7 @@ impl SessionEntry {
     /// Returns an error if the portal's group differs from the record's, which means that the record is outdated or describes
     /// another target.
     fn portal_group_mismatch(&self) -> Option<InitiatorError> {
-        let info = self.machine.info();
+        let info = self.state_machine.info();
         let want = u16::try_from(self.connect.group).ok()?;
         let got = info.portal_group.filter(|&got| got != want)?;
         let is_configured_portal =
@@ -511,18 +515,18 @@ impl SessionEntry {
         if let Some(login) = self.login {
             let _ = login.send(Err(failed.clone()));
         }
-        if let Some((answer, found)) = self.discovery {
+        if let Some((reply_tx, found)) = self.discovery {
             let complete = matches!(end, SessionEndReason::LoggedOut | SessionEndReason::LogoutTimedOut);
-            let _ = answer.send(if complete { Ok(found) } else { Err(failed) });
+            let _ = reply_tx.send(if complete { Ok(found) } else { Err(failed) });
         }
         // A logout succeeds whatever the target replied, because the session has ended as requested.
-        for answer in self.logout {
-            let _ = answer.send(Ok(()));
+        for reply_tx in self.logout {
+            let _ = reply_tx.send(Ok(()));
         }
         let scans =
-            self.scan.into_iter().flat_map(|s| s.asked).chain(self.rescan_waiters.into_iter().flatten());
-        for answer in scans {
-            let _ = answer
+            self.scan.into_iter().flat_map(|s| s.waiters).chain(self.rescan_waiters.into_iter().flatten());
+        for reply_tx in scans {
+            let _ = reply_tx
                 .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} has ended", self.sid))));
         }
     }

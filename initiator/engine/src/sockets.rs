@@ -31,7 +31,7 @@ const SLOT_BITS: u32 = 24;
 
 #[derive(Debug)]
 enum SocketState {
-    Finding,
+    Resolving,
     /// Connecting, with the remaining addresses and the deadline of the current attempt.
     Dialing(Vec<SocketAddr>, Mono),
     Open,
@@ -74,7 +74,7 @@ impl InitiatorEngine {
             session,
             orphan: false,
             id,
-            stage: SocketState::Finding,
+            stage: SocketState::Resolving,
             peer: None,
             handle: None,
             receiving: false,
@@ -152,7 +152,7 @@ impl InitiatorEngine {
                     self.socket_serial = self.socket_serial.wrapping_add(1);
                     socket.serial = self.socket_serial;
                     let handle = Handle::new(&self.ring, fd);
-                    self.ring.connect(&handle, token(self.lane, slot, socket.serial), address);
+                    self.ring.connect(&handle, token(self.token_range, slot, socket.serial), address);
                     socket.handle = Some(handle);
                     return;
                 }
@@ -216,7 +216,7 @@ impl InitiatorEngine {
             let should_log = |attempts: u32| attempts.is_power_of_two() || attempts > FAST_RECONNECT_ATTEMPTS;
             if let Some(entry) = self.sessions.get(socket.session as usize).filter(|s| should_log(s.attempts))
             {
-                tracing::warn!("connect to {} failed ({e})", entry.machine.info().current);
+                tracing::warn!("connect to {} failed ({e})", entry.state_machine.info().current);
             }
             self.dial(slot, &e.to_string());
             return;
@@ -318,7 +318,7 @@ impl InitiatorEngine {
     fn open_socket(&self, slot: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
         let socket = self.sockets.get(slot as usize).filter(|s| matches!(s.stage, SocketState::Open))?;
         let handle = Rc::clone(socket.handle.as_ref()?);
-        Some((socket.session, socket.id, token(self.lane, slot, socket.serial), handle))
+        Some((socket.session, socket.id, token(self.token_range, slot, socket.serial), handle))
     }
 
     fn arm(&mut self, slot: u32) {
@@ -349,8 +349,8 @@ impl InitiatorEngine {
     }
 }
 
-fn token(lane: u8, slot: u32, serial: u32) -> u64 {
-    ReactorContext::token(lane, u64::from(serial) << SLOT_BITS | u64::from(slot))
+fn token(token_range: u8, slot: u32, serial: u32) -> u64 {
+    ReactorContext::token(token_range, u64::from(serial) << SLOT_BITS | u64::from(slot))
 }
 
 fn caller(to: SocketAddr, source: Option<IpAddr>, device: Option<&str>) -> io::Result<std::os::fd::OwnedFd> {

@@ -3,7 +3,7 @@
 use crate::discovery::DiscoveryRecord;
 use crate::key_value::{LineError, lines};
 use crate::node::NodeRecord;
-use crate::record::{PLINTH_KEY_PREFIX, Record, wrong};
+use crate::record::{PLINTH_KEY_PREFIX, Record, invalid_value_message};
 use crate::value::{Method, RecordValue, Switch};
 
 /// The parsed `iscsid.conf`.
@@ -40,7 +40,7 @@ impl IscsidConf {
         let mut config = IscsidConf::default();
         for line in lines(text, PLINTH_KEY_PREFIX) {
             let line = line?;
-            let bad = |e| line.error(wrong(line.key, line.value, &e));
+            let bad = |e| line.error(invalid_value_message(line.key, line.value, &e));
             if line.key == "iscsid.safe_logout" {
                 let mut safe = Switch::No;
                 safe.set(line.value).map_err(bad)?;

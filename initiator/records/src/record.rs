@@ -36,14 +36,14 @@ pub enum SetError {
     #[error("Cannot modify {0}. It is used to look up the record and cannot be changed.")]
     Fixed(String),
     /// The value is invalid for this key.
-    #[error("unknown value format '{value}' for parameter name '{key}': expected {why}")]
+    #[error("unknown value format '{value}' for parameter name '{key}': expected {expected}")]
     Value {
         /// The key.
         key: String,
         /// The value, which is masked if it is a password.
         value: String,
         /// A description of the valid values.
-        why: ValueError,
+        expected: ValueError,
     },
 }
 
@@ -76,7 +76,9 @@ pub trait Record: Default {
             let line = line?;
             match record.value_mut(line.key) {
                 Some((_, value)) => {
-                    value.set(line.value).map_err(|e| line.error(wrong(line.key, line.value, &e)))?;
+                    value
+                        .set(line.value)
+                        .map_err(|e| line.error(invalid_value_message(line.key, line.value, &e)))?;
                 }
                 None => record.unknown_mut().push((line.key.to_owned(), line.value.to_owned())),
             }
@@ -155,13 +157,13 @@ pub trait Record: Default {
             Some((attribute, field)) => field.set(value).map_err(|expected| SetError::Value {
                 key: key.to_owned(),
                 value: if attribute == KeyAttribute::Secret { "********" } else { value }.to_owned(),
-                why: expected,
+                expected,
             }),
         }
     }
 }
 
-pub(crate) fn wrong(key: &str, value: &str, expected: &ValueError) -> String {
+pub(crate) fn invalid_value_message(key: &str, value: &str, expected: &ValueError) -> String {
     if key.contains("password") {
         return format!("invalid value for {key}: expected {expected}");
     }

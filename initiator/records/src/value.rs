@@ -10,7 +10,7 @@ use iscsi::chap::Algorithm;
 #[error("{0}")]
 pub struct ValueError(pub String);
 
-fn wanted<T>(text: impl Into<String>) -> Result<T, ValueError> {
+fn invalid_value<T>(text: impl Into<String>) -> Result<T, ValueError> {
     Err(ValueError(text.into()))
 }
 
@@ -31,10 +31,10 @@ impl<const MAX: usize> BoundedString<MAX> {
     pub fn new(text: &str) -> Result<Self, ValueError> {
         let text = text.trim();
         if text.len() > MAX {
-            return wanted(format!("at most {MAX} bytes, got {}", text.len()));
+            return invalid_value(format!("at most {MAX} bytes, got {}", text.len()));
         }
         if text.chars().any(char::is_control) {
-            return wanted("text without control characters");
+            return invalid_value("text without control characters");
         }
         Ok(BoundedString(text.to_owned()))
     }
@@ -89,7 +89,7 @@ macro_rules! numbers {
                         *self = number;
                         Ok(())
                     }
-                    Err(_) => wanted(format!("a number from {} to {}", <$number>::MIN, <$number>::MAX)),
+                    Err(_) => invalid_value(format!("a number from {} to {}", <$number>::MIN, <$number>::MAX)),
                 }
             }
         })*
@@ -130,7 +130,7 @@ macro_rules! words {
                         *self = *value;
                         Ok(())
                     }
-                    None => wanted(one_of(&[$($word),*])),
+                    None => invalid_value(one_of(&[$($word),*])),
                 }
             }
         }
@@ -266,12 +266,12 @@ impl RecordValue for ChapAlgorithms {
                 ValueError(format!("a comma-separated list of {names}, got {word:?}"))
             })?;
             if list.contains(&one) {
-                return wanted(format!("each algorithm only once, but {word} is listed twice"));
+                return invalid_value(format!("each algorithm only once, but {word} is listed twice"));
             }
             list.push(one);
         }
         if list.is_empty() {
-            return wanted("at least one algorithm");
+            return invalid_value("at least one algorithm");
         }
         self.0 = list;
         Ok(())

@@ -68,7 +68,7 @@ impl Sense {
         let code = u8_at(b, 0).unwrap_or(0) & 0x7f;
         match code {
             0x70 | 0x71 => fixed(b, code == 0x71),
-            0x72 | 0x73 => described(b, code == 0x73),
+            0x72 | 0x73 => descriptor_format(b, code == 0x73),
             _ => Sense::default(),
         }
     }
@@ -97,7 +97,7 @@ fn fixed(b: &[u8], deferred: bool) -> Sense {
 }
 
 /// Parses the descriptor format (SPC-4 4.5.2).
-fn described(b: &[u8], deferred: bool) -> Sense {
+fn descriptor_format(b: &[u8], deferred: bool) -> Sense {
     let mut sense = Sense { key: key(b, 1), asc: be16(b, 2).unwrap_or(0), information: None, deferred };
     let end = (8 + usize::from(u8_at(b, 7).unwrap_or(0))).min(b.len());
     let mut rest = b.get(8..end).unwrap_or(&[]);
@@ -131,8 +131,8 @@ mod tests {
         let want =
             Sense { key: SenseKey::MediumError, asc: 0x1100, information: Some(0x1234), deferred: false };
         assert_eq!(Sense::parse(&fixed), want);
-        let described = [0x72, 3, 0x11, 0, 0, 0, 0, 12, 0, 10, 0x80, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34];
-        assert_eq!(Sense::parse(&described), want);
+        let descriptor_format = [0x72, 3, 0x11, 0, 0, 0, 0, 12, 0, 10, 0x80, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34];
+        assert_eq!(Sense::parse(&descriptor_format), want);
         assert!(Sense::parse(&[0x73, 3, 0x0c, 0]).deferred);
     }
 

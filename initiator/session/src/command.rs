@@ -33,7 +33,7 @@ impl Session {
         }
         let deadline = cx.now + command.timeout;
         self.check_at = self.check_at.min(deadline);
-        if self.waiting.is_empty() && self.has_room() {
+        if self.waiting.is_empty() && self.can_send_command() {
             self.start(token, command, deadline);
         } else {
             self.waiting.push_back(QueuedCommand { token, command, deadline });
@@ -42,7 +42,7 @@ impl Session {
 
     /// Whether the target's window is open, and fewer than `commands_max` commands are in flight.
     #[inline]
-    fn has_room(&self) -> bool {
+    fn can_send_command(&self) -> bool {
         self.stage == SessionPhase::Up
             && self.requested_logout_deadline.is_none()
             && self.cmd_sn.precedes_or_equals(self.max_cmd_sn)
@@ -52,7 +52,7 @@ impl Session {
     /// Sends queued commands while the window allows it.
     #[inline]
     pub(crate) fn fill_window(&mut self) {
-        while !self.waiting.is_empty() && self.has_room() {
+        while !self.waiting.is_empty() && self.can_send_command() {
             let Some(QueuedCommand { token, command, deadline }) = self.waiting.pop_front() else { return };
             self.start(token, command, deadline);
         }

@@ -51,7 +51,7 @@ pub(crate) struct Conn {
     pub format: PduFormat,
     /// The next expected StatSN.
     pub exp_stat_sn: Serial,
-    pub login_by: Mono,
+    pub login_deadline: Mono,
     pub last_rx: Mono,
     /// When a send last made progress.
     pub last_tx: Mono,
@@ -63,7 +63,7 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
-    pub fn new(id: ConnId, cid: u16, leading: bool, login_by: Mono) -> Conn {
+    pub fn new(id: ConnId, cid: u16, leading: bool, login_deadline: Mono) -> Conn {
         let params = ConnectionParams::default();
         Conn {
             id,
@@ -76,7 +76,7 @@ impl Conn {
             format: PduFormat::of(&params, &Default::default()),
             params,
             exp_stat_sn: Serial(0),
-            login_by,
+            login_deadline,
             last_rx: Mono::ZERO,
             last_tx: Mono::ZERO,
             ping: None,
@@ -86,7 +86,7 @@ impl Conn {
     }
 
     /// Whether the connection is dead and the engine has returned all of its batches.
-    pub fn is_gone(&self) -> bool {
+    pub fn can_be_freed(&self) -> bool {
         self.phase == ConnectionPhase::Dead && !self.rx.out && !self.tx.out
     }
 }

@@ -118,8 +118,8 @@ impl Session {
         }
         if !p.ttt.is_reserved() {
             let conn = &mut self.conns[index];
-            conn.tx.answers += 1;
-            if conn.tx.answers > PING_REPLIES_MAX {
+            conn.tx.ping_replies += 1;
+            if conn.tx.ping_replies > PING_REPLIES_MAX {
                 return Err("the target keeps sending pings without reading the replies".into());
             }
             let id = conn.id;
@@ -205,7 +205,7 @@ impl Session {
                     self.requested_logout_deadline = Some(cx.now + seconds(p.parameter3) / 2);
                     self.is_ended_by_target = true;
                     if self.tasks.is_empty() {
-                        self.leave(cx);
+                        self.send_logout(cx);
                     }
                 }
             }

@@ -314,10 +314,10 @@ impl Session {
 
     /// Ends the session.
     pub(crate) fn finish_all(&mut self, end: SessionEndReason) {
-        if self.stage == SessionPhase::Over {
+        if self.stage == SessionPhase::Ended {
             return;
         }
-        self.stage = SessionPhase::Over;
+        self.stage = SessionPhase::Ended;
         self.retry_at = Mono::NEVER;
         self.replacement_at = Mono::NEVER;
         self.close_all();
@@ -334,27 +334,27 @@ impl Session {
         if let Some(end) = self.end.take() {
             self.actions.push_back(SessionAction::Ended(end));
         }
-        if let Some(by) = &mut self.requested_logout_deadline {
+        if let Some(deadline) = &mut self.requested_logout_deadline {
             // Make the next tick log out immediately.
-            *by = Mono::ZERO;
+            *deadline = Mono::ZERO;
         }
     }
 
     /// Logs out. [`SessionAction::Ended`] follows within the logout timeout, whatever the target does.
     pub fn logout(&mut self, cx: &mut SessionContext<'_>) {
-        if self.is_local_logout || self.stage == SessionPhase::Over {
+        if self.is_local_logout || self.stage == SessionPhase::Ended {
             return;
         }
         self.is_local_logout = true;
         match self.stage {
-            SessionPhase::Up => self.leave(cx),
+            SessionPhase::Up => self.send_logout(cx),
             SessionPhase::LoggingOut => {}
             _ => self.finish_all(SessionEndReason::LoggedOut),
         }
     }
 
     /// Sends the Logout Request that closes the whole session.
-    pub(crate) fn leave(&mut self, cx: &mut SessionContext<'_>) {
+    pub(crate) fn send_logout(&mut self, cx: &mut SessionContext<'_>) {
         let Some(conn) = self.first_logged_in_conn() else { return };
         self.requested_logout_deadline = None;
         self.add_connection_at = Mono::NEVER;

@@ -38,7 +38,7 @@ pub(crate) enum SessionPhase {
     /// A logout was sent.
     LoggingOut,
     /// The session has ended, and only waits for the engine to return its buffers.
-    Over,
+    Ended,
 }
 
 /// A command that is waiting for space in the command window.
@@ -190,7 +190,7 @@ impl Session {
     /// Reports that the connection requested by [`SessionAction::Connect`] is established.
     pub fn connected(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.is_brief) {
-            c.login_by = cx.now + self.config.timeouts.login;
+            c.login_deadline = cx.now + self.config.timeouts.login;
         }
         self.begin_login(cx, conn);
     }
@@ -272,7 +272,7 @@ impl Session {
 
     /// Removes the dead connections whose batches have all been returned.
     pub(crate) fn reap(&mut self) {
-        self.conns.retain(|c| !c.is_gone());
+        self.conns.retain(|c| !c.can_be_freed());
     }
 
     /// Returns a number for the tag of a task that is not a SCSI command.
@@ -295,7 +295,7 @@ impl Session {
         let state = match self.stage {
             SessionPhase::Up => InitiatorSessionState::LoggedIn,
             SessionPhase::LoggingOut if self.is_local_logout => InitiatorSessionState::LoggingOut,
-            SessionPhase::Over => InitiatorSessionState::Ended,
+            SessionPhase::Ended => InitiatorSessionState::Ended,
             _ if self.was_up => InitiatorSessionState::Failed,
             _ => InitiatorSessionState::Free,
         };

@@ -70,7 +70,7 @@ pub(crate) struct Task {
     /// The size of the command's data in bytes.
     pub total: u32,
     bufs: Bufs,
-    places: SmallVec<[BufferSlot; 2]>,
+    buffer_slots: SmallVec<[BufferSlot; 2]>,
     /// The number of buffers that are lent to the engine.
     pub lent: u32,
     pub conn: ConnId,
@@ -109,10 +109,10 @@ impl Task {
             CommandData::Out(bufs) => (Direction::Out, bufs),
         };
         let mut total = 0;
-        let mut places = SmallVec::new();
+        let mut buffer_slots = SmallVec::new();
         for buf in &bufs {
             total += buf.len() as u32;
-            places.push(BufferSlot { end: total, lent: 0 });
+            buffer_slots.push(BufferSlot { end: total, lent: 0 });
         }
         let direction = if total == 0 { Direction::None } else { direction };
         Ok(Task {
@@ -122,7 +122,7 @@ impl Task {
             direction,
             total,
             bufs,
-            places,
+            buffer_slots,
             lent: 0,
             conn,
             cmd_sn,
@@ -144,10 +144,13 @@ impl Task {
     /// number of bytes from there to the buffer's end.
     #[inline]
     fn locate(&self, at: u32) -> Option<(usize, usize, usize)> {
-        let slot =
-            if self.places.first()?.end > at { 0 } else { self.places.partition_point(|p| p.end <= at) };
-        let begin = if slot == 0 { 0 } else { self.places[slot - 1].end };
-        let end = self.places.get(slot)?.end;
+        let slot = if self.buffer_slots.first()?.end > at {
+            0
+        } else {
+            self.buffer_slots.partition_point(|p| p.end <= at)
+        };
+        let begin = if slot == 0 { 0 } else { self.buffer_slots[slot - 1].end };
+        let end = self.buffer_slots.get(slot)?.end;
         Some((slot, (at - begin) as usize, (end - at) as usize))
     }
 
@@ -197,7 +200,7 @@ impl Task {
         moved: impl FnOnce(Buf, usize) -> u32,
     ) -> Option<(u32, usize, usize)> {
         let (slot, offset, left) = self.locate(at)?;
-        let buffer_slot = &mut self.places[slot];
+        let buffer_slot = &mut self.buffer_slots[slot];
         if buffer_slot.lent == 0 {
             buffer_slot.lent = 1 + moved(std::mem::replace(&mut self.bufs[slot], Buf::zeroed(0)), slot);
             self.lent += 1;
@@ -208,7 +211,7 @@ impl Task {
     /// Takes back a buffer that [`Task::lend_data`] moved.
     #[inline]
     pub fn return_data(&mut self, slot: usize, buf: Buf) {
-        self.places[slot].lent = 0;
+        self.buffer_slots[slot].lent = 0;
         self.bufs[slot] = buf;
         self.lent -= 1;
     }

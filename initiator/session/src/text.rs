@@ -24,7 +24,7 @@ pub(crate) struct TextExchange {
     discovery: bool,
     incoming: TextAccumulator,
     responses: u32,
-    pub by: Mono,
+    pub deadline: Mono,
 }
 
 impl Session {
@@ -56,7 +56,7 @@ impl Session {
             discovery,
             incoming: TextAccumulator::new(limits),
             responses: 0,
-            by: cx.now + self.config.timeouts.login,
+            deadline: cx.now + self.config.timeouts.login,
         });
         self.text_request(conn, itt, Tag::RESERVED, 0, text.as_bytes().to_vec());
     }
@@ -113,7 +113,7 @@ impl Session {
         }
         self.actions.push_back(SessionAction::Discovered(parse_records(text)));
         self.is_local_logout = true;
-        self.leave(cx);
+        self.send_logout(cx);
         Ok(())
     }
 

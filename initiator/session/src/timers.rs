@@ -13,7 +13,7 @@ use crate::{
 /// Returns a connection's next deadline.
 fn conn_due(c: &Conn, times: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
-        (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_by,
+        (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_deadline,
         // Any input proves that the target is alive. Until the ping is in the socket, so does any send progress, because much
         // data may be queued before the ping.
         (ConnectionPhase::Full, Some(ping)) => {
@@ -28,7 +28,7 @@ fn conn_due(c: &Conn, times: &SessionTimeouts) -> Mono {
 impl Session {
     /// Returns the latest time at which [`Session::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        if self.stage == SessionPhase::Over {
+        if self.stage == SessionPhase::Ended {
             return Mono::NEVER;
         }
         let mut due = self.check_at.min(self.retry_at).min(self.replacement_at).min(self.add_connection_at);
@@ -37,17 +37,17 @@ impl Session {
             due = due.min(self.requested_logout_deadline.unwrap_or(Mono::NEVER));
         }
         if let Some(tmf) = &self.tmf {
-            due = due.min(tmf.by);
+            due = due.min(tmf.deadline);
         }
         if let Some(exchange) = &self.exchange {
-            due = due.min(exchange.by);
+            due = due.min(exchange.deadline);
         }
         self.conns.iter().map(|c| conn_due(c, &self.config.timeouts)).fold(due, Mono::min)
     }
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, cx: &mut SessionContext<'_>) {
-        if self.stage == SessionPhase::Over || self.next_deadline() > cx.now {
+        if self.stage == SessionPhase::Ended || self.next_deadline() > cx.now {
             return;
         }
         if self.logout_deadline <= cx.now {
@@ -72,16 +72,16 @@ impl Session {
         if self.stage == SessionPhase::Up
             && self.requested_logout_deadline.is_some_and(|deadline| deadline <= cx.now)
         {
-            self.leave(cx);
+            self.send_logout(cx);
         }
-        if self.exchange.as_ref().is_some_and(|e| e.by <= cx.now) {
+        if self.exchange.as_ref().is_some_and(|e| e.deadline <= cx.now) {
             if self.is_discovery() {
                 self.discovery_lost(cx, LoginFailure::TimedOut);
             } else {
                 self.session_lost(cx, "a text request timed out".into());
             }
         }
-        if self.tmf.is_some_and(|e| e.by <= cx.now)
+        if self.tmf.is_some_and(|e| e.deadline <= cx.now)
             && let Err(reason) = self.on_tmf_timeout(cx)
         {
             self.session_lost(cx, reason.into_owned());

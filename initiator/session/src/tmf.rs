@@ -26,7 +26,7 @@ pub(crate) enum TmfOrigin {
     /// The caller requested it, with this token.
     Caller(u64),
     /// This command has timed out.
-    Late(Tag),
+    CommandTimeout(Tag),
 }
 
 /// A task management function to execute.
@@ -44,7 +44,7 @@ pub(crate) struct SentTmf {
     itt: Tag,
     cmd_sn: Serial,
     sent: Mono,
-    pub by: Mono,
+    pub deadline: Mono,
 }
 
 impl Session {
@@ -84,7 +84,7 @@ impl Session {
         };
         // ABORT TASK must use the task's connection (RFC 7143 11.5.1).
         let late = match what.origin {
-            TmfOrigin::Late(itt) if what.function == TmfFunction::AbortTask => {
+            TmfOrigin::CommandTimeout(itt) if what.function == TmfFunction::AbortTask => {
                 self.tasks.live(itt).map(|t| (itt, t.conn, t.cmd_sn))
             }
             _ => None,
@@ -108,7 +108,7 @@ impl Session {
             exp_data_sn: Serial(0),
         };
         self.stats.tmf_cmd_pdus += 1;
-        self.tmf = Some(SentTmf { what, itt, cmd_sn: self.cmd_sn, sent: cx.now, by: cx.now + time });
+        self.tmf = Some(SentTmf { what, itt, cmd_sn: self.cmd_sn, sent: cx.now, deadline: cx.now + time });
         self.send(conn, &RequestPdu::Tmf(pdu), Vec::new());
     }
 
@@ -132,7 +132,10 @@ impl Session {
         self.check_at = first.map_or(Mono::NEVER, |(_, _, deadline)| deadline).min(waiting);
         if let Some((itt, lun, _)) = first.filter(|(_, _, deadline)| *deadline <= cx.now) {
             self.check_at = Mono::NEVER;
-            self.run(cx, QueuedTmf { function: TmfFunction::AbortTask, lun, origin: TmfOrigin::Late(itt) });
+            self.run(
+                cx,
+                QueuedTmf { function: TmfFunction::AbortTask, lun, origin: TmfOrigin::CommandTimeout(itt) },
+            );
         }
     }
 
@@ -155,7 +158,7 @@ impl Session {
                 }
                 self.actions.push_back(SessionAction::Managed { token, response: Some(response) });
             }
-            TmfOrigin::Late(late) => {
+            TmfOrigin::CommandTimeout(late) => {
                 let is_terminated = match tmf.what.function {
                     TmfFunction::AbortTask => {
                         matches!(response, TmfResponse::Complete | TmfResponse::NoTask)
@@ -191,13 +194,13 @@ impl Session {
                 }
                 Err(format!("task management function {:?} timed out", tmf.what.function).into())
             }
-            TmfOrigin::Late(_) => self.escalate(cx, tmf.what),
+            TmfOrigin::CommandTimeout(_) => self.escalate(cx, tmf.what),
         }
     }
 
     /// Escalates to the next stronger function for a timed-out command.
     fn escalate(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) -> Result<(), DropReason> {
-        if let TmfOrigin::Late(itt) = what.origin
+        if let TmfOrigin::CommandTimeout(itt) = what.origin
             && self.tasks.live(itt).is_none()
         {
             // The command has completed in the meantime.

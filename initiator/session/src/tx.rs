@@ -39,7 +39,7 @@ pub(crate) enum TxItem {
     /// A SCSI command with its immediate data.
     Command(Tag),
     /// The unsolicited data that follows a command. It must be sent in command order (RFC 7143 4.2.5.2).
-    Unasked(Burst),
+    Unsolicited(Burst),
     /// Any other PDU. ExpStatSN is filled in when it is sent.
     Pdu { bhs: Bhs, data: Vec<u8> },
 }
@@ -72,7 +72,7 @@ impl PduFormat {
     }
 
     /// For a write of `total` bytes, returns the length of the immediate data and the end of the unsolicited data.
-    pub fn unasked(&self, total: u32) -> (u32, u32) {
+    pub fn unsolicited(&self, total: u32) -> (u32, u32) {
         let first = total.min(self.first_burst);
         let immediate = if self.immediate_data { first.min(self.max_segment) } else { 0 };
         (immediate, if self.initial_r2t { immediate } else { first })
@@ -96,7 +96,7 @@ pub(crate) struct Tx {
     /// The owner of each of the batch's buffers, in the same order.
     lent: Vec<LentBuffer>,
     /// The number of queued replies to pings.
-    pub answers: u32,
+    pub ping_replies: u32,
     /// Whether the batch contains this side's own ping.
     pub ping: bool,
     /// The numbers of SCSI commands and Data-Out PDUs that were encoded.
@@ -188,12 +188,12 @@ impl Tx {
             TxItem::Command(itt) => {
                 tasks.live(itt).and_then(|task| self.put_command(batch, itt, task, exp_stat_sn, format))
             }
-            TxItem::Unasked(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
+            TxItem::Unsolicited(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
             TxItem::Pdu { mut bhs, data } => {
                 if bhs[0] & 0x3f == Opcode::NopOut as u8 {
                     let is_ping_reply = bhs[16..20] == [0xff; 4];
                     self.ping |= !is_ping_reply;
-                    self.answers = self.answers.saturating_sub(u32::from(is_ping_reply));
+                    self.ping_replies = self.ping_replies.saturating_sub(u32::from(is_ping_reply));
                 }
                 bhs[28..32].copy_from_slice(&exp_stat_sn.0.to_be_bytes());
                 set_data_len(&mut bhs, data.len() as u32);
@@ -203,7 +203,7 @@ impl Tx {
             }
         };
         if let Some(burst) = more {
-            self.queue.push_front(TxItem::Unasked(burst));
+            self.queue.push_front(TxItem::Unsolicited(burst));
         }
     }
 
@@ -218,10 +218,10 @@ impl Tx {
         format: PduFormat,
     ) -> Option<Burst> {
         let write = task.direction == Direction::Out;
-        let (immediate, unasked) = if write { format.unasked(task.total) } else { (0, 0) };
+        let (immediate, unsolicited) = if write { format.unsolicited(task.total) } else { (0, 0) };
         let pdu = ScsiCommand {
             immediate: false,
-            final_: unasked == immediate,
+            final_: unsolicited == immediate,
             read: task.direction == Direction::In,
             write,
             attribute: TaskAttribute::Simple,
@@ -242,10 +242,10 @@ impl Tx {
         self.commands += 1;
         if write {
             self.put_task_data(batch, itt, task, 0, immediate, format.data_digest);
-            task.contiguous_end = unasked;
+            task.contiguous_end = unsolicited;
         }
-        let more = unasked > immediate;
-        more.then_some(Burst { itt, ttt: Tag::RESERVED, lun: 0, at: immediate, end: unasked, data_sn: 0 })
+        let more = unsolicited > immediate;
+        more.then_some(Burst { itt, ttt: Tag::RESERVED, lun: 0, at: immediate, end: unsolicited, data_sn: 0 })
     }
 
     /// Encodes the next Data-Out PDU of a sequence (RFC 7143 11.7). Returns the rest of the sequence.

@@ -56,7 +56,7 @@ pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Re
         let settings = SiteSettings::of(params, room.switch.subnet, &password()?);
         let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
         let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.teller());
-        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(
+        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).run_until_shutdown(
             params,
             progress_format,
             &shutdown,
@@ -74,7 +74,7 @@ fn password() -> Result<String> {
 }
 
 impl Demo {
-    fn live(
+    fn run_until_shutdown(
         self: Arc<Self>,
         params: ClusterParams,
         progress_format: ProgressFormat,
@@ -137,21 +137,24 @@ impl Demo {
         Ok(())
     }
 
-    fn door(&self, name: &str) -> Result<MachineHandle> {
-        self.with(|room| room.machine(name)?.door().with_context(|| format!("{name} is off")))
+    fn machine_handle(&self, name: &str) -> Result<MachineHandle> {
+        self.with(|room| room.machine(name)?.machine_handle().with_context(|| format!("{name} is off")))
     }
 
     /// Runs a step on all of its machines concurrently.
     fn take(&self, step: &Step) -> Result<()> {
         let (argv, input) = match &step.work {
             StepAction::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
-            StepAction::Copy { from, file, to } => {
-                (plan::receiver(to), self.door(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?)
-            }
+            StepAction::Copy { from, file, to } => (
+                plan::receiver(to),
+                self.machine_handle(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?,
+            ),
         };
         let on = |name: &String| {
-            let result =
-                self.door(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
+            let result = self
+                .machine_handle(name)?
+                .run(&argv, &input, STEP_TIMEOUT)
+                .and_then(|output| output.success());
             result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
         };
         std::thread::scope(|scope| {
@@ -192,9 +195,9 @@ impl Demo {
             MachineAction::Cut => self.with(|room| room.plug(name, false))?,
             MachineAction::Heal => self.with(|room| room.plug(name, true))?,
             MachineAction::Start => {
-                let door = self.with(|room| room.power_on(name))?;
+                let machine_handle = self.with(|room| room.power_on(name))?;
                 let start = format!("[ ! -x {0} ] || {0}", plan::RC_LOCAL);
-                let started = door.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
+                let started = machine_handle.run(&["sh", "-c", &start], &[], STEP_TIMEOUT)?.success();
                 started.with_context(|| format!("{name} is on, but its {} failed", plan::RC_LOCAL))?;
             }
         }
@@ -250,6 +253,6 @@ fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
     format!(
         "\n{what} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
         elapsed.as_secs(),
-        crate::status::places(overview)
+        crate::status::url_list(overview)
     )
 }

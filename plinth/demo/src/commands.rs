@@ -53,7 +53,7 @@ pub fn overview(folder: &DemoDir) -> Result<Overview> {
 /// Replaces this process with a command that runs on the machine `name`.
 pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
     let machines = overview(folder)?.machines;
-    let handle = machines[protocol::find(machines.iter(), name)?].door();
+    let handle = machines[protocol::find(machines.iter(), name)?].machine_handle();
     let off = || format!("{name} is off; power it on with `{} start {name}`", folder.command());
     let mut command = handle.with_context(off)?.command();
     command.envs(FORWARDED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));

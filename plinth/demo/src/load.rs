@@ -141,7 +141,7 @@ fn get(site: SocketAddr) -> io::Result<String> {
     }
 }
 
-fn visit(site: SocketAddr, retry_timeout: Duration) -> RequestResult {
+fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestResult {
     let (started_at, mut tries) = (Instant::now(), 0);
     loop {
         tries += 1;
@@ -185,7 +185,7 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
             let mut now = locked();
             now.requests += 1;
             let send_request = || {
-                let result = visit(site, retry_timeout);
+                let result = request_with_retries(site, retry_timeout);
                 locked().count(result, started_at.elapsed());
             };
             let sent = match now.requests - now.ended > IN_FLIGHT_MAX {

@@ -29,7 +29,7 @@ impl Subnet {
     }
 
     /// Whether a route to `destination`, in `ip` notation, overlaps this subnet.
-    fn meets(self, destination: &str) -> bool {
+    fn overlaps(self, destination: &str) -> bool {
         let (address, prefix) = destination.split_once('/').unwrap_or((destination, "32"));
         let (Ok(address), Ok(prefix)) = (address.parse::<Ipv4Addr>(), prefix.parse::<u32>()) else {
             return false;
@@ -43,7 +43,7 @@ impl Subnet {
 fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
     let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_PER_RANGE).map(move |n| Subnet([a, b, c + n]));
     let all = RANGES.into_iter().flat_map(of).enumerate();
-    let free = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.meets(route)));
+    let free = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.overlaps(route)));
     free.map(|(number, subnet)| (format!("plinth-demo{number}"), subnet))
 }
 

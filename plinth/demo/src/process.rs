@@ -68,27 +68,28 @@ fn content(mut file: File) -> Result<Vec<u8>> {
 #[derive(Debug)]
 pub struct ChildGuard {
     child: Child,
-    says: BufReader<ChildStdout>,
+    stdout_reader: BufReader<ChildStdout>,
 }
 
 impl ChildGuard {
     pub fn start(command: &mut Command) -> Result<ChildGuard> {
         let child = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.with_context(|| format!("cannot run {}", command.get_program().display()))?;
-        let says = BufReader::new(child.stdout.take().context("the child process has no standard output")?);
-        Ok(ChildGuard { child, says })
+        let stdout_reader =
+            BufReader::new(child.stdout.take().context("the child process has no standard output")?);
+        Ok(ChildGuard { child, stdout_reader })
     }
 
     /// Reads the next line of output, or returns `None` if the process has exited.
     pub fn line(&mut self) -> Option<String> {
-        (&mut self.says).lines().next()?.ok()
+        (&mut self.stdout_reader).lines().next()?.ok()
     }
 
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 

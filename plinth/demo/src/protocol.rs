@@ -58,7 +58,7 @@ pub struct MachineInfo {
 }
 
 impl MachineInfo {
-    pub fn door(&self) -> Option<MachineHandle> {
+    pub fn machine_handle(&self) -> Option<MachineHandle> {
         self.pid.map(MachineHandle)
     }
 }

@@ -38,7 +38,7 @@ impl Rack {
     pub fn machines(&mut self) -> Vec<MachineInfo> {
         for (machine, power) in &mut self.machines {
             // The machine's init was killed externally.
-            if power.take_if(|power| !power.runs()).is_some() {
+            if power.take_if(|power| !power.is_running()).is_some() {
                 machine.pid = None;
             }
         }
@@ -84,10 +84,10 @@ impl Rack {
         machine.pid = None;
         // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
         let disconnected = self.switch.disconnect(name);
-        disconnected.and(self.end_of(name, power))
+        disconnected.and(self.shut_down_machine(name, power))
     }
 
-    fn end_of(&self, name: &str, power: ChildGuard) -> Result<()> {
+    fn shut_down_machine(&self, name: &str, power: ChildGuard) -> Result<()> {
         let console_output = || std::fs::read_to_string(self.folder.console(name)).unwrap_or_default();
         power
             .end()
@@ -113,7 +113,7 @@ impl Rack {
     pub fn end(mut self) -> Result<()> {
         self.machines.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::unplug);
         let on = std::mem::take(&mut self.machines).into_iter();
-        let ends = on.filter_map(|(machine, power)| Some(self.end_of(&machine.name, power?)));
+        let ends = on.filter_map(|(machine, power)| Some(self.shut_down_machine(&machine.name, power?)));
         ends.fold(Ok(()), Result::and).and(self.switch.end())
     }
 }

@@ -51,7 +51,7 @@ fn degraded(handle: MachineHandle) -> Result<Vec<String>> {
 fn look(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
     let mut seen = MachineStatus::default();
     seen.problems.extend(machine.cut.then(|| "network cable is unplugged".into()));
-    let Some(handle) = machine.door() else {
+    let Some(handle) = machine.machine_handle() else {
         seen.problems.push("powered off".into());
         return seen;
     };
@@ -110,7 +110,7 @@ pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
 }
 
 /// Lists the URLs to open, followed by an empty line.
-pub fn places(overview: &Overview) -> String {
+pub fn url_list(overview: &Overview) -> String {
     if overview.bare {
         return String::new();
     }
@@ -139,5 +139,5 @@ fn text(status: &DemoStatus) -> String {
         true => "No problems.".into(),
         false => format!("Problems\n  {}", status.problems.join("\n  ")),
     };
-    format!("{table}\n{}{summary}", places(&status.overview))
+    format!("{table}\n{}{summary}", url_list(&status.overview))
 }

@@ -28,8 +28,8 @@ pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
         }
     }
     for file in files.iter_mut() {
-        let backup = file.before.as_ref().map(|before| keep(&file.path, before)).transpose();
-        file.kept = backup.with_context(|| format!("cannot back up {}", file.path.display()))?;
+        let backup = file.before.as_ref().map(|before| save_backup(&file.path, before)).transpose();
+        file.backup_path = backup.with_context(|| format!("cannot back up {}", file.path.display()))?;
     }
     for file in files {
         // Write through a symlink instead of replacing it.
@@ -42,7 +42,7 @@ pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
 }
 
 /// Saves a backup next to the file, under a name that no other version uses.
-fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
+fn save_backup(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
     for number in 0..BACKUPS_MAX {
         let mut name = path.as_os_str().to_owned();
         name.push(if number == 0 { ".before-import".into() } else { format!(".before-import.{number}") });

@@ -27,13 +27,13 @@ const FOREIGN_CLUSTER_HANDLERS: [&str; 6] = [
     "rhcs_fence",
 ];
 
-pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
+pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     let given = inputs.iter().filter(|input| input.kind == InputKind::Drbd);
     let given: Vec<String> = given.map(|input| input.path.to_string_lossy().into_owned()).collect();
     if given.is_empty() {
         return;
     }
-    let ParsedConfig { configuration, warnings } = match settle(&given, machine, plan) {
+    let ParsedConfig { configuration, warnings } = match merged_config(&given, host_info, plan) {
         Ok(parsed) => parsed,
         Err(problems) => return problems.iter().for_each(|problem| plan.error(problem)),
     };
@@ -42,13 +42,13 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         return plan.carried(format!("{} defines no resources", given.join(", ")));
     }
     let local_sections =
-        local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
+        local_host_sections(configuration.clone(), host_info.variables.get("__DRBD_NODE__").cloned());
     let local_sections = local_sections.map_err(|error| plan.error(format!("{error:#}"))).unwrap_or_default();
     plan.add_todo("on each DRBD node, starting with the secondary: stop all users of the devices, run `drbdadm down all` with the stock \
              drbdadm, then `systemctl disable drbd`");
     for resource in &configuration.resources {
         let name = &resource.name;
-        if let Some(reason) = obstacle(resource) {
+        if let Some(reason) = unsupported_reason(resource) {
             plan.lost(format!(
                 "resource {name} ({}): {reason}; keep it on the kernel's DRBD, in a separate file",
                 resource.place
@@ -57,7 +57,7 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         }
         options(&configuration, resource, plan);
         match local_sections.iter().find(|(local_name, _)| local_name == name) {
-            Some((_, host)) => host.volumes.iter().for_each(|volume| metadata(name, volume, machine, plan)),
+            Some((_, host)) => host.volumes.iter().for_each(|volume| metadata(name, volume, host_info, plan)),
             None => plan.changed(format!(
                 "resource {name} has no section for this host, so its metadata was not checked"
             )),
@@ -69,8 +69,12 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
 
 /// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
 /// `given`.
-fn settle(given: &[String], machine: &HostInfo, plan: &mut ImportPlan) -> Result<ParsedConfig, Vec<String>> {
-    let root = &machine.root;
+fn merged_config(
+    given: &[String],
+    host_info: &HostInfo,
+    plan: &mut ImportPlan,
+) -> Result<ParsedConfig, Vec<String>> {
+    let root = &host_info.root;
     let main = main_file(root);
     let main_name: Vec<String> = main.iter().map(|path| path.to_string_lossy().into_owned()).collect();
     let alone = read_files(root, given)?;
@@ -109,7 +113,7 @@ fn plain(dumped: &str) -> String {
     dumped.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect()
 }
 
-fn obstacle(resource: &ResourceSection) -> Option<String> {
+fn unsupported_reason(resource: &ResourceSection) -> Option<String> {
     let family = resource
         .hosts
         .iter()
@@ -147,27 +151,27 @@ fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut
 }
 
 /// Whether `file`, in the format of /proc/drbd, lists the minor with a disk or a connection.
-fn is_listed(machine: &HostInfo, file: &str, minor: u32) -> bool {
-    let text = std::fs::read_to_string(machine.root.join(file)).unwrap_or_default();
+fn is_listed(host_info: &HostInfo, file: &str, minor: u32) -> bool {
+    let text = std::fs::read_to_string(host_info.root.join(file)).unwrap_or_default();
     text.lines()
         .any(|line| line.trim_start().starts_with(&format!("{minor}: cs:")) && !line.contains("Unconfigured"))
 }
 
-fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &mut ImportPlan) {
+fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let (disk, location) = match &volume.meta_disk {
         MetaDisk::Internal => (&volume.disk, MetadataLocation::Internal),
         MetaDisk::Whole(disk) => (disk, MetadataLocation::Flexible),
         MetaDisk::Indexed(disk, index) => (disk, MetadataLocation::Indexed(*index)),
     };
     let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
-    if is_listed(machine, "/run/plinth/proc/drbd", minor)
-        && tool::query::<GetStatus<Done>>(&machine.root).is_ok()
+    if is_listed(host_info, "/run/plinth/proc/drbd", minor)
+        && tool::query::<GetStatus<Done>>(&host_info.root).is_ok()
     {
         return plan.carried(format!("{what}: already served by Plinth"));
     }
     // The DRBD 9 module lists no devices in /proc/drbd, so also check sysfs.
-    let in_kernel = is_listed(machine, "/proc/drbd", minor)
-        || machine.root.join(format!("/sys/block/drbd{minor}")).exists();
+    let in_kernel = is_listed(host_info, "/proc/drbd", minor)
+        || host_info.root.join(format!("/sys/block/drbd{minor}")).exists();
     let (block, bytes) = match superblock_at(disk, location) {
         Ok(found) => found,
         Err(reason) => {

@@ -59,7 +59,7 @@ impl InputKind {
 
     fn of(text: &str) -> Option<InputKind> {
         // The first matching pattern wins.
-        const MARKS: [(InputKind, &str); 11] = [
+        const PATTERNS: [(InputKind, &str); 11] = [
             (InputKind::Lio, r#"\A\s*\{[\s\S]*"(storage_objects|fabric_modules|tpgs)""#),
             (InputKind::Cib, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?(cib|configuration)[\s>]"),
             (InputKind::ClusterConf, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?cluster[\s>]"),
@@ -76,9 +76,12 @@ impl InputKind {
             (InputKind::Haresources, r"\A(\s*(#.*)?\n)*\s*[\w.-]+\s+(\\\n\s*)?[\w/][^\s=]*(\s|::|$)"),
         ];
         static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
-            MARKS.iter().map(|(_, pattern)| Regex::new(pattern).expect("the patterns are constant")).collect()
+            PATTERNS
+                .iter()
+                .map(|(_, pattern)| Regex::new(pattern).expect("the patterns are constant"))
+                .collect()
         });
-        let (kind, _) = MARKS[RULES.iter().position(|rule| rule.is_match(text))?];
+        let (kind, _) = PATTERNS[RULES.iter().position(|rule| rule.is_match(text))?];
         Some(if kind == InputKind::TargetsConf && is_dump(text) { InputKind::TgtDump } else { kind })
     }
 }
@@ -228,15 +231,15 @@ pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
 }
 
 /// Reads the inputs found at the usual paths.
-pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
-    let root = &machine.root;
+pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
+    let root = &host_info.root;
     // Treat an inaccessible file as present, so that reading it reports an error.
     let first = |locations: &[&str]| {
         locations.iter().map(|location| root.join(location)).find(|path| path.try_exists().unwrap_or(true))
     };
     let mut found: Vec<(PathBuf, InputKind)> = Vec::new();
     found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
-    let running = running_tgtd(machine);
+    let running = running_tgtd(host_info);
     match first(&[TARGETS_CONF]) {
         Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.changed(format!(
             "{0} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
@@ -281,12 +284,12 @@ pub fn find(machine: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
 }
 
 /// The state of a running stock tgtd, if one responds.
-fn running_tgtd(machine: &HostInfo) -> Option<InputFile> {
+fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
     let show = |more: &[&str]| {
         let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(more);
         let words: Vec<String> = words.map(|word| (*word).to_owned()).collect();
-        let (code, out, _) = Terminal::capture(&machine.root, "", |t| {
-            t.variables.clone_from(&machine.variables);
+        let (code, out, _) = Terminal::capture(&host_info.root, "", |t| {
+            t.variables.clone_from(&host_info.variables);
             target_ctl::run_tgtadm(&words, t)
         });
         (code == 0).then_some(out)

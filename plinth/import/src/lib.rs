@@ -88,16 +88,16 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let (root, variables) = (t.root.clone(), t.variables.clone());
-    let machine = HostInfo { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
+    let host_info = HostInfo { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
     let mut plan = ImportPlan::default();
     let inputs = match arguments.files.is_empty() {
-        true => input::find(&machine, &mut plan),
+        true => input::find(&host_info, &mut plan),
         false => input::named(&arguments.files, &mut plan),
     };
     if inputs.is_empty() && plan.notes.is_empty() {
-        return Err(input::nothing_found(&machine.root).into());
+        return Err(input::nothing_found(&host_info.root).into());
     }
-    make(&inputs, &machine, &mut plan);
+    build_plan(&inputs, &host_info, &mut plan);
     if !arguments.json {
         t.print(&report::text(&plan));
     }
@@ -117,12 +117,12 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     Ok(if plan.has(NoteLevel::Lost) { EXIT_INCOMPLETE } else { 0 })
 }
 
-fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
+fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     plan.read = inputs.iter().map(|input| (input.name.clone(), input.kind)).collect();
-    targets::plan(inputs, machine, plan);
-    cluster::plan(inputs, machine, plan);
-    drbd::plan(inputs, machine, plan);
-    plan.conclude();
+    targets::plan(inputs, host_info, plan);
+    cluster::plan(inputs, host_info, plan);
+    drbd::plan(inputs, host_info, plan);
+    plan.finalize();
 }
 
 /// For the fuzzer: returns the files, with their paths, that importing `texts` on an empty host would create, and the report.
@@ -130,13 +130,13 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");
-    let machine = HostInfo { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
+    let host_info = HostInfo { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
     let inputs = texts.iter().filter_map(|bytes| InputFile::of("/nonexistent/given".as_ref(), bytes).ok());
     let inputs: Vec<InputFile> = inputs
         .filter(|input| !matches!(input.kind, input::InputKind::TargetsConf | input::InputKind::Drbd))
         .collect();
     let mut plan = ImportPlan::default();
-    make(&inputs, &machine, &mut plan);
+    build_plan(&inputs, &host_info, &mut plan);
     let report_text = report::text(&plan);
     (plan.files.into_iter().map(|file| (file.path, file.text)).collect(), report_text)
 }

@@ -31,7 +31,7 @@ pub struct PlannedFile {
     pub before: Option<Vec<u8>>,
     pub is_written: bool,
     /// The path of the backup of the previous content.
-    pub kept: Option<PathBuf>,
+    pub backup_path: Option<PathBuf>,
 }
 
 #[derive(Default)]
@@ -41,9 +41,9 @@ pub struct ImportPlan {
     pub notes: Vec<(NoteLevel, String)>,
     /// The files, in the order in which they are written.
     pub files: Vec<PlannedFile>,
-    told: BTreeSet<(NoteLevel, String)>,
+    seen_notes: BTreeSet<(NoteLevel, String)>,
     counts: [usize; 5],
-    starts: Vec<&'static str>,
+    final_todos: Vec<&'static str>,
 }
 
 impl ImportPlan {
@@ -53,7 +53,7 @@ impl ImportPlan {
             0..NOTES_MAX => base::text::shown(&tool::secret::hidden(text)).into_owned(),
             _ => "further notes are omitted".into(),
         };
-        if self.told.insert((level, text.clone())) {
+        if self.seen_notes.insert((level, text.clone())) {
             *count += 1;
             self.notes.push((level, text));
         }
@@ -77,7 +77,7 @@ impl ImportPlan {
 
     /// Adds a to-do item for after all of the old services have been stopped.
     pub fn add_final_todo(&mut self, text: &'static str) {
-        self.starts.push(text);
+        self.final_todos.push(text);
     }
 
     pub fn error(&mut self, text: impl AsRef<str>) {
@@ -112,12 +112,12 @@ impl ImportPlan {
                 path.display()
             ));
         }
-        self.files.push(PlannedFile { path, text, before, is_written: false, kept: None });
+        self.files.push(PlannedFile { path, text, before, is_written: false, backup_path: None });
     }
 
     /// Finalizes the plan. If it has an error, only the errors remain, because nothing else would take effect.
-    pub fn conclude(&mut self) {
-        std::mem::take(&mut self.starts).into_iter().for_each(|text| self.add_todo(text));
+    pub fn finalize(&mut self) {
+        std::mem::take(&mut self.final_todos).into_iter().for_each(|text| self.add_todo(text));
         if self.has(NoteLevel::Error) {
             self.notes.retain(|(level, _)| *level == NoteLevel::Error);
             self.files.clear();

@@ -45,7 +45,7 @@ pub fn text(plan: &ImportPlan) -> String {
 }
 
 pub fn outcome(plan: &ImportPlan) -> String {
-    let line = |file: &PlannedFile| match &file.kept {
+    let line = |file: &PlannedFile| match &file.backup_path {
         Some(backup) => {
             format!("Wrote {}; the previous version is saved as {}.\n", file.path.display(), backup.display())
         }
@@ -62,7 +62,7 @@ pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
     let file = |file: &PlannedFile| {
         json!({
             "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
-            "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|backup| backup.to_string_lossy()),
+            "difference": difference(file), "written": file.is_written, "kept": file.backup_path.as_ref().map(|backup| backup.to_string_lossy()),
         })
     };
     let failure = failure.map(|error| format!("{error:#}"));
@@ -84,13 +84,17 @@ pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
 fn difference(file: &PlannedFile) -> Vec<String> {
     let old = tool::secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
     let new = tool::secret::hidden(&file.text);
-    let marked = marked(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
-    if marked.iter().all(|(mark, _)| *mark == ' ') {
+    let diff_lines = diff_lines(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
+    if diff_lines.iter().all(|(mark, _)| *mark == ' ') {
         return vec!["(only passwords change)".into()];
     }
     let mut out: Vec<String> = Vec::new();
-    for (at, (mark, line)) in marked.iter().enumerate() {
-        if marked.iter().take(at + CONTEXT + 1).skip(at.saturating_sub(CONTEXT)).any(|(mark, _)| *mark != ' ')
+    for (at, (mark, line)) in diff_lines.iter().enumerate() {
+        if diff_lines
+            .iter()
+            .take(at + CONTEXT + 1)
+            .skip(at.saturating_sub(CONTEXT))
+            .any(|(mark, _)| *mark != ' ')
         {
             out.push(format!("{mark} {}", base::text::shown(&line.replace('\t', "    "))).trim_end().into());
         } else if out.last().is_none_or(|last| last != "...") {
@@ -102,7 +106,7 @@ fn difference(file: &PlannedFile) -> Vec<String> {
 
 /// Computes a diff in linear time, though not a minimal one. If two lines differ, the old line is removed unless it occurs later
 /// in the new text.
-fn marked<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
+fn diff_lines<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let mut remaining: BTreeMap<&str, usize> = BTreeMap::new();
     new.iter().for_each(|line| *remaining.entry(line).or_default() += 1);
     let (mut out, mut old) = (Vec::new(), old.iter().copied().peekable());

@@ -43,7 +43,9 @@ pub fn backup(arguments: &[OsString]) -> i32 {
             (true, true) => eprintln!("{}", serde_json::to_string_pretty(&summary)?),
             (false, is_streamed) => {
                 let frozen = match (&description.file_system, summary.frozen_seconds) {
-                    (Some(kind), Some(seconds)) => format!("the {kind} file system was frozen for {seconds:.2} s"),
+                    (Some(kind), Some(seconds)) => {
+                        format!("the {kind} file system was frozen for {seconds:.2} s")
+                    }
                     _ => "no file system was frozen".to_owned(),
                 };
                 let verified = if summary.verified { "; read back and verified" } else { "" };
@@ -69,7 +71,12 @@ pub fn restore(arguments: &[OsString]) -> i32 {
             return print_json(&summary);
         }
         let verified = if summary.verified { ", read back and verified" } else { "" };
-        println!("{}: {} restored in {:.1} s{verified}", summary.volume, size::text(summary.bytes), summary.seconds);
+        println!(
+            "{}: {} restored in {:.1} s{verified}",
+            summary.volume,
+            size::text(summary.bytes),
+            summary.seconds
+        );
         Ok(())
     })
 }

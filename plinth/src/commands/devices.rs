@@ -44,7 +44,8 @@ fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
         None => d.aliases.clone(),
     };
     let device_row = [d.name.clone(), size, d.block_bytes.to_string(), users.join(", ")];
-    let aliases = aliases.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
+    let aliases =
+        aliases.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
     std::iter::once(device_row).chain(aliases).map(|row| row.map(|cell| shown(&cell).into_owned())).collect()
 }
 

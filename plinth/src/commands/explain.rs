@@ -34,11 +34,11 @@ pub fn main(arguments: &[OsString]) -> i32 {
             false => a.common.query::<ListSessions>()?,
         };
         let path = std::fs::canonicalize(&a.device).unwrap_or_else(|_| a.device.clone().into());
-        let replicas: Vec<ResourceStatus> = match status.more.contains_key("Replicas") {
+        let replicas: Vec<ResourceStatus> = match status.sections.contains_key("Replicas") {
             true => a.common.query::<op::View>()?,
             false => Vec::new(),
         };
-        let active = match status.more.contains_key("Volumes") {
+        let active = match status.sections.contains_key("Volumes") {
             true => a.common.query::<ListVolumes>()?,
             false => Vec::new(),
         };
@@ -78,10 +78,14 @@ fn explain(
             return Ok(lines);
         }
     }
-    if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|alias| remote::is_same(alias, name))) {
+    if let Some(disk) =
+        status.remotes.iter().find(|r| r.names.iter().any(|alias| remote::is_same(alias, name)))
+    {
         lines.push(format!("{name} ({}) is {}", size::text(disk.size_bytes), disk.about));
         lines.push(
-            disk.trouble.as_ref().map_or("The disk is available.".into(), |reason| format!("The disk is unavailable: {reason}.")),
+            disk.trouble.as_ref().map_or("The disk is available.".into(), |reason| {
+                format!("The disk is unavailable: {reason}.")
+            }),
         );
         return Ok(lines);
     }
@@ -134,7 +138,8 @@ fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
     let mut max_timeout: Option<i32> = Some(0);
     for p in &disk.paths {
         let session = sessions.iter().find(|s| s.sid == p.sid);
-        let reason = session.and_then(|s| s.why.as_deref()).map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason =
+            session.and_then(|s| s.why.as_deref()).map(|reason| format!(": {reason}")).unwrap_or_default();
         lines.push(format!("  path {} (session {}, LUN {}): {}{reason}", p.portal, p.sid, p.lun, p.state));
         let limit = session.map_or(0, |s| s.connect.limits.replacement_timeout);
         max_timeout = max_timeout.filter(|_| limit >= 0).map(|l| l.max(limit));
@@ -221,10 +226,17 @@ mod tests {
         assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");
         let lines = explain_device(&status(disk("failed")), "3600").unwrap();
         assert!(lines.last().unwrap().starts_with("No path works. Requests wait"), "{lines:?}");
-        assert!(explain_device(&status(disk("failed")), "/dev/sda").unwrap_err().to_string().contains("plinth devices"));
+        assert!(
+            explain_device(&status(disk("failed")), "/dev/sda")
+                .unwrap_err()
+                .to_string()
+                .contains("plinth devices")
+        );
         let reason = "the storage refuses this node".to_owned();
-        let evicted = Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why: reason, back: true });
-        let lines = explain_device(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
+        let evicted =
+            Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why: reason, has_rejoined: true });
+        let lines =
+            explain_device(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
         assert!(lines[1].contains("was evicted") && lines[1].contains("It is back"), "{lines:?}");
     }
 }

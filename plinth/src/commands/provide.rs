@@ -101,7 +101,9 @@ impl Arguments {
         let matches_name = |name: &String| {
             *name == self.name || volume_of(name).is_some_and(|volume| Some(volume) == volume_of(&self.name))
         };
-        Ok(all.into_iter().find(|device| matches_name(&device.name) || device.aliases.iter().any(matches_name)))
+        Ok(all
+            .into_iter()
+            .find(|device| matches_name(&device.name) || device.aliases.iter().any(matches_name)))
     }
 
     /// Runs lvchange to activate the volume, and returns its output as one line.

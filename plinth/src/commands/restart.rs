@@ -105,9 +105,9 @@ impl NodeSnapshot {
         let mut all: Vec<String> = mounts.iter().map(mount_obstacle).collect();
         // The next daemon follows cluster.conf, whether or not the current one has joined the cluster.
         let is_member = crate::node::cluster::is_configured(&common.root());
-        let fragile = attach::fragile(&common.root());
+        let fragile_devices = attach::fragile_devices(&common.root());
         all.extend(self.status.attachments.iter().filter_map(|a| {
-            let reason = match fragile.contains(&a.path) {
+            let reason = match fragile_devices.contains(&a.path) {
                 _ if is_member => "a node detaches its previous disks when it joins its cluster",
                 true => "this kernel's FUSE returns errors while no daemon is running",
                 false => return None,
@@ -126,7 +126,8 @@ impl NodeSnapshot {
     }
 
     fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus) -> Result<BTreeSet<String>> {
-        let lockspaces: Vec<LockspaceStatus> = common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
+        let lockspaces: Vec<LockspaceStatus> =
+            common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut all = BTreeSet::new();
         for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.own_locks > 0) {
             let query = LockQuery { lockspace: lockspace.name, name: String::new() };
@@ -176,12 +177,14 @@ impl NodeSnapshot {
         loop {
             let current = NodeSnapshot::ask(&a.common).context("cannot query the restarted daemon")?;
             let mut problems = current.status.degraded.clone();
-            let is_recovering = (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self);
+            let is_recovering =
+                (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self);
             if !is_recovering && problems.len() <= self.status.degraded.len() {
                 return Ok(problems);
             }
             if problems.is_empty() {
-                problems.push("the node has not yet restored its sessions or rejoined a quorate cluster".into());
+                problems
+                    .push("the node has not yet restored its sessions or rejoined a quorate cluster".into());
             }
             if started.elapsed().as_secs() >= a.timeout.into() {
                 return Ok(problems);
@@ -220,7 +223,9 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
     }
     let text: String = common.query::<GetOutline>()?;
     let Ok(parsed) = ha_conf::rm::read(&text) else {
-        return Ok(vec!["the service configuration in cluster.conf is invalid: run `plinth cluster check`".into()]);
+        return Ok(vec![
+            "the service configuration in cluster.conf is invalid: run `plinth cluster check`".into(),
+        ]);
     };
     let is_target =
         |name: &str| parsed.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
@@ -229,7 +234,10 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
             "target {resource} is a service that would stop with the daemon: move it to another node first"
         )),
         None | Some(Operation::Monitor) => None,
-        Some(operation) => Some(format!("the {} operation on {resource} is in progress: wait for it to finish", operation.word())),
+        Some(operation) => Some(format!(
+            "the {} operation on {resource} is in progress: wait for it to finish",
+            operation.word()
+        )),
     };
     Ok(instances.into_iter().filter_map(blocking_entries).collect())
 }

@@ -66,7 +66,11 @@ fn duration_text(seconds: u64) -> String {
 pub(super) fn evicted_text(evicted: &EvictionRecord) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     let ago = duration_text(now.saturating_sub(evicted.unix));
-    let state = if evicted.back { "It has rejoined the cluster" } else { "It has not rejoined the cluster yet" };
+    let state = if evicted.has_rejoined {
+        "It has rejoined the cluster"
+    } else {
+        "It has not rejoined the cluster yet"
+    };
     format!(
         "This node was evicted from its cluster {ago} ago: {}. Its previous sessions and disks were released. {state}.",
         evicted.why
@@ -122,7 +126,7 @@ fn show(s: &DaemonStatus) -> String {
         let notes: String = notes.iter().filter(|(on, _)| *on).map(|(_, note)| *note).collect();
         format!("{} is {} ({backend}{notes})", a.path.display(), a.name)
     });
-    for (name, lines) in &s.more {
+    for (name, lines) in &s.sections {
         section(&mut text, name, lines, Clone::clone);
     }
     section(&mut text, "Problems", &s.degraded, Clone::clone);
@@ -150,7 +154,7 @@ mod tests {
             root: forged(),
             target: Some(TargetSummary { targets, ..TargetSummary::default() }),
             degraded: vec![forged()],
-            more: [("replicas".to_owned(), vec![forged()])].into(),
+            sections: [("replicas".to_owned(), vec![forged()])].into(),
             ..DaemonStatus::default()
         };
         let text = show(&status);
@@ -162,7 +166,7 @@ mod tests {
     fn subsystem_lines_are_shown_under_its_name() {
         let lines = vec!["r0: connected, up to date".to_owned()];
         let status =
-            DaemonStatus { more: [("replicas".to_owned(), lines)].into(), ..DaemonStatus::default() };
+            DaemonStatus { sections: [("replicas".to_owned(), lines)].into(), ..DaemonStatus::default() };
         assert!(show(&status).ends_with("\nreplicas\n  r0: connected, up to date\n"), "{}", show(&status));
         assert!(!serde_json::to_string(&DaemonStatus::default()).unwrap().contains("more"));
     }

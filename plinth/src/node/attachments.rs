@@ -64,7 +64,11 @@ impl Subsystem for Attachments {
         &[ListDevices::NAME, ListAttachments::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let Some(attached) = attached(context) else { return Err(request.unknown()) };
         match request.op {
             ListDevices::NAME => request
@@ -83,10 +87,9 @@ impl Subsystem for Attachments {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(attached) = attached(context) else { return };
         status.attachments = attached.list();
-        let failed = attached
-            .failed()
-            .into_iter()
-            .map(|(name, reason)| problems.subjects.device(&name, format!("{name} is not attached: {reason}")));
+        let failed = attached.failed().into_iter().map(|(name, reason)| {
+            problems.subjects.device(&name, format!("{name} is not attached: {reason}"))
+        });
         problems.without_device.extend(failed);
         let waiting = status.attachments.iter().filter(|a| a.waiting).map(|a| {
             let problem = format!(
@@ -105,10 +108,15 @@ impl Subsystem for Attachments {
                 let labels = vec![("device", a.name), ("path", a.path.display().to_string())];
                 (labels, i64::from(!a.waiting))
             });
-        gauge(&mut encoder, "attached", "Whether the backing device of an attached block device is available", rows)
+        gauge(
+            &mut encoder,
+            "attached",
+            "Whether the backing device of an attached block device is available",
+            rows,
+        )
     }
 
-    fn ending(&self) -> String {
+    fn shutdown_stage(&self) -> String {
         "attached devices".into()
     }
 

@@ -12,7 +12,7 @@ pub struct ControlDispatcher(pub Weak<Subsystems>);
 
 impl ControlDispatcher {
     /// Handles a request. `is_read_only_client` marks a read-only client, which may neither change anything nor read data.
-    pub fn answer(
+    pub fn serve_request(
         &self,
         (peer, is_read_only_client): (PeerCredentials, bool),
         op: &str,
@@ -20,9 +20,12 @@ impl ControlDispatcher {
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         tracing::debug!(pid = peer.pid, uid = peer.uid, op, "received control request");
-        let subsystems =
-            self.0.upgrade().ok_or_else(|| Failure::new(Failure::STOPPING, "the node daemon is shutting down"))?;
-        subsystems.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
+        let subsystems = self
+            .0
+            .upgrade()
+            .ok_or_else(|| Failure::new(Failure::STOPPING, "the node daemon is shutting down"))?;
+        subsystems
+            .serve_request(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
     }
 }
 
@@ -34,6 +37,6 @@ impl ControlHandler for ControlDispatcher {
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        self.answer((peer, false), op, body, progress)
+        self.serve_request((peer, false), op, body, progress)
     }
 }

@@ -40,7 +40,7 @@ pub struct DaemonOptions {
 /// A running daemon.
 pub struct Daemon {
     /// The daemon's subsystems.
-    pub parts: Arc<Subsystems>,
+    pub subsystems: Arc<Subsystems>,
     /// The control socket and the read-only socket.
     servers: Vec<ControlServer>,
     pid_file: PidFile,
@@ -57,21 +57,23 @@ impl Daemon {
             Some(listener) => ControlServer::adopt(listener, handler),
             None => ControlServer::bind(&root.join(control::SOCKET), handler),
         };
-        let read_only_server = read_only::serve(&root, view_group.as_deref(), ControlDispatcher(Arc::downgrade(&subsystems)))
-            .context("cannot open the read-only control socket")?;
-        let servers = read_only_server.into_iter().chain([server.context("cannot open the control socket")?]).collect();
+        let read_only_server =
+            read_only::serve(&root, view_group.as_deref(), ControlDispatcher(Arc::downgrade(&subsystems)))
+                .context("cannot open the read-only control socket")?;
+        let servers =
+            read_only_server.into_iter().chain([server.context("cannot open the control socket")?]).collect();
         if let Some(address) = metrics {
             service::metrics::serve(address, subsystems.metrics())
                 .with_context(|| format!("cannot serve metrics on {address}"))?;
         }
         tracing::info!(version = %env!("CARGO_PKG_VERSION"), status = %subsystems.status_line(), "plinthd started");
-        Ok(Daemon { parts: subsystems, servers, pid_file })
+        Ok(Daemon { subsystems, servers, pid_file })
     }
 
     /// Hands over the services, which have their own timeouts, and then stops the daemon within `limit`. On a timeout, the error
     /// names what it was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
-        let Daemon { parts: subsystems, servers, pid_file } = self;
+        let Daemon { subsystems, servers, pid_file } = self;
         subsystems.hand_over();
         let current_stage = Arc::new(Mutex::new("the control socket".to_owned()));
         let (done, stopped) = sync_channel(1);
@@ -95,7 +97,9 @@ impl Daemon {
                     lock(&current_stage)
                 )
             }
-            Err(RecvTimeoutError::Disconnected) => bail!("shutdown failed while stopping {}", lock(&current_stage)),
+            Err(RecvTimeoutError::Disconnected) => {
+                bail!("shutdown failed while stopping {}", lock(&current_stage))
+            }
         }
     }
 }

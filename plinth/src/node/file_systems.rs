@@ -31,7 +31,10 @@ impl MountHost for MountEnvironment<'_> {
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
         let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
         let attached = attachments::attached(self.0).map(|attached| attached.list()).unwrap_or_default();
-        let by_path = attached.into_iter().find(|attachment| Some(&attachment.path) == real.as_ref()).map(|attachment| attachment.name);
+        let by_path = attached
+            .into_iter()
+            .find(|attachment| Some(&attachment.path) == real.as_ref())
+            .map(|attachment| attachment.name);
         let name = by_path.unwrap_or_else(|| attachments::registered(self.0, name.to_owned()));
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
@@ -44,7 +47,7 @@ impl MountHost for MountEnvironment<'_> {
     }
 
     fn cluster(&self) -> ClusterState {
-        let reason = match cluster::seat(self.0) {
+        let reason = match cluster::membership_status(self.0) {
             MembershipStatus::Out => return ClusterState::Outside,
             MembershipStatus::NoQuorum(reason) => reason,
             MembershipStatus::Waits => "this node has not been admitted to its cluster yet".into(),
@@ -101,7 +104,11 @@ impl Subsystem for FileSystems {
         MountManager::READ_ONLY_OPERATIONS
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         context.state::<MountManager>().handle_request(&MountEnvironment(context), request)
     }
 
@@ -112,11 +119,13 @@ impl Subsystem for FileSystems {
         failures.retain(|failure| !problems.lost.contains(failure));
         problems.lost.extend(failures);
         for mount in list {
-            status.more.entry("File systems".into()).or_default().push(line(&mount));
+            status.sections.entry("File systems".into()).or_default().push(line(&mount));
             let path = &mount.options.path;
-            problems
-                .missing
-                .extend(mount.waits_for.map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}")));
+            problems.missing.extend(
+                mount
+                    .waits_for
+                    .map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}")),
+            );
             problems.missing.extend(mount.corruption.map(|fault| {
                 format!("the GFS2 file system at {path} is corrupt: {fault}; unmount it on all nodes and run `fsck.gfs2`")
             }));
@@ -134,14 +143,14 @@ impl Subsystem for FileSystems {
             ("frozen", "Whether this node has frozen the file system", |m| {
                 (m.mount_state() == Some(api::MountState::Frozen)).into()
             }),
-            ("waiting", "Whether new glock requests are waiting for fencing, journal replay, a thaw or quorum", |m| {
-                m.waits_for.is_some().into()
-            }),
+            (
+                "waiting",
+                "Whether new glock requests are waiting for fencing, journal replay, a thaw or quorum",
+                |m| m.waits_for.is_some().into(),
+            ),
             ("glocks", "Glocks tracked by this node", |m| m.glocks as u64),
             ("cached_blocks", "Cached metadata blocks", |m| m.cached_blocks as u64),
-            ("journal_used_blocks", "Used blocks in this node's journal", |m| {
-                m.journal_blocks.0 as u64
-            }),
+            ("journal_used_blocks", "Used blocks in this node's journal", |m| m.journal_blocks.0 as u64),
             ("open_files", "Open files", |m| m.open_files),
         ];
         let counters: [(&str, &str, Of); 7] = [
@@ -154,8 +163,9 @@ impl Subsystem for FileSystems {
             ("replays", "Journals replayed", |m| m.counts.replays),
         ];
         let mounts = context.state::<MountManager>().list();
-        let rows =
-            |getter: Of| mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], getter(mount)));
+        let rows = |getter: Of| {
+            mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], getter(mount)))
+        };
         for (name, help, getter) in gauges.into_iter().filter(|_| !mounts.is_empty()) {
             gauge(&mut encoder, name, help, rows(getter).map(|(labels, value)| (labels, value as i64)))?;
         }
@@ -163,7 +173,7 @@ impl Subsystem for FileSystems {
         counters.try_for_each(|(name, help, getter)| counter(&mut encoder, name, help, rows(getter)))
     }
 
-    fn ending(&self) -> String {
+    fn shutdown_stage(&self) -> String {
         "the file systems".into()
     }
 

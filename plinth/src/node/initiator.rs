@@ -36,8 +36,8 @@ impl Subsystem for Initiator {
     }
 
     fn configuration(&self) -> Option<EnablingConfig> {
-        let is_there = |root: &Root| root.join(INITIATOR_NAME_FILE).exists();
-        Some(EnablingConfig { about: "The iSCSI initiator", is_there, advice: configuration_advice() })
+        let is_enabled_by = |root: &Root| root.join(INITIATOR_NAME_FILE).exists();
+        Some(EnablingConfig { about: "The iSCSI initiator", is_enabled_by, advice: configuration_advice() })
     }
 
     fn is_vital(&self) -> bool {
@@ -48,8 +48,8 @@ impl Subsystem for Initiator {
         if self.is_running(context) {
             return Ok(());
         }
-        let attached =
-            attachments::attached(context).context("the attachments subsystem must start before the initiator")?;
+        let attached = attachments::attached(context)
+            .context("the attachments subsystem must start before the initiator")?;
         let services = Services {
             registry: Arc::clone(&context.registry),
             membership: context.state(),
@@ -81,7 +81,11 @@ impl Subsystem for Initiator {
         &[ListSessions::NAME, ListDisks::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         context.state::<RunningInitiator>().serve(request)
     }
 
@@ -117,7 +121,7 @@ impl Subsystem for Initiator {
         context.state::<RunningInitiator>().stop_automatic_logins();
     }
 
-    fn ending(&self) -> String {
+    fn shutdown_stage(&self) -> String {
         "the initiator's sessions".into()
     }
 

@@ -95,7 +95,12 @@ pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     }
     let rows = || subjects.iter().map(|(name, state)| (vec![("subject", name.clone())], state));
     let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
-    gauge(encoder, "healthy", "Health of a thread, device or connection: 0 if it has failed or stalled", healthy)?;
+    gauge(
+        encoder,
+        "healthy",
+        "Health of a thread, device or connection: 0 if it has failed or stalled",
+        healthy,
+    )?;
     let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
     gauge(encoder, "oldest_request_seconds", "Age of the subject's oldest outstanding request", ages)?;
     let tasks = task::running().into_iter().map(|(name, count)| (vec![("name", name)], count as i64));
@@ -108,7 +113,7 @@ mod tests {
 
     fn scrape() -> String {
         let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
-        registry.register_collector(crate::node::metrics::written(|mut encoder| metrics(&mut encoder)));
+        registry.register_collector(crate::node::metrics::fn_collector(|mut encoder| metrics(&mut encoder)));
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         text
     }

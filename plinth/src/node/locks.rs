@@ -40,7 +40,7 @@ impl LockHost for NodeLockHost {
     }
 
     fn quorum(&self) -> QuorumState {
-        match self.context.upgrade().map(|context| cluster::seat(&context)) {
+        match self.context.upgrade().map(|context| cluster::membership_status(&context)) {
             None | Some(MembershipStatus::Out) => QuorumState::Outside,
             Some(MembershipStatus::NoQuorum(reason)) => QuorumState::Inquorate(reason),
             Some(MembershipStatus::Waits) => QuorumState::AwaitingAdmission,
@@ -85,7 +85,11 @@ impl Subsystem for Locks {
         LockService::READ_ONLY_OPERATIONS
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         context.state::<LockService>().handle_request(&host(context), request)
     }
 

@@ -44,8 +44,7 @@ impl LedgerCluster for LunClusterLink {
     fn has_failover_target(&self) -> bool {
         let text = self.context().ok().and_then(|context| cluster::configuration(&context));
         let parsed = text.and_then(|text| ha_conf::rm::read(&text).ok());
-        parsed
-            .is_some_and(|parsed| parsed.rm.resources.iter().any(|resource| resource.agent == TARGET_AGENT))
+        parsed.is_some_and(|parsed| parsed.rm.resources.iter().any(|resource| resource.agent == TARGET_AGENT))
     }
 
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {
@@ -116,7 +115,11 @@ impl Subsystem for LunStateStore {
         &[ListUnits::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let store = keeper(context);
         match request.op {
             ListUnits::NAME => request.serve::<ListUnits>(|(), _| {

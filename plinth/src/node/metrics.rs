@@ -48,7 +48,7 @@ impl<F: Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static> Collec
 }
 
 /// A collector that calls `write` on each scrape.
-pub fn written(
+pub fn fn_collector(
     write: impl Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static,
 ) -> Box<dyn Collector> {
     Box::new(FnCollector(write))

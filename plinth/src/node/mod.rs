@@ -158,7 +158,7 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     // startup is deferred.
     let subsystems_cell = Arc::new(OnceLock::<Arc<subsystems::Subsystems>>::new());
     let started = Arc::clone(&subsystems_cell);
-    shutdown.serve_signals(move || started.wait().reread())?;
+    shutdown.serve_signals(move || started.wait().reload_configuration())?;
     let watchdog = arguments.watchdog.map(|path| WatchdogFeeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
     // Disarm the watchdog if startup fails, so that a configuration error does not cause a reboot loop. It stays armed if a
@@ -170,9 +170,9 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
         }
     })?;
     watchdog.iter_mut().for_each(WatchdogFeeder::started);
-    subsystems_cell.get_or_init(|| Arc::clone(&daemon.parts));
+    subsystems_cell.get_or_init(|| Arc::clone(&daemon.subsystems));
     service.ready();
-    supervisor::start(&daemon.parts)?;
+    supervisor::start(&daemon.subsystems)?;
     let result = shutdown.wait();
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;

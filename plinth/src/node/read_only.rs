@@ -26,10 +26,13 @@ impl ControlHandler for ReadOnlyHandler {
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         if !is_read_only_op(op) {
-            let text = format!("operation `{op}` is not permitted: user {} has read-only access to this node", peer.uid);
+            let text = format!(
+                "operation `{op}` is not permitted: user {} has read-only access to this node",
+                peer.uid
+            );
             return Err(Failure::new(Failure::ACCESS, text));
         }
-        self.0.answer((peer, true), op, body, progress)
+        self.0.serve_request((peer, true), op, body, progress)
     }
 }
 

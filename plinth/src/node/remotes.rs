@@ -89,7 +89,11 @@ impl Subsystem for Remotes {
         &[ListRemotes::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let (disks, host) = (context.state::<AddedDisks>(), &**context);
         match request.op {
             ListRemotes::NAME => request.serve::<ListRemotes>(|(), _| Ok(disks.list(host))),
@@ -105,18 +109,16 @@ impl Subsystem for Remotes {
         for disk in remote::all() {
             let view = disk.view();
             problems.lost.extend(
-                view.trouble
-                    .iter()
-                    .map(|reason| problems.subjects.device(&disk.name(), format!("{}: {reason}", disk.name()))),
+                view.trouble.iter().map(|reason| {
+                    problems.subjects.device(&disk.name(), format!("{}: {reason}", disk.name()))
+                }),
             );
             status.remotes.push(view);
         }
         let missing = context.state::<AddedDisks>().missing();
-        problems.missing.extend(
-            missing
-                .iter()
-                .map(|(name, reason)| problems.subjects.device(name, format!("{name} is unavailable: {reason}"))),
-        );
+        problems.missing.extend(missing.iter().map(|(name, reason)| {
+            problems.subjects.device(name, format!("{name} is unavailable: {reason}"))
+        }));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -134,7 +136,7 @@ impl Subsystem for Remotes {
         context.state::<AddedDisks>().stop_reopening();
     }
 
-    fn ending(&self) -> String {
+    fn shutdown_stage(&self) -> String {
         "remote disks".into()
     }
 

@@ -48,7 +48,8 @@ pub struct DaemonStatus {
     pub problem_subjects: ProblemSubjects,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub more: BTreeMap<String, Vec<String>>,
+    #[serde(rename = "more")]
+    pub sections: BTreeMap<String, Vec<String>>,
 }
 
 /// Problems, grouped so that causes are listed before their effects.
@@ -115,7 +116,8 @@ pub struct EvictionRecord {
     /// The reason.
     pub why: String,
     /// Whether the node has rejoined its cluster.
-    pub back: bool,
+    #[serde(rename = "back")]
+    pub has_rejoined: bool,
 }
 
 /// The witness and fence service.

@@ -51,7 +51,7 @@ pub trait Subsystem: Sync {
     }
 
     /// Handles one of its operations.
-    fn answer(
+    fn serve_request(
         &self,
         _context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
@@ -79,7 +79,7 @@ pub trait Subsystem: Sync {
     fn quiesce(&self, _context: &NodeContext) {}
 
     /// Describes what the daemon is waiting for while this subsystem stops.
-    fn ending(&self) -> String {
+    fn shutdown_stage(&self) -> String {
         format!("the {} subsystem", self.name())
     }
 
@@ -92,7 +92,7 @@ pub struct EnablingConfig {
     /// A description of the subsystem for users.
     pub about: &'static str,
     /// Whether the files under a root enable it.
-    pub is_there: fn(&Root) -> bool,
+    pub is_enabled_by: fn(&Root) -> bool,
     /// Advice on how to enable it.
     pub advice: String,
 }

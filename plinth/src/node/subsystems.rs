@@ -19,7 +19,7 @@ use super::liveness::{self, StatusCollectors};
 use super::locks::Locks;
 use super::lun_state::LunStateStore;
 use super::lvs::{IpvsCompatMetrics, Lvs};
-use super::metrics::{gauge, written};
+use super::metrics::{fn_collector, gauge};
 use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::services::Services;
@@ -59,8 +59,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The values of `--engines`.
 pub fn engines() -> PossibleValuesParser {
-    let value =
-        |subsystem: &&dyn Subsystem| Some(PossibleValue::new(subsystem.name()).help(subsystem.configuration()?.about));
+    let value = |subsystem: &&dyn Subsystem| {
+        Some(PossibleValue::new(subsystem.name()).help(subsystem.configuration()?.about))
+    };
     SUBSYSTEMS.iter().filter_map(value).collect::<Vec<_>>().into()
 }
 
@@ -78,7 +79,7 @@ fn covers(pattern: &str, op: &str) -> bool {
 pub struct Subsystems {
     started: Instant,
     /// The engines to run. `None` selects those that have a configuration.
-    chosen: Option<Vec<String>>,
+    selected_engines: Option<Vec<String>>,
     context: Arc<NodeContext>,
     /// Held while subsystems are starting.
     starting: Mutex<()>,
@@ -97,12 +98,14 @@ fn collect_status(
         subsystem.status(context, &mut status, &mut problems);
         let Some(configuration) = subsystem.configuration() else { continue };
         let running = subsystem.is_running(context);
-        let reason = stopped.iter().find(|(name, _)| *name == subsystem.name()).map(|(_, reason)| reason.clone());
+        let reason =
+            stopped.iter().find(|(name, _)| *name == subsystem.name()).map(|(_, reason)| reason.clone());
         let reason = reason.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
         let reason = (!running).then_some(reason);
         status.engines.push(EngineView { engine: subsystem.name().into(), running, why: reason });
     }
-    let stopped = stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
+    let stopped =
+        stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
     status.problem_subjects = std::mem::take(&mut problems.subjects);
     status.degraded = stopped.chain(problems.into_lines()).collect();
     status
@@ -110,24 +113,33 @@ fn collect_status(
 
 impl Subsystems {
     /// Starts the enabled subsystems.
-    pub fn start(root: Root, settings: NodeSettings, chosen: Option<Vec<String>>) -> Result<Arc<Subsystems>> {
+    pub fn start(
+        root: Root,
+        settings: NodeSettings,
+        selected_engines: Option<Vec<String>>,
+    ) -> Result<Arc<Subsystems>> {
         let context = NodeContext::new(root, settings)
             .map_err(crate::uring_diagnosis::explain)
             .context("cannot start the node's main I/O thread")?;
         let (starting, collectors) = Default::default();
-        let subsystems =
-            Subsystems { started: Instant::now(), chosen, context: Arc::new(context), starting, collectors };
+        let subsystems = Subsystems {
+            started: Instant::now(),
+            selected_engines,
+            context: Arc::new(context),
+            starting,
+            collectors,
+        };
         liveness::watch_reactor(&subsystems.context)?;
         SUBSYSTEMS.iter().for_each(|subsystem| subsystem.prepare(&subsystems.context));
         subsystems.start_enabled_subsystems(true)?;
         Ok(Arc::new(subsystems))
     }
 
-    fn wants(&self, subsystem: &dyn Subsystem) -> bool {
-        match (subsystem.configuration(), &self.chosen) {
+    fn should_run(&self, subsystem: &dyn Subsystem) -> bool {
+        match (subsystem.configuration(), &self.selected_engines) {
             (None, _) => true,
-            (Some(_), Some(chosen)) => chosen.iter().any(|name| name == subsystem.name()),
-            (Some(configuration), None) => (configuration.is_there)(&self.context.root),
+            (Some(_), Some(selected_engines)) => selected_engines.iter().any(|name| name == subsystem.name()),
+            (Some(configuration), None) => (configuration.is_enabled_by)(&self.context.root),
         }
     }
 
@@ -135,7 +147,7 @@ impl Subsystems {
     /// starting.
     fn start_enabled_subsystems(&self, first: bool) -> Result<()> {
         let _guard = lock(&self.starting);
-        for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.wants(**subsystem)) {
+        for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
             match subsystem.start(&self.context) {
                 Ok(()) => self.context.set_running(subsystem.name()),
                 Err(e) if first && subsystem.is_vital() => return Err(e),
@@ -151,7 +163,7 @@ impl Subsystems {
 
     /// Handles SIGHUP: starts newly configured engines and rereads the files. It uses a separate thread, so that a subsequent
     /// SIGTERM does not wait for it.
-    pub fn reread(self: &Arc<Self>) {
+    pub fn reload_configuration(self: &Arc<Self>) {
         tracing::info!("received SIGHUP; reloading the configuration");
         let subsystems = Arc::clone(self);
         let body = move || {
@@ -165,10 +177,13 @@ impl Subsystems {
     }
 
     /// Dispatches a control socket request.
-    pub fn answer(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    pub fn serve_request(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
         let op = request.op;
-        match SUBSYSTEMS.iter().find(|subsystem| subsystem.operations().iter().any(|pattern| covers(pattern, op))) {
-            Some(subsystem) => subsystem.answer(&self.context, request),
+        match SUBSYSTEMS
+            .iter()
+            .find(|subsystem| subsystem.operations().iter().any(|pattern| covers(pattern, op)))
+        {
+            Some(subsystem) => subsystem.serve_request(&self.context, request),
             None if op == GetStatus::NAME => request.serve::<GetStatus>(|(), _| Ok(self.status())),
             None if op == SetLogLevel::NAME => request.serve::<SetLogLevel>(|level, _| {
                 service::logging::set_debug(level.debug);
@@ -225,7 +240,7 @@ impl Subsystems {
     pub fn metrics(self: &Arc<Self>) -> Registry {
         let mut registry = Registry::default();
         let subsystems = Arc::downgrade(self);
-        let degraded = written(move |mut encoder| {
+        let degraded = fn_collector(move |mut encoder| {
             let count = subsystems.upgrade().map(|subsystems| subsystems.status().degraded.len() as i64);
             let rows = count.map(|count| (Vec::new(), count));
             liveness::metrics(&mut encoder)?;
@@ -236,8 +251,10 @@ impl Subsystems {
         // scrape that should report it.
         for subsystem in SUBSYSTEMS {
             let subsystems = Arc::downgrade(self);
-            let metrics = written(move |encoder| match subsystems.upgrade() {
-                Some(subsystems) if !subsystems.collectors.is_stuck() => subsystem.metrics(&subsystems.context, encoder),
+            let metrics = fn_collector(move |encoder| match subsystems.upgrade() {
+                Some(subsystems) if !subsystems.collectors.is_stuck() => {
+                    subsystem.metrics(&subsystems.context, encoder)
+                }
                 _ => Ok(()),
             });
             let sub_registry = registry.sub_registry_with_prefix(subsystem.metrics_prefix());
@@ -261,7 +278,7 @@ impl Subsystems {
     pub fn stop(&self, limit: Duration, report_stage: &dyn Fn(String)) {
         SUBSYSTEMS.iter().for_each(|subsystem| subsystem.quiesce(&self.context));
         for subsystem in SUBSYSTEMS {
-            report_stage(subsystem.ending());
+            report_stage(subsystem.shutdown_stage());
             subsystem.stop(&self.context, limit / STOP_TIMEOUT_DIVISOR);
         }
         report_stage("the node's main I/O thread".into());
@@ -277,8 +294,9 @@ mod tests {
     fn config_files_determine_which_subsystems_run() {
         let dir = world::TestDir::new();
         let configured = || {
-            let is_enabled =
-                |subsystem: &&&dyn Subsystem| subsystem.configuration().is_some_and(|c| (c.is_there)(dir.root()));
+            let is_enabled = |subsystem: &&&dyn Subsystem| {
+                subsystem.configuration().is_some_and(|c| (c.is_enabled_by)(dir.root()))
+            };
             SUBSYSTEMS.iter().filter(is_enabled).map(|subsystem| subsystem.name()).collect::<Vec<_>>()
         };
         let write = |path: &str| dir.put(path, "");
@@ -288,7 +306,11 @@ mod tests {
         write("/var/lib/plinth/tgtd.0.json");
         assert_eq!(configured(), ["target", "initiator"]);
         write("/etc/cluster/cluster.conf");
-        assert_eq!(configured(), ["target", "initiator", "cluster"], "the cluster engine is enabled without a key, so that it can report the missing key");
+        assert_eq!(
+            configured(),
+            ["target", "initiator", "cluster"],
+            "the cluster engine is enabled without a key, so that it can report the missing key"
+        );
         write("/etc/cluster/key");
         assert_eq!(
             configured(),
@@ -299,7 +321,8 @@ mod tests {
 
     #[test]
     fn each_operation_belongs_to_exactly_one_subsystem() {
-        let operations: Vec<&str> = SUBSYSTEMS.iter().flat_map(|subsystem| subsystem.operations()).copied().collect();
+        let operations: Vec<&str> =
+            SUBSYSTEMS.iter().flat_map(|subsystem| subsystem.operations()).copied().collect();
         for (i, one) in operations.iter().enumerate() {
             let others = operations.iter().skip(i + 1);
             assert!(

@@ -31,8 +31,12 @@ fn run_watchdog_notifier(subsystems: &Weak<Subsystems>, interval: Duration) {
         let started = Instant::now();
         match (subsystems.is_alive(interval), health::verdict().node_problem()) {
             (Ok(()), None) => notify::alive(),
-            (Err(error), _) => tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding"),
-            (_, Some(problem)) => tracing::error!(%problem, "not feeding the systemd watchdog: the node is unhealthy"),
+            (Err(error), _) => {
+                tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding")
+            }
+            (_, Some(problem)) => {
+                tracing::error!(%problem, "not feeding the systemd watchdog: the node is unhealthy")
+            }
         }
         drop(subsystems);
         std::thread::sleep(interval.saturating_sub(started.elapsed()));

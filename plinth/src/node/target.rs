@@ -44,8 +44,8 @@ impl RunningTarget {
     }
 
     /// The interface for observing the target's sessions and their activity.
-    pub fn onlooker(&self) -> Option<target_daemon::ActivityMonitor> {
-        lock(&self.0).as_ref().map(TargetDaemon::onlooker)
+    pub fn activity_monitor(&self) -> Option<target_daemon::ActivityMonitor> {
+        lock(&self.0).as_ref().map(TargetDaemon::activity_monitor)
     }
 
     /// Describes the LUNs that are backed by the device with these names.
@@ -91,7 +91,9 @@ impl Subsystem for Target {
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
             about: "The iSCSI target",
-            is_there: |root| root.join(TARGETS_CONF).exists() || ConfigStore::default_path(root, 0).exists(),
+            is_enabled_by: |root| {
+                root.join(TARGETS_CONF).exists() || ConfigStore::default_path(root, 0).exists()
+            },
             advice: format!("create {TARGETS_CONF}"),
         })
     }
@@ -131,7 +133,12 @@ impl Subsystem for Target {
         let targets = status.target.iter().flat_map(|t| &t.targets);
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
         problems.without_device.extend(units.filter(|(_, u)| u.missing).map(|(t, u)| {
-            format!("{} LUN {}: {} is missing", t.name, u.lun, u.path.as_deref().unwrap_or("the backing store"))
+            format!(
+                "{} LUN {}: {} is missing",
+                t.name,
+                u.lun,
+                u.path.as_deref().unwrap_or("the backing store")
+            )
         }));
     }
 
@@ -180,7 +187,7 @@ impl Target {
                 Ok(()) => "stopped by tgtadm; send SIGHUP to start it again".to_owned(),
                 Err(e) => format!("{e:#}"),
             };
-            ended(name, &context, reason);
+            on_target_stopped(name, &context, reason);
         };
         task::detach("target-end", body)?;
         Ok(daemon)
@@ -188,7 +195,7 @@ impl Target {
 }
 
 /// Cleans up after the target has stopped on its own.
-fn ended(name: &'static str, context: &Weak<NodeContext>, reason: String) {
+fn on_target_stopped(name: &'static str, context: &Weak<NodeContext>, reason: String) {
     let Some(context) = context.upgrade() else { return };
     // Remove it first, so that status and other requests do not wait for its sessions to end.
     if let Some(daemon) = context.state::<RunningTarget>().take() {
@@ -280,10 +287,14 @@ mod tests {
             while !slow.holds.load(Ordering::Acquire) {
                 std::thread::yield_now();
             }
-            let query_status = || Target.status(&context, &mut DaemonStatus::default(), &mut Problems::default());
+            let query_status =
+                || Target.status(&context, &mut DaemonStatus::default(), &mut Problems::default());
             let status_thread = s.spawn(query_status);
             std::thread::sleep(Duration::from_millis(100));
-            assert!(!status_thread.is_finished(), "the status request should wait for the configuration change");
+            assert!(
+                !status_thread.is_finished(),
+                "the status request should wait for the configuration change"
+            );
             let (sender, receiver) = channel();
             let running = &running;
             s.spawn(move || sender.send(running.admission().is_some()));

@@ -34,7 +34,7 @@ impl VolumeHost for VolumeEnvironment {
         self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
     }
 
-    fn promised(&self) -> Result<Vec<String>, HostError> {
+    fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
         Ok(replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
     }
 
@@ -108,7 +108,9 @@ impl VolumeHost for VolumeEnvironment {
         let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
         let attachment = attachments::attached(&context)
             .and_then(|attached| attached.list().into_iter().find(|entry| entry.name == name));
-        if let Some(DeviceUsage::Mounted(mount_point)) = attachment.and_then(|entry| attach::usage::of(&entry.path)) {
+        if let Some(DeviceUsage::Mounted(mount_point)) =
+            attachment.and_then(|entry| attach::usage::of(&entry.path))
+        {
             mounts.push(format!("the file system at {mount_point}"));
         }
         mounts
@@ -149,7 +151,7 @@ impl VolumeHost for VolumeEnvironment {
 
 impl ClusterHost for VolumeEnvironment {
     fn membership(&self) -> ClusterMembership {
-        match self.0.upgrade().map(|context| cluster::seat(&context)) {
+        match self.0.upgrade().map(|context| cluster::membership_status(&context)) {
             None | Some(MembershipStatus::Out) => ClusterMembership::NoCluster,
             Some(MembershipStatus::NoQuorum(reason)) => ClusterMembership::NoQuorum(reason),
             Some(MembershipStatus::Waits | MembershipStatus::In) => ClusterMembership::Quorate,
@@ -217,7 +219,11 @@ impl Subsystem for LogicalVolumes {
         clvm_daemon::READ_ONLY_OPERATIONS
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         context.state::<VolumeService>().handle(&context.root, request)
     }
 
@@ -227,7 +233,7 @@ impl Subsystem for LogicalVolumes {
             VolumeStatus::of(&engine, &context.registry);
         for (title, lines) in [("Backups", backups), ("Volumes", volumes)] {
             if !lines.is_empty() {
-                status.more.insert(title.to_owned(), lines);
+                status.sections.insert(title.to_owned(), lines);
             }
         }
         let mut about_device = |(path, message): (String, String)| problems.subjects.device(&path, message);
@@ -252,7 +258,12 @@ impl Subsystem for LogicalVolumes {
             "Progress of a RAID or mirror sync or a pvmove, from 0 to 1",
             rows(|a| a.sync),
         )?;
-        gauge(to, "volume_data_ratio", "Data usage of a snapshot or thin pool, from 0 to 1", rows(|a| a.data))?;
+        gauge(
+            to,
+            "volume_data_ratio",
+            "Data usage of a snapshot or thin pool, from 0 to 1",
+            rows(|a| a.data),
+        )?;
         gauge(
             to,
             "volume_metadata_ratio",

@@ -27,7 +27,7 @@ type WebState = Mutex<Option<WebServer>>;
 
 fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
-    let mut activity = running.onlooker().map(|monitor| monitor.activity()).unwrap_or_default();
+    let mut activity = running.activity_monitor().map(|monitor| monitor.activity()).unwrap_or_default();
     let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
     // A target that is a cluster service is reachable only at its own portals, if it has any.
     let portals = |name: &str| {
@@ -95,7 +95,11 @@ impl Subsystem for Web {
         &[GetEndpoint::NAME, ListTargets::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         match request.op {
             GetEndpoint::NAME => request.serve::<GetEndpoint>(|(), _| {
                 Ok(lock(&context.state::<WebState>()).as_ref().map(|server| server.listening().clone()))
@@ -109,7 +113,7 @@ impl Subsystem for Web {
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         if let Some(server) = &*lock(&context.state::<WebState>()) {
-            status.more.insert("Page".into(), vec![server.listening().url.clone()]);
+            status.sections.insert("Page".into(), vec![server.listening().url.clone()]);
             problems.missing.extend(server.problems());
         }
     }

@@ -80,7 +80,7 @@ impl Subsystem for Witness {
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
             about: "Witness and storage fencing service for clusters",
-            is_there: is_configured,
+            is_enabled_by: is_configured,
             advice: format!("copy a cluster's {KEY_PATH} to {KEYS_DIR}/CLUSTER"),
         })
     }
@@ -103,14 +103,21 @@ impl Subsystem for Witness {
         let state = context.state::<WitnessState>();
         let service = lock(&state);
         status.witness = view(&service);
-        problems.lost.extend(service.problems().iter().map(|p| format!("the witness cannot serve a cluster: {p}")));
+        problems
+            .lost
+            .extend(service.problems().iter().map(|p| format!("the witness cannot serve a cluster: {p}")));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let view = view(&lock(&context.state::<WitnessState>()));
         let votes = view.into_iter().flat_map(|w| w.clusters);
         let votes = votes.map(|c| (vec![("cluster", c.name)], c.vote.map_or(0, |node| i64::from(node.0))));
-        gauge(&mut encoder, "witness_vote", "ID of the node that holds the witness's vote, or 0 for none", votes)
+        gauge(
+            &mut encoder,
+            "witness_vote",
+            "ID of the node that holds the witness's vote, or 0 for none",
+            votes,
+        )
     }
 
     fn stop(&self, context: &NodeContext, _limit: Duration) {

@@ -45,8 +45,9 @@ fn subsystems_start_when_their_config_appears() {
     let mut rig = Rig::new();
     rig.start(&[]);
     let image = rig.image("disk.img", 16);
-    let conf =
-        |more: &str| format!("<target iqn.2026-01.com.example:t>\n backing-store {image}\n{more}</target>\n");
+    let conf = |sections: &str| {
+        format!("<target iqn.2026-01.com.example:t>\n backing-store {image}\n{sections}</target>\n")
+    };
     rig.write("/etc/tgt/targets.conf", &conf(""));
     rig.signal("HUP");
     wait_for_value("the target", || {

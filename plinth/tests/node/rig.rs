@@ -99,11 +99,11 @@ impl Rig {
     }
 
     /// Starts the daemon and waits until it responds.
-    pub fn start(&mut self, more: &[&str]) {
+    pub fn start(&mut self, sections: &[&str]) {
         let log = std::fs::File::options().create(true).append(true).open(self.at("log")).unwrap();
         let portal = format!("portal=127.0.0.1:{}", self.port);
         let mut command = self.command(&["plinthd", "--foreground", "--iscsi", &portal]);
-        let daemon = command.args(more).stdin(Stdio::null()).stderr(log).spawn().unwrap();
+        let daemon = command.args(sections).stdin(Stdio::null()).stderr(log).spawn().unwrap();
         self.adopt(daemon);
     }
 

@@ -13,7 +13,7 @@ use ha_runner::operations::{GetConfiguration, GetOutline, Preview, WaitUntilSett
 use replicator_wire::ConnectionState;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
-use crate::explain::typed;
+use crate::explain::shell_quoted;
 use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::peer_channel::PeerRequest;
@@ -95,7 +95,7 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
             (Action::Drain { node }, _) => plan_drain(&cache, &all, node, true),
             (Action::Undrain { node }, _) => plan_drain(&cache, &all, node, false),
         };
-        Ok(Plan { command: typed(&command(&action)), ..plan? })
+        Ok(Plan { command: shell_quoted(&command(&action)), ..plan? })
     };
     run_blocking(work).await.map_err(|error| ApiError::Refused(format!("{error:#}")))
 }
@@ -148,8 +148,8 @@ fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Resu
     };
     let mut warnings = Vec::new();
     for service in all.services.iter().filter(|service| on && service.owners == [node]) {
-        let has_no_alternative = !service.places.is_empty()
-            && !service.places.iter().any(|placement| placement.allowed && placement.node != node);
+        let has_no_alternative = !service.placements.is_empty()
+            && !service.placements.iter().any(|placement| placement.allowed && placement.node != node);
         warnings.extend(
             has_no_alternative
                 .then(|| format!("{} will stop, because it cannot run on any other node.", service.name)),
@@ -252,8 +252,8 @@ async fn execute(app: &AppState, action: Action) -> Result<String> {
         let (succeeded, output) = cache.run(&command(&action), ACTION_TIMEOUT)?;
         match &action {
             _ if !succeeded => Err(Error::msg(output)),
-            Action::Move { service, to } => arrived(&cache, service, to),
-            Action::Drain { node } => emptied(&cache, node),
+            Action::Move { service, to } => check_service_moved(&cache, service, to),
+            Action::Drain { node } => check_node_drained(&cache, node),
             Action::Undrain { node } => Ok(format!("{node} can run services again.")),
             Action::Verify { .. } | Action::Drill => Ok(output),
         }
@@ -272,7 +272,7 @@ fn settled(cache: &StatusCache) -> Result<ManagerStatus> {
 }
 
 /// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
-fn arrived(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
+fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
     let status = settled(cache)?;
     let service = status
         .services
@@ -288,7 +288,7 @@ fn arrived(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
     }
 }
 
-fn emptied(cache: &StatusCache, node: &str) -> Result<String> {
+fn check_node_drained(cache: &StatusCache, node: &str) -> Result<String> {
     let status = settled(cache)?;
     let remaining = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
     match remaining.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {

@@ -157,7 +157,7 @@ data! {
         pub expected_votes: u32,
         pub quorum_votes: u32,
         /// How many more nodes, whichever they are, can fail simultaneously without losing quorum.
-        pub may_lose: Option<u32>,
+        pub tolerated_failures: Option<u32>,
         /// The epoch of the current view.
         pub generation: u64,
         pub config_version: u64,
@@ -197,7 +197,7 @@ data! {
         /// The URL of its web UI.
         pub page: Option<String>,
         /// The effect that its failure would have on quorum.
-        pub if_lost: Option<String>,
+        pub failure_effect: Option<String>,
         pub id: Option<u32>,
         pub votes: Option<u32>,
         pub addresses: Vec<String>,
@@ -219,14 +219,14 @@ data! {
         pub frozen: bool,
         pub changed_ms: Option<u64>,
         /// Each node, and whether the service may run there.
-        pub places: Vec<Place>,
+        pub placements: Vec<Placement>,
         /// How long the service is unavailable if its node fails.
         pub failover_ms: Option<u64>,
         pub failures: Vec<String>,
         pub explain: ExplainTopic,
     }
 
-    pub struct Place {
+    pub struct Placement {
         pub node: String,
         pub allowed: bool,
         /// Whether the service moves to this node if its current node fails.
@@ -240,10 +240,10 @@ data! {
         pub volume: u32,
         pub level: HealthLevel,
         pub size_bytes: u64,
-        pub sides: Vec<Side>,
+        pub sides: Vec<ReplicaSide>,
     }
 
-    pub struct Side {
+    pub struct ReplicaSide {
         pub machine: String,
         pub level: HealthLevel,
         pub device: String,
@@ -325,12 +325,12 @@ data! {
         pub lockspace: String,
         pub resource: String,
         pub level: HealthLevel,
-        pub holders: Vec<Party>,
-        pub waiters: Vec<Party>,
+        pub holders: Vec<LockClient>,
+        pub waiters: Vec<LockClient>,
         pub explain: ExplainTopic,
     }
 
-    pub struct Party {
+    pub struct LockClient {
         pub machine: String,
         pub pid: u32,
         pub command: String,

@@ -6,7 +6,8 @@ use ha_manager::api::{ExplainReply, FailureStatus, ManagerStatus, NodeState, Ser
 use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
 
 use crate::api::{
-    Arbiter, Budget, Cluster, HealthLevel, LockWait, Machine, Party, Place, Problem, Service, TopicKind,
+    Arbiter, Budget, Cluster, HealthLevel, LockClient, LockWait, Machine, Placement, Problem, Service,
+    TopicKind,
 };
 use crate::facts::{ClusterFacts, HostRole, NodeFacts};
 use crate::report::topic;
@@ -27,7 +28,7 @@ fn member_votes(view: &ClusterFacts) -> Vec<u32> {
 
 /// How many members can fail without losing quorum, assuming that those with the most votes fail first and the quorum device
 /// votes for the survivors.
-fn may_lose(mut votes: Vec<u32>, spare: u32) -> u32 {
+fn tolerated_failures(mut votes: Vec<u32>, spare: u32) -> u32 {
     votes.sort_unstable_by(|one, other| other.cmp(one));
     votes.pop();
     let left = votes.iter().scan(spare, |spare, lost| {
@@ -43,7 +44,7 @@ fn spare_votes(view: &ClusterFacts) -> Option<u32> {
 }
 
 /// Describes the effect of losing a member with `votes`. `others` are the other members' votes, excluding the quorum device's.
-fn if_lost(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
+fn failure_effect(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
     if votes > spare || others == 0 {
         "quorum is lost"
     } else if is_master && others < needed {
@@ -75,7 +76,7 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
         votes: quorum.total,
         expected_votes: quorum.expected,
         quorum_votes: quorum.quorum,
-        may_lose: spare_votes(view).map(|spare| may_lose(member_votes(view), spare)),
+        tolerated_failures: spare_votes(view).map(|spare| tolerated_failures(member_votes(view), spare)),
         generation: cluster.generation,
         config_version: cluster.config_version,
         arbiter,
@@ -104,7 +105,7 @@ fn standing(
     let is_fenced = last.is_some_and(|record| {
         record.success
             && record.proof != FenceProof::Returned
-            && facts.came.get(&node.id).is_none_or(|came| *came <= record.unix)
+            && facts.last_joined.get(&node.id).is_none_or(|last_joined| *last_joined <= record.unix)
     });
     let (state_name, level, text) = match node.standing {
         _ if node.id == view.cluster.me && view.cluster.way == MembershipState::Joining => {
@@ -149,8 +150,8 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
             level,
             state: state.into(),
             drained: facts.drained.1.contains(&node.name),
-            if_lost: spare.map(|spare| {
-                if_lost(node.votes, spare, others, view.cluster.quorum.quorum, is_master).into()
+            failure_effect: spare.map(|spare| {
+                failure_effect(node.votes, spare, others, view.cluster.quorum.quorum, is_master).into()
             }),
             id: Some(node.id.0),
             votes: Some(node.votes),
@@ -193,7 +194,7 @@ pub fn state(status: &ManagerStatus, service: &ServiceStatus) -> (&'static str, 
     }
 }
 
-pub fn sentence(name: &str, state_name: &str) -> String {
+pub fn state_message(name: &str, state_name: &str) -> String {
     match state_name {
         UNKNOWN => format!("this node cannot tell whether {name} is running on another node"),
         state_name => format!("{name} is {state_name}"),
@@ -206,10 +207,13 @@ pub fn failure(failure: &FailureStatus) -> String {
     format!("{} of {resource} failed on {node}{reason}", format!("{operation:?}").to_lowercase())
 }
 
-fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &ExplainReply) -> Vec<Place> {
+fn placements(
+    status: &ManagerStatus,
+    ExplainReply { explanation, deaths, .. }: &ExplainReply,
+) -> Vec<Placement> {
     let is_online =
         |name: &str| status.nodes.iter().any(|node| node.name == name && node.state == NodeState::Online);
-    let mut places = Vec::new();
+    let mut placements = Vec::new();
     for candidate in &explanation.nodes {
         let name = &candidate.node;
         let takes_over = deaths.iter().any(|(_, after)| after.planned.iter().any(|spot| spot.node == *name));
@@ -227,21 +231,21 @@ fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &Exp
         } else {
             format!("{}: {reasons}", candidate.verdict)
         };
-        places.push(Place {
+        placements.push(Placement {
             node: name.clone(),
             allowed,
             next: allowed && takes_over && !candidate.chosen,
             why,
         });
     }
-    places
+    placements
 }
 
 pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
     let Some(status) = &facts.services else { return Vec::new() };
     let one = |service: &ServiceStatus| {
         let (state_name, level) = state(status, service);
-        let explained = facts.places.get(&service.name);
+        let explained = facts.placements.get(&service.name);
         let is_own = |failed: &&FailureStatus| facts.owners.get(&failed.resource) == Some(&service.name);
         let budget = explained.and_then(|explained| explained.budget);
         Service {
@@ -251,7 +255,7 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
             owners: service.owners.clone(),
             frozen: service.frozen,
             changed_ms: (service.changed_unix > 0).then(|| service.changed_unix.saturating_mul(1000)),
-            places: explained.map(|explained| places(status, explained)).unwrap_or_default(),
+            placements: explained.map(|explained| placements(status, explained)).unwrap_or_default(),
             failover_ms: budget
                 .map(|b| b.detect_ms + b.agree_ms + b.delay_ms + b.fence_ms.unwrap_or(0) + b.start_ms),
             failures: status.failures.iter().filter(is_own).map(failure).collect(),
@@ -262,7 +266,7 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
 }
 
 pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockWait> {
-    let party = |party: &ha_locks::api::LockParty, mode: Option<String>| Party {
+    let party = |party: &ha_locks::api::LockParty, mode: Option<String>| LockClient {
         machine: view.name_of(NodeId(party.node)),
         pid: party.pid,
         command: party.command.clone(),
@@ -302,22 +306,22 @@ mod tests {
 
     #[test]
     fn tolerated_failures_assume_worst_case_and_leave_one_node() {
-        assert_eq!(may_lose(vec![1; 4], 1), 1, "quorum is three of four votes");
-        assert_eq!(may_lose(vec![1; 4], 3), 3, "with a quorum disk of three votes");
-        assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node has a majority of the votes");
-        assert_eq!(may_lose(vec![1], 5), 0);
+        assert_eq!(tolerated_failures(vec![1; 4], 1), 1, "quorum is three of four votes");
+        assert_eq!(tolerated_failures(vec![1; 4], 3), 3, "with a quorum disk of three votes");
+        assert_eq!(tolerated_failures(vec![1, 3, 1], 2), 0, "one node has a majority of the votes");
+        assert_eq!(tolerated_failures(vec![1], 5), 0);
     }
 
     #[test]
     fn cluster_that_needs_the_quorum_disk_waits_if_its_master_dies() {
-        assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
-        assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
+        assert_eq!(failure_effect(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
+        assert_eq!(failure_effect(1, 1, 2, 3, false), "the cluster goes on");
         assert_eq!(
-            if_lost(1, 2, 3, 3, true),
+            failure_effect(1, 2, 3, 3, true),
             "the cluster goes on",
             "four nodes do not need the quorum disk"
         );
-        assert_eq!(if_lost(1, 0, 1, 2, false), "quorum is lost");
+        assert_eq!(failure_effect(1, 0, 1, 2, false), "quorum is lost");
     }
 
     #[test]

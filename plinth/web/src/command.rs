@@ -157,9 +157,9 @@ fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     stty("-echo")?;
     let [first, second] = ["Password: ", "Retype password: "].map(|prompt| {
         t.complain(prompt);
-        let typed = line(t);
+        let shell_quoted = line(t);
         t.complain("\n");
-        typed
+        shell_quoted
     });
     stty("echo")?;
     let password = first?;

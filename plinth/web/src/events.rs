@@ -115,7 +115,7 @@ pub fn services(before: &ManagerStatus, now: &ManagerStatus) -> Vec<Event> {
         };
         // Skip these transient states, because the state that follows is more informative.
         if ![ServiceState::Starting, ServiceState::Stopping].contains(&service.state) {
-            let text = crate::cluster_view::sentence(&service.name, state_name) + &on;
+            let text = crate::cluster_view::state_message(&service.name, state_name) + &on;
             events.push(event(EventKind::Service, level, text));
         }
     }
@@ -124,7 +124,7 @@ pub fn services(before: &ManagerStatus, now: &ManagerStatus) -> Vec<Event> {
 
 /// Builds an event from a line of `drbdsetup events2`.
 pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
-    const WELL: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
+    const HEALTHY_STATES: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
     let (object, fields) = line.text.strip_prefix("change ")?.split_once(' ')?;
     let pairs = || fields.split(' ').filter_map(|field| field.split_once(':'));
     let what = |key: &str| match key {
@@ -147,7 +147,7 @@ pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
     let volume =
         pairs().find(|&(key, value)| key == "volume" && value != "0").map(|(_, number)| format!("/{number}"));
     let text = format!("{}{}: {}", line.resource, volume.unwrap_or_default(), descriptions.join(", "));
-    let level = level(changes.iter().all(|(_, value)| WELL.contains(value)));
+    let level = level(changes.iter().all(|(_, value)| HEALTHY_STATES.contains(value)));
     (!descriptions.is_empty())
         .then(|| Event { at_ms: line.at_us / 1000, ..event(EventKind::Replica, level, text) })
 }

@@ -26,13 +26,13 @@ fn command(ExplainTopic { kind, name, .. }: &ExplainTopic) -> (Vec<&str>, &'stat
         TopicKind::FileSystem => (vec!["plinth", "gfs2", "status"], pollers::MOUNTS),
         TopicKind::Locks => (vec!["plinth", "dlm", "explain"], pollers::LOCKS),
         TopicKind::Device => (vec!["plinth", "explain", name], pollers::STATUS),
-        TopicKind::Target => (vec!["tgtadm", "--mode", "target", "--op", "show"], pollers::UNITS),
+        TopicKind::Target => (vec!["tgtadm", "--mode", "target", "--op", "show"], pollers::TARGETS),
         TopicKind::Balancer => (vec!["plinth", "lvs", "status"], pollers::BALANCERS),
     }
 }
 
 /// Formats a command with shell quoting.
-pub fn typed(argv: &[&str]) -> String {
+pub fn shell_quoted(argv: &[&str]) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c);
     let word = |word: &&str| {
         if word.chars().all(is_plain) {
@@ -85,7 +85,7 @@ pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explan
             output
         };
         let text = output.chars().take(TEXT_CHARS_MAX).collect();
-        Ok(Explanation { machine: topic.machine.clone(), command: typed(&argv), text })
+        Ok(Explanation { machine: topic.machine.clone(), command: shell_quoted(&argv), text })
     })
     .await
 }

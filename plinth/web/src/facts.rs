@@ -17,13 +17,13 @@ pub struct NodeFacts {
     pub status: Option<StatusSummary>,
     pub view: Option<ClusterFacts>,
     /// When each node that has been seen as a member last joined, as a Unix timestamp.
-    pub came: BTreeMap<NodeId, u64>,
+    pub last_joined: BTreeMap<NodeId, u64>,
     pub services: Option<ha_manager::api::ManagerStatus>,
     /// A `config_version`, and the nodes that it puts in standby.
     pub drained: (u64, Vec<String>),
     /// The service of each resource.
     pub owners: BTreeMap<String, String>,
-    pub places: BTreeMap<String, ha_manager::api::ExplainReply>,
+    pub placements: BTreeMap<String, ha_manager::api::ExplainReply>,
     pub locks: Vec<ha_locks::api::LockspaceWaits>,
     pub replicas: Vec<replicator_engine::api::ResourceStatus>,
     pub active: Vec<clvm_engine::api::ActiveVolume>,

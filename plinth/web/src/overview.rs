@@ -23,28 +23,28 @@ pub struct HostSnapshot {
 }
 
 impl HostSnapshot {
-    pub fn told(&self) -> Option<&HostReport> {
+    pub fn received_report(&self) -> Option<&HostReport> {
         self.report.as_ref()?.as_ref().ok()
     }
 }
 
 /// Builds the overview. The first of `snapshots` must be this host.
 pub fn of(snapshots: &[HostSnapshot]) -> Overview {
-    let reports = || snapshots.iter().filter_map(HostSnapshot::told);
+    let reports = || snapshots.iter().filter_map(HostSnapshot::received_report);
     let machine = snapshots.first().map(|own| own.name.clone()).unwrap_or_default();
     let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
     // Use the first node that has a view, so that a node that has left its cluster can still show it.
     let mut views = snapshots
         .iter()
         .filter(|snapshot| snapshot.role == HostRole::Node)
-        .filter_map(|snapshot| snapshot.told()?.common.clone());
+        .filter_map(|snapshot| snapshot.received_report()?.common.clone());
     if let Some(common) = views.next() {
         (all.cluster, all.machines, all.problems) = (Some(common.cluster), common.nodes, common.problems);
         (all.services, all.lock_waits) = (common.services, common.lock_waits);
     }
     snapshots.iter().for_each(|snapshot| add_host_overview(&mut all, snapshot));
     let pending = snapshots.iter().filter(|snapshot| {
-        snapshot.report.is_none() || snapshot.told().is_some_and(|report| report.is_behind)
+        snapshot.report.is_none() || snapshot.received_report().is_some_and(|report| report.is_behind)
     });
     all.pending = pending.map(|snapshot| snapshot.name.clone()).collect();
     let mut groups = Vec::new();
@@ -55,7 +55,7 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     all.problems.extend(troubles(&all));
     for snapshot in snapshots {
         snapshot
-            .told()
+            .received_report()
             .iter()
             .flat_map(|report| &report.degraded)
             .for_each(|line| add_host_problem(&mut all, &snapshot.name, line));
@@ -248,7 +248,7 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             service.level,
             None,
             &service.explain,
-            crate::cluster_view::sentence(&service.name, &service.state),
+            crate::cluster_view::state_message(&service.name, &service.state),
         );
     }
     for balancer in all.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {

@@ -136,7 +136,7 @@ impl FramedSocket {
 /// An encrypted connection. It has no timeouts; callers must add them.
 pub struct PeerChannel {
     socket: FramedSocket,
-    sealed: ChannelCipher,
+    cipher: ChannelCipher,
 }
 
 impl PeerChannel {
@@ -148,11 +148,11 @@ impl PeerChannel {
         })?);
         let (handshake, hello) = ClientHandshake::begin(cluster, key, &mut SystemEntropy)?;
         socket.write(&hello).await?;
-        let sealed = handshake.finish(&socket.read(first).await?).map_err(|error| match error {
+        let cipher = handshake.finish(&socket.read(first).await?).map_err(|error| match error {
             ChannelError::UnknownCluster(_) => PeerError::NoRemoteKey { cluster: cluster.to_owned() },
             error => error.into(),
         })?;
-        Ok(PeerChannel { socket, sealed })
+        Ok(PeerChannel { socket, cipher })
     }
 
     /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
@@ -161,8 +161,8 @@ impl PeerChannel {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;
         match accept(&hello, keys, &mut SystemEntropy) {
-            Ok((cluster, sealed, answer)) => {
-                socket.write(&answer).await.map(|()| (PeerChannel { socket, sealed }, cluster))
+            Ok((cluster, cipher, answer)) => {
+                socket.write(&answer).await.map(|()| (PeerChannel { socket, cipher }, cluster))
             }
             Err(error) => socket.write(&error.farewell().unwrap_or_default()).await.and(Err(error.into())),
         }
@@ -173,14 +173,14 @@ impl PeerChannel {
         serde_json::to_writer(&mut bytes, message).map_err(PeerError::Encode)?;
         let chunks = bytes.chunks(MESSAGE_BYTES_MAX).chain([&[][..]]);
         let frames: Result<Vec<Vec<u8>>, ChannelError> =
-            chunks.map(|chunk| self.sealed.seal(chunk)).collect();
+            chunks.map(|chunk| self.cipher.seal(chunk)).collect();
         self.socket.write(&frames?.concat()).await
     }
 
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, PeerError> {
         let mut bytes = Vec::new();
         loop {
-            let chunk = self.socket.read(|frames| self.sealed.open(frames)).await?;
+            let chunk = self.socket.read(|frames| self.cipher.open(frames)).await?;
             if chunk.is_empty() {
                 let json = bytes.strip_prefix(MESSAGE_PREFIX).ok_or(PeerError::UnsupportedVersion)?;
                 return serde_json::from_slice(json).map_err(PeerError::Decode);

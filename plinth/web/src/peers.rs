@@ -86,7 +86,7 @@ impl Roster {
 #[derive(Default)]
 struct PeerData {
     /// When the task that polls the host started.
-    followed: Option<Instant>,
+    polling_since: Option<Instant>,
     report: Option<Result<HostReport, Arc<Error>>>,
     clock_ms: Option<u64>,
     history: History,
@@ -129,19 +129,20 @@ impl Peers {
         {
             let mut heard = lock(&self.heard);
             heard.retain(|name, heard| {
-                heard.followed.is_some() || others.iter().any(|other| other.name == *name)
+                heard.polling_since.is_some() || others.iter().any(|other| other.name == *name)
             });
             for other in others {
                 let heard = heard.entry(other.name.clone()).or_default();
-                if heard.followed.is_none() {
-                    heard.followed = Some(Instant::now());
+                if heard.polling_since.is_none() {
+                    heard.polling_since = Some(Instant::now());
                     tokio::spawn(Arc::clone(self).follow(other));
                 }
             }
         }
         self.cache.wait_for_fresh_status().await;
         let is_due = |heard: &PeerData| {
-            heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
+            heard.report.is_none()
+                && heard.polling_since.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
         while lock(&self.heard).values().any(is_due) {
             sleep(FRESH_POLL_INTERVAL).await;
@@ -203,7 +204,7 @@ impl Peers {
             sleep(POLL_INTERVAL).await;
         }
         if let Some(heard) = lock(&self.heard).get_mut(&peer.name) {
-            (heard.followed, heard.report) = (None, None);
+            (heard.polling_since, heard.report) = (None, None);
         }
     }
 

@@ -43,7 +43,7 @@ pub const LOCKS: &str = "locks";
 pub const REPLICAS: &str = "replicas";
 pub const VOLUMES: &str = "volume groups";
 pub const MOUNTS: &str = "file systems";
-pub const UNITS: &str = "targets";
+pub const TARGETS: &str = "targets";
 pub const BALANCERS: &str = "the load balancer";
 
 /// Why a poll failed.
@@ -78,28 +78,28 @@ struct PollerState {
 }
 
 struct Poller {
-    part: &'static str,
+    subsystem: &'static str,
     /// The minimum level of interest at which it polls.
     from: ViewerPresence,
     /// The poll interval in seconds while there are no viewers.
     idle_s: u32,
-    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+    run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 }
 
 const fn always(
-    part: &'static str,
+    subsystem: &'static str,
     idle_s: u32,
-    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+    run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { part, from: ViewerPresence::Nobody, idle_s, look }
+    Poller { subsystem, from: ViewerPresence::Nobody, idle_s, run_poll }
 }
 
 const fn when(
     from: ViewerPresence,
-    part: &'static str,
-    look: fn(&StatusCache, &mut PollerState) -> PollResult,
+    subsystem: &'static str,
+    run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { part, from, idle_s: 3600, look }
+    Poller { subsystem, from, idle_s: 3600, run_poll }
 }
 
 static POLLERS: [Poller; 11] = [
@@ -107,13 +107,13 @@ static POLLERS: [Poller; 11] = [
     always(SERVICES, 2, services),
     always(REPLICAS, 6, replicas),
     always(MOUNTS, 6, mounts),
-    always(UNITS, 6, targets),
+    always(TARGETS, 6, targets),
     always("imported disks", 6, disks),
     always(BALANCERS, 6, balancers),
     when(ViewerPresence::Elsewhere, STATUS, status),
     when(ViewerPresence::Elsewhere, VOLUMES, volumes),
     // These replies are the same on every node, so only the node with the viewer polls them.
-    when(ViewerPresence::Here, "service placement", places),
+    when(ViewerPresence::Here, "service placement", placements),
     when(ViewerPresence::Here, LOCKS, locks),
 ];
 
@@ -129,17 +129,17 @@ impl Poller {
         let mut state = PollerState::default();
         loop {
             let mut period = SECOND * self.idle_s;
-            let wake_count = cache.look(self.part, |interest| {
+            let wake_count = cache.run_poll(self.subsystem, |interest| {
                 if interest < self.from {
                     return Ok(());
                 }
-                let result = (self.look)(cache, &mut state);
+                let result = (self.run_poll)(cache, &mut state);
                 if interest > ViewerPresence::Nobody || matches!(result, Err(PollError::Closed)) {
                     period = SECOND;
                 }
                 result
             });
-            if !cache.rest(wake_count, period) {
+            if !cache.wait_for_next_poll(wake_count, period) {
                 return;
             }
         }
@@ -186,7 +186,7 @@ fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     if let Some(view) = &view {
         facts.name = Some(view.name_of(view.cluster.me));
         let members = view.cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
-        facts.came.extend(members.filter_map(|node| Some((node.id, node.joined_unix?))));
+        facts.last_joined.extend(members.filter_map(|node| Some((node.id, node.joined_unix?))));
     }
     facts.view = view;
     Ok(())
@@ -220,7 +220,7 @@ fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     Ok(())
 }
 
-fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
+fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     let Some(status) = lock(&cache.facts).services.clone() else { return Ok(()) };
     let owners: Vec<_> = status.services.iter().map(|service| &service.owners).collect();
     let cache_fingerprint =
@@ -233,7 +233,9 @@ fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
             return Ok(());
         }
     }
-    lock(&cache.facts).places.retain(|name, _| status.services.iter().any(|service| service.name == *name));
+    lock(&cache.facts)
+        .placements
+        .retain(|name, _| status.services.iter().any(|service| service.name == *name));
     let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
     due.retain(|service| state.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
     due.sort_by_key(|service| state.due.get(&service.name).copied());
@@ -244,10 +246,10 @@ fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         let mut facts = lock(&cache.facts);
         match explained {
             Ok(Some(explained)) => {
-                facts.places.insert(name.clone(), explained);
+                facts.placements.insert(name.clone(), explained);
                 state.due.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
             }
-            _ => drop(facts.places.remove(name)),
+            _ => drop(facts.placements.remove(name)),
         }
     }
     Ok(())

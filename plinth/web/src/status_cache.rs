@@ -54,7 +54,7 @@ struct PollingState {
     /// How often the level of interest has risen, and when it last did.
     interest_increases: u64,
     woken: Option<Instant>,
-    looks: BTreeMap<&'static str, PollRecord>,
+    poll_records: BTreeMap<&'static str, PollRecord>,
     is_over: bool,
 }
 
@@ -68,7 +68,7 @@ impl PollingState {
     }
 
     fn is_behind(&self) -> bool {
-        self.looks.values().any(|look| look.answered != Some(self.interest_increases))
+        self.poll_records.values().any(|run_poll| run_poll.answered != Some(self.interest_increases))
     }
 }
 
@@ -182,25 +182,27 @@ impl StatusCache {
         }
     }
 
-    /// Runs one poll of `part`, and returns the value to pass to [`StatusCache::rest`].
-    pub fn look<E: Display>(
+    /// Runs one poll of `subsystem`, and returns the value to pass to [`StatusCache::wait_for_next_poll`].
+    pub fn run_poll<E: Display>(
         &self,
-        part: &'static str,
-        look: impl FnOnce(ViewerPresence) -> Result<(), E>,
+        subsystem: &'static str,
+        run_poll: impl FnOnce(ViewerPresence) -> Result<(), E>,
     ) -> u64 {
         let (interest, wake_count) = {
             let mut watch = lock(&self.watch);
-            watch.looks.entry(part).or_default().began = Some(Instant::now());
+            watch.poll_records.entry(subsystem).or_default().began = Some(Instant::now());
             (watch.interest(), watch.interest_increases)
         };
-        let problem = look(interest).err().map(|error| error.to_string());
-        lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(wake_count), problem });
+        let problem = run_poll(interest).err().map(|error| error.to_string());
+        lock(&self.watch)
+            .poll_records
+            .insert(subsystem, PollRecord { began: None, answered: Some(wake_count), problem });
         wake_count
     }
 
     /// Sleeps until a viewer arrives or the clock reaches a multiple of `period`, so that all pollers wake together. Returns
     /// false if the server has stopped.
-    pub fn rest(&self, wake_count: u64, period: Duration) -> bool {
+    pub fn wait_for_next_poll(&self, wake_count: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
         let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.interest_increases == wake_count;
@@ -211,14 +213,15 @@ impl StatusCache {
     /// The subsystems that do not respond, each with a message.
     pub fn unresponsive_subsystems(&self) -> BTreeMap<&'static str, String> {
         let watch = lock(&self.watch);
-        let why = |(&part, look): (&&'static str, &PollRecord)| {
-            let stuck = look.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
+        let why = |(&subsystem, run_poll): (&&'static str, &PollRecord)| {
+            let stuck =
+                run_poll.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
             let why = stuck
                 .map(|waited| format!("no reply for {} s", waited.as_secs()))
-                .or(look.problem.clone())?;
-            Some((part, format!("the data for {part} may be stale: {why}")))
+                .or(run_poll.problem.clone())?;
+            Some((subsystem, format!("the data for {subsystem} may be stale: {why}")))
         };
-        watch.looks.iter().filter_map(why).collect()
+        watch.poll_records.iter().filter_map(why).collect()
     }
 
     pub fn end(&self) {

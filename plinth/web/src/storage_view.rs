@@ -6,7 +6,7 @@ use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
 
 use crate::api::{
-    Balancer, Disk, DiskPath, FileSystem, HealthLevel, Mount, Progress, Replica, Server, Side, Target,
+    Balancer, Disk, DiskPath, FileSystem, HealthLevel, Mount, Progress, Replica, ReplicaSide, Server, Target,
     TopicKind,
 };
 use crate::facts::{IdentifiedGroup, NodeFacts};
@@ -16,12 +16,12 @@ pub fn is_verifying(volume: &VolumeStatus) -> bool {
     matches!(volume.state.connection, ConnectionState::VerifyS | ConnectionState::VerifyT)
 }
 
-fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> Side {
+fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSide {
     let state = &volume.state;
     let up_to_date_disks =
         [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
     let is_connected = state.connection == ConnectionState::Connected || is_verifying(volume);
-    Side {
+    ReplicaSide {
         machine: me.to_owned(),
         level: match up_to_date_disks {
             _ if volume.waits() => HealthLevel::Bad,

@@ -18,14 +18,14 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ReplicaArbiter {
     rules: ArbitrationRules,
     /// Resources that are waiting for a verdict.
-    apart: BTreeSet<String>,
+    awaiting_verdict: BTreeSet<String>,
     /// When this node lost its lease. `gave_up` records whether it has demoted since.
     suspended: Option<Mono>,
     gave_up: bool,
     /// The cluster has two nodes and no third vote. See [`ReplicaArbiter::set_two_node`].
     two_node: bool,
     /// Time of the last check.
-    looked: Mono,
+    last_check: Mono,
 }
 
 impl ReplicaArbiter {
@@ -47,8 +47,8 @@ impl ReplicaArbiter {
     }
 
     /// Registers a resource whose peer is the node `peer`.
-    pub fn know(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
-        let actions = self.rules.know(resource, peer);
+    pub fn register_resource(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
+        let actions = self.rules.register_resource(resource, peer);
         self.count(now);
         actions
     }
@@ -62,10 +62,10 @@ impl ReplicaArbiter {
 
     /// Reports that a resource is waiting for a verdict.
     pub fn report_peer_lost(&mut self, now: Mono, resource: &str) -> Vec<ArbiterAction> {
-        if self.apart.is_empty() {
-            self.looked = now;
+        if self.awaiting_verdict.is_empty() {
+            self.last_check = now;
         }
-        self.apart.insert(resource.to_owned());
+        self.awaiting_verdict.insert(resource.to_owned());
         self.rules.report_peer_lost(resource)
     }
 
@@ -78,25 +78,25 @@ impl ReplicaArbiter {
         if self.rules.acts() {
             (self.suspended, self.gave_up) = (None, false);
         } else if self.suspended.is_none() && self.has_resources() {
-            (self.suspended, self.looked) = (Some(now), now);
+            (self.suspended, self.last_check) = (Some(now), now);
         }
     }
 
     /// When to call [`ReplicaArbiter::tick`].
     pub fn due(&self) -> Mono {
-        let is_waiting = !self.apart.is_empty() || self.demotion_pending_since().is_some();
-        if is_waiting { self.looked + RESEND_DELAY } else { Mono::NEVER }
+        let is_waiting = !self.awaiting_verdict.is_empty() || self.demotion_pending_since().is_some();
+        if is_waiting { self.last_check + RESEND_DELAY } else { Mono::NEVER }
     }
 
     /// Repeats the messages for resources that are still waiting. Demotes if quorum has been missing for too long.
     pub fn tick(&mut self, now: Mono, is_waiting: impl Fn(&str) -> bool) -> Vec<ArbiterAction> {
-        self.looked = now;
-        self.apart.retain(|resource| is_waiting(resource));
+        self.last_check = now;
+        self.awaiting_verdict.retain(|resource| is_waiting(resource));
         if self.demotion_pending_since().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
             self.gave_up = true;
             return self.rules.withdraw("this node holds no valid lease: its partition has no quorum");
         }
-        self.apart.iter().flat_map(|resource| self.rules.report_peer_lost(resource)).collect()
+        self.awaiting_verdict.iter().flat_map(|resource| self.rules.report_peer_lost(resource)).collect()
     }
 }
 
@@ -114,10 +114,16 @@ mod tests {
     #[test]
     fn prolonged_suspension_withdraws_the_node_once() {
         let mut arbiter = ReplicaArbiter::default();
-        assert_eq!((arbiter.due(), arbiter.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
+        assert_eq!(
+            (arbiter.due(), arbiter.register_resource(at(0), "r0", NodeId(2))),
+            (Mono::NEVER, Vec::new())
+        );
         assert_eq!((arbiter.due(), arbiter.tick(at(3), |_| true)), (at(1), Vec::new()));
         let actions = arbiter.tick(at(4), |_| true);
-        assert!(matches!(&actions[..], [ArbiterAction::Tell(_, ClusterVerdict::Withdraw(_))]), "{actions:?}");
+        assert!(
+            matches!(&actions[..], [ArbiterAction::DeliverVerdict(_, ClusterVerdict::Withdraw(_))]),
+            "{actions:?}"
+        );
         assert_eq!(arbiter.due(), Mono::NEVER);
         let incarnation = NodeIncarnation {
             cluster: "c".into(),
@@ -133,7 +139,7 @@ mod tests {
     #[test]
     fn two_node_member_keeps_its_devices_while_fencing_its_peer() {
         let mut arbiter = ReplicaArbiter::default();
-        arbiter.know(at(0), "r0", NodeId(2));
+        arbiter.register_resource(at(0), "r0", NodeId(2));
         arbiter.set_two_node(true);
         arbiter.hear(at(1), &GroupEvent::Suspended);
         assert_eq!((arbiter.due(), arbiter.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
@@ -141,7 +147,7 @@ mod tests {
         assert!(
             matches!(
                 &actions[..],
-                [ArbiterAction::Tell(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]
+                [ArbiterAction::DeliverVerdict(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]
             ),
             "{actions:?}"
         );
@@ -150,7 +156,7 @@ mod tests {
     #[test]
     fn waiting_resource_is_polled_until_it_stops_waiting() {
         let mut arbiter = ReplicaArbiter::default();
-        arbiter.know(at(0), "r0", NodeId(2));
+        arbiter.register_resource(at(0), "r0", NodeId(2));
         let incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: NodeId(1),
@@ -160,7 +166,7 @@ mod tests {
         arbiter.hear(at(0), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
         assert_eq!(
             arbiter.report_peer_lost(at(1), "r0"),
-            [ArbiterAction::Tell("r0".into(), ClusterVerdict::Harmless)]
+            [ArbiterAction::DeliverVerdict("r0".into(), ClusterVerdict::Harmless)]
         );
         assert_eq!((arbiter.due(), arbiter.tick(at(2), |_| true).len()), (at(2), 1));
         assert_eq!((arbiter.tick(at(3), |_| false), arbiter.due()), (Vec::new(), Mono::NEVER));

@@ -20,7 +20,7 @@ type HeldReply = (Request, Result<(), IoError>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GuardStep {
     /// Close the connection or stop connecting, for the given reason.
-    Separate(String),
+    Disconnect(String),
     /// The peer is fenced: the state machine continues without it.
     GoOn,
     /// Fail all pending requests, including held replies, and demote the volumes.
@@ -38,11 +38,11 @@ pub struct ResourceGuard {
     pub two_primaries: bool,
     may_connect: bool,
     is_harmless: bool,
-    /// Set from a `Withdraw` verdict until a `Together` or `GiveUp`. The value is whether all volumes were UpToDate at the
+    /// Set from a `Withdraw` verdict until a `PeerIsMember` or `GiveUp`. The value is whether all volumes were UpToDate at the
     /// withdrawal.
     withdrawn: Option<bool>,
     /// Volumes to promote again.
-    returns: BTreeSet<u16>,
+    volumes_to_repromote: BTreeSet<u16>,
     /// Finished requests whose results must not be reported yet.
     held: VecDeque<HeldReply>,
     steps: VecDeque<GuardStep>,
@@ -60,29 +60,29 @@ impl ResourceGuard {
     }
 
     /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
-    pub fn heed(&mut self, verdict: ClusterVerdict, is_guarded: bool) {
+    pub fn apply_verdict(&mut self, verdict: ClusterVerdict, is_guarded: bool) {
         // This also applies to a connection that is being established.
-        self.may_connect = verdict == ClusterVerdict::Together;
+        self.may_connect = verdict == ClusterVerdict::PeerIsMember;
         self.is_harmless = verdict == ClusterVerdict::Harmless;
         self.withdrawn = match verdict {
             ClusterVerdict::Withdraw(_) => self.withdrawn.or(Some(false)),
             ClusterVerdict::Apart | ClusterVerdict::Harmless => self.withdrawn,
-            ClusterVerdict::Together | ClusterVerdict::GiveUp(_) => None,
+            ClusterVerdict::PeerIsMember | ClusterVerdict::GiveUp(_) => None,
         };
         let steps = match verdict {
             ClusterVerdict::Apart => {
-                vec![GuardStep::Separate("the peer is not a cluster member".to_owned())]
+                vec![GuardStep::Disconnect("the peer is not a cluster member".to_owned())]
             }
             ClusterVerdict::Harmless => {
                 vec![
-                    GuardStep::Separate("the peer was fenced or has left the cluster".to_owned()),
+                    GuardStep::Disconnect("the peer was fenced or has left the cluster".to_owned()),
                     GuardStep::GoOn,
                 ]
             }
             ClusterVerdict::GiveUp(reason) | ClusterVerdict::Withdraw(reason) => {
-                vec![GuardStep::Separate(reason.clone()), GuardStep::GiveUp(reason)]
+                vec![GuardStep::Disconnect(reason.clone()), GuardStep::GiveUp(reason)]
             }
-            ClusterVerdict::Together => Vec::new(),
+            ClusterVerdict::PeerIsMember => Vec::new(),
         };
         self.steps.extend(steps.into_iter().filter(|_| is_guarded));
     }
@@ -93,14 +93,14 @@ impl ResourceGuard {
         match &step {
             // A node that was up to date when it withdrew still is: the peer could have continued only after this node's eviction
             // or consent.
-            GuardStep::GoOn if self.withdrawn.take() != Some(true) && !goes_on(states) => {
+            GuardStep::GoOn if self.withdrawn.take() != Some(true) && !continues_alone(states) => {
                 return self.step(states);
             }
             GuardStep::GiveUp(_) => {
                 let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
                 self.withdrawn = self.withdrawn.map(|before| before || all_up_to_date);
                 let primaries = states.iter().filter(|(_, state)| state.role == Role::Primary);
-                self.returns.extend(primaries.map(|(number, _)| *number));
+                self.volumes_to_repromote.extend(primaries.map(|(number, _)| *number));
             }
             _ => {}
         }
@@ -129,29 +129,30 @@ impl ResourceGuard {
     /// Sets whether to promote a volume as soon as that is allowed.
     pub fn set_repromote(&mut self, volume: u16, wanted: bool) {
         if wanted {
-            self.returns.insert(volume);
+            self.volumes_to_repromote.insert(volume);
         } else {
-            self.returns.remove(&volume);
+            self.volumes_to_repromote.remove(&volume);
         }
     }
 
     /// The volumes that may be promoted again, provided that the node holds a valid lease.
-    pub fn returning(&mut self, states: &[(u16, ReplicaState)]) -> Vec<u16> {
-        self.returns.retain(|number| !states.iter().any(|(n, s)| n == number && s.role == Role::Primary));
+    pub fn promotable_volumes(&mut self, states: &[(u16, ReplicaState)]) -> Vec<u16> {
+        self.volumes_to_repromote
+            .retain(|number| !states.iter().any(|(n, s)| n == number && s.role == Role::Primary));
         let ready = states.iter().filter(|(number, state)| {
             let disks = (state.disk, state.peer_disk);
             let is_in_sync =
                 state.connection == Conn::Connected && disks == (DiskState::UpToDate, DiskState::UpToDate);
             let is_peer_outdated =
                 state.connection < Conn::Connected && disks == (DiskState::UpToDate, DiskState::Outdated);
-            self.returns.contains(number) && (is_in_sync || is_peer_outdated)
+            self.volumes_to_repromote.contains(number) && (is_in_sync || is_peer_outdated)
         });
         ready.map(|(number, _)| *number).collect()
     }
 
     /// Whether any reply or promotion is pending.
     pub fn waits(&self) -> bool {
-        !(self.held.is_empty() && self.returns.is_empty())
+        !(self.held.is_empty() && self.volumes_to_repromote.is_empty())
     }
 }
 
@@ -164,7 +165,7 @@ impl Drop for ResourceGuard {
 
 /// Whether this node continues once its peer is fenced. If its data is up to date, no newer data exists, because the absent peer
 /// has demoted.
-fn goes_on(states: &[(u16, ReplicaState)]) -> bool {
+fn continues_alone(states: &[(u16, ReplicaState)]) -> bool {
     let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
     // The verdict can be repeated.
     all_up_to_date && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
 
     /// A primary that has lost its peer and is waiting for a verdict.
-    const APART: ReplicaState = ReplicaState {
+    const AWAITING_VERDICT: ReplicaState = ReplicaState {
         role: Primary,
         peer: replicator_wire::Role::Unknown,
         connection: Conn::WFConnection,
@@ -200,56 +201,65 @@ mod tests {
     #[test]
     fn resource_awaiting_a_verdict_does_not_connect() {
         let mut guard = ResourceGuard::default();
-        guard.heed(ClusterVerdict::Together, true);
-        assert!(!guard.may_connect(&[(0, APART)]));
-        assert!(guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..APART })]));
-        guard.heed(ClusterVerdict::Apart, true);
-        assert!(!guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..APART })]));
+        guard.apply_verdict(ClusterVerdict::PeerIsMember, true);
+        assert!(!guard.may_connect(&[(0, AWAITING_VERDICT)]));
+        assert!(guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..AWAITING_VERDICT })]));
+        guard.apply_verdict(ClusterVerdict::Apart, true);
+        assert!(!guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..AWAITING_VERDICT })]));
     }
 
     #[test]
     fn demoted_node_is_promoted_again_once_in_sync() {
         let mut guard = ResourceGuard::default();
-        guard.heed(ClusterVerdict::GiveUp("why".into()), true);
-        assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::Separate(_))));
-        assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::GiveUp(_))));
-        assert_eq!((guard.step(&[(0, APART)]), guard.waits()), (None, true));
-        let disconnected = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..APART };
-        assert!(guard.returning(&[(0, disconnected)]).is_empty());
+        guard.apply_verdict(ClusterVerdict::GiveUp("why".into()), true);
+        assert!(matches!(guard.step(&[(0, AWAITING_VERDICT)]), Some(GuardStep::Disconnect(_))));
+        assert!(matches!(guard.step(&[(0, AWAITING_VERDICT)]), Some(GuardStep::GiveUp(_))));
+        assert_eq!((guard.step(&[(0, AWAITING_VERDICT)]), guard.waits()), (None, true));
+        let disconnected = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..AWAITING_VERDICT };
+        assert!(guard.promotable_volumes(&[(0, disconnected)]).is_empty());
         let (connection, peer_disk) = (Conn::Connected, DiskState::UpToDate);
-        let in_sync =
-            ReplicaState { role: Secondary, connection, peer_disk, suspended_fencing: false, ..APART };
-        assert_eq!(guard.returning(&[(0, in_sync)]), [0]);
+        let in_sync = ReplicaState {
+            role: Secondary,
+            connection,
+            peer_disk,
+            suspended_fencing: false,
+            ..AWAITING_VERDICT
+        };
+        assert_eq!(guard.promotable_volumes(&[(0, in_sync)]), [0]);
         assert_eq!(
-            (guard.returning(&[(0, ReplicaState { role: Primary, ..in_sync })]), guard.waits()),
+            (guard.promotable_volumes(&[(0, ReplicaState { role: Primary, ..in_sync })]), guard.waits()),
             (vec![], false)
         );
     }
 
     #[test]
     fn only_up_to_date_disk_resumes_without_its_peer() {
-        for (disk, goes_on) in [(DiskState::UpToDate, true), (DiskState::Consistent, false)] {
+        for (disk, continues_alone) in [(DiskState::UpToDate, true), (DiskState::Consistent, false)] {
             let mut guard = ResourceGuard::default();
-            guard.heed(ClusterVerdict::Harmless, true);
-            let states = [(0, ReplicaState { disk, ..APART })];
-            assert!(matches!(guard.step(&states), Some(GuardStep::Separate(_))));
-            assert_eq!(guard.step(&states), goes_on.then_some(GuardStep::GoOn));
+            guard.apply_verdict(ClusterVerdict::Harmless, true);
+            let states = [(0, ReplicaState { disk, ..AWAITING_VERDICT })];
+            assert!(matches!(guard.step(&states), Some(GuardStep::Disconnect(_))));
+            assert_eq!(guard.step(&states), continues_alone.then_some(GuardStep::GoOn));
         }
     }
 
     #[test]
     fn node_that_only_lost_quorum_resumes_once_peer_is_fenced() {
-        let consistent =
-            ReplicaState { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
-        for (before, between, goes_on) in [
-            (APART, ClusterVerdict::Apart, true),
+        let consistent = ReplicaState {
+            role: Secondary,
+            disk: DiskState::Consistent,
+            suspended_fencing: false,
+            ..AWAITING_VERDICT
+        };
+        for (before, between, continues_alone) in [
+            (AWAITING_VERDICT, ClusterVerdict::Apart, true),
             (consistent, ClusterVerdict::Apart, false),
-            (APART, ClusterVerdict::GiveUp("evicted".into()), false),
-            (APART, ClusterVerdict::Together, false),
+            (AWAITING_VERDICT, ClusterVerdict::GiveUp("evicted".into()), false),
+            (AWAITING_VERDICT, ClusterVerdict::PeerIsMember, false),
         ] {
             let mut guard = ResourceGuard::default();
             let mut steps = |verdict: ClusterVerdict, state: ReplicaState| {
-                guard.heed(verdict, true);
+                guard.apply_verdict(verdict, true);
                 std::iter::from_fn(|| guard.step(&[(0, state)])).collect::<Vec<_>>()
             };
             assert!(matches!(
@@ -259,7 +269,7 @@ mod tests {
             steps(between.clone(), consistent);
             assert_eq!(
                 steps(ClusterVerdict::Harmless, consistent).contains(&GuardStep::GoOn),
-                goes_on,
+                continues_alone,
                 "{between:?}"
             );
         }

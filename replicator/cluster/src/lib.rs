@@ -20,7 +20,7 @@ pub use rules::ArbiterAction;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterVerdict {
     /// The peer is a member, so the nodes may connect.
-    Together,
+    PeerIsMember,
     /// The nodes must not connect, because the peer is not a member or it is still undecided which node continues.
     Apart,
     /// The peer no longer uses its data, so this node continues without it.

@@ -17,7 +17,7 @@ use crate::ClusterVerdict;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArbiterAction {
     /// Deliver a verdict to a resource.
-    Tell(String, ClusterVerdict),
+    DeliverVerdict(String, ClusterVerdict),
     /// Send a message to the group.
     Say(Vec<u8>),
     /// Report that all state from before the eviction has been released.
@@ -63,18 +63,18 @@ impl ArbitrationRules {
     }
 
     /// Registers a resource whose peer is the node `peer`.
-    pub fn know(&mut self, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
+    pub fn register_resource(&mut self, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
         self.resources.insert(resource.to_owned(), ArbitratedResource { peer, claim: None });
         if self.acts { vec![self.word(resource, peer)] } else { Vec::new() }
     }
 
     fn word(&self, resource: &str, peer: NodeId) -> ArbiterAction {
         let verdict = match (self.members.contains(&peer), self.feared.contains(&peer)) {
-            (true, _) => ClusterVerdict::Together,
+            (true, _) => ClusterVerdict::PeerIsMember,
             (false, true) => ClusterVerdict::Apart,
             (false, false) => ClusterVerdict::Harmless,
         };
-        ArbiterAction::Tell(resource.to_owned(), verdict)
+        ArbiterAction::DeliverVerdict(resource.to_owned(), verdict)
     }
 
     /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
@@ -96,8 +96,9 @@ impl ArbitrationRules {
 
     /// Demotes all resources, because others may continue without this node.
     pub fn give_up(&self, reason: &str) -> Vec<ArbiterAction> {
-        let deliver =
-            |name: &String| ArbiterAction::Tell(name.clone(), ClusterVerdict::GiveUp(reason.to_owned()));
+        let deliver = |name: &String| {
+            ArbiterAction::DeliverVerdict(name.clone(), ClusterVerdict::GiveUp(reason.to_owned()))
+        };
         self.resources.keys().map(deliver).collect()
     }
 
@@ -105,7 +106,9 @@ impl ArbitrationRules {
     pub fn withdraw(&self, reason: &str) -> Vec<ArbiterAction> {
         self.resources
             .keys()
-            .map(|name| ArbiterAction::Tell(name.clone(), ClusterVerdict::Withdraw(reason.to_owned())))
+            .map(|name| {
+                ArbiterAction::DeliverVerdict(name.clone(), ClusterVerdict::Withdraw(reason.to_owned()))
+            })
             .collect()
     }
 
@@ -161,7 +164,7 @@ impl ArbitrationRules {
         let Some(resource) = self.resources.get_mut(name).filter(|r| is_local || r.peer == from) else {
             return Vec::new();
         };
-        let deliver = |verdict| ArbiterAction::Tell(name.to_owned(), verdict);
+        let deliver = |verdict| ArbiterAction::DeliverVerdict(name.to_owned(), verdict);
         match kind {
             MSG_PEER_LOST if resource.claim.is_none() => {
                 resource.claim = Some(from);
@@ -176,7 +179,7 @@ impl ArbitrationRules {
             }
             MSG_YIELDED if resource.claim.take().is_some_and(|claim| claim != from) => {
                 let peer_fenced = (!is_local).then(|| deliver(ClusterVerdict::Harmless));
-                peer_fenced.into_iter().chain([deliver(ClusterVerdict::Together)]).collect()
+                peer_fenced.into_iter().chain([deliver(ClusterVerdict::PeerIsMember)]).collect()
             }
             _ => Vec::new(),
         }
@@ -209,17 +212,17 @@ mod tests {
     }
 
     fn tell(verdict: ClusterVerdict) -> ArbiterAction {
-        ArbiterAction::Tell("r0".into(), verdict)
+        ArbiterAction::DeliverVerdict("r0".into(), verdict)
     }
 
     /// Both nodes are connected members.
     fn together() -> [ArbitrationRules; 2] {
         [(ALICE, BOB), (BOB, ALICE)].map(|(me, peer)| {
             let mut arbiter = ArbitrationRules::default();
-            assert_eq!(arbiter.know("r0", peer), []);
+            assert_eq!(arbiter.register_resource("r0", peer), []);
             arbiter.hear(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
             let actions = arbiter.hear(&GroupEvent::Active { life: life(me), epoch: Epoch(1) });
-            assert_eq!(actions, [tell(ClusterVerdict::Together)]);
+            assert_eq!(actions, [tell(ClusterVerdict::PeerIsMember)]);
             arbiter
         })
     }
@@ -230,7 +233,10 @@ mod tests {
         assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(ClusterVerdict::Apart)]);
         assert_eq!(alice.report_peer_lost("r0"), [tell(ClusterVerdict::Apart)]);
         assert_eq!(alice.hear(&GroupEvent::Harmless(life(BOB))), [tell(ClusterVerdict::Harmless)]);
-        assert_eq!(alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])), [tell(ClusterVerdict::Together)]);
+        assert_eq!(
+            alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])),
+            [tell(ClusterVerdict::PeerIsMember)]
+        );
         assert_eq!(alice.hear(&GroupEvent::Suspended), []);
         assert_eq!(alice.report_peer_lost("r0"), [], "a node without a lease must send nothing");
     }
@@ -258,17 +264,17 @@ mod tests {
             for (index, arbiter) in both.iter_mut().enumerate() {
                 for action in arbiter.hear(&GroupEvent::Message { from, bytes: bytes.clone().into() }) {
                     match action {
-                        ArbiterAction::Tell(_, verdict) => verdicts[index].push(verdict),
+                        ArbiterAction::DeliverVerdict(_, verdict) => verdicts[index].push(verdict),
                         broadcast => queue.push(([ALICE, BOB][index], broadcast)),
                     }
                 }
             }
         }
         assert!(
-            matches!(verdicts[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::Together]),
+            matches!(verdicts[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::PeerIsMember]),
             "{verdicts:?}"
         );
-        assert_eq!(verdicts[1], [ClusterVerdict::Harmless, ClusterVerdict::Together]);
+        assert_eq!(verdicts[1], [ClusterVerdict::Harmless, ClusterVerdict::PeerIsMember]);
         assert!(both.iter().all(|arbiter| arbiter.resources["r0"].claim.is_none()));
     }
 

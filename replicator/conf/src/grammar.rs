@@ -33,7 +33,7 @@ pub(crate) enum Token<'t> {
     /// A quoted string that is not closed on its line.
     Open(&'t str),
     /// An unquoted word with characters that require quotes.
-    Bare(&'t str),
+    NeedsQuotes(&'t str),
 }
 
 type Parsed<'t, T> = IResult<&'t str, T>;
@@ -66,7 +66,7 @@ pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
         map(recognize(pair(char('"'), opt(is_not("\n")))), Token::Open),
         map(
             recognize(pair(anychar, take_while(|c: char| !c.is_whitespace() && !"{};\"".contains(c)))),
-            Token::Bare,
+            Token::NeedsQuotes,
         ),
     ))
     .parse(text)
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn tokenizer_splits_words_strings_and_punctuation() {
-        use Token::{Bare, Inet6, Mark, Open, Quoted, Word};
+        use Token::{Inet6, Mark, NeedsQuotes, Open, Quoted, Word};
         let quoted = |text: &'static str| Quoted(Cow::Borrowed(text));
         assert_eq!(
             tokens("on \"a b\" { # } \"\n address ipv6 [fd00::1%eth0]:7789;\t}"),
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(tokens("/dev/x[3]"), [Word("/dev/x"), Mark('['), Word("3"), Mark(']')]);
         assert_eq!(tokens(r#""a\"b\\c\d" "" "#), [quoted(r#"a"b\cd"#), quoted("")]);
         assert_eq!(tokens("\"a;\nb"), [Open("\"a;"), Word("b")]);
-        assert_eq!(tokens("a+x;é"), [Bare("a+x"), Mark(';'), Bare("é")]);
+        assert_eq!(tokens("a+x;é"), [NeedsQuotes("a+x"), Mark(';'), NeedsQuotes("é")]);
     }
 
     #[test]

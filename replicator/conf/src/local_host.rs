@@ -20,7 +20,7 @@ pub enum PeerLookupError {
     Alone(String),
     /// The resource has several other hosts.
     #[error("resource {0} has several other hosts; select one with --peer NAME")]
-    Several(String),
+    AmbiguousPeer(String),
     /// No other host has the given name.
     #[error("resource {0} has no other host named {1}")]
     Unknown(String, String),
@@ -61,7 +61,7 @@ impl LocalHost<'_> {
         match (others.as_slice(), wanted) {
             ([], _) => Err(PeerLookupError::Alone(name())),
             ([one], _) => Ok(one),
-            (_, None) => Err(PeerLookupError::Several(name())),
+            (_, None) => Err(PeerLookupError::AmbiguousPeer(name())),
             (several, Some(wanted)) => {
                 let found = several.iter().find(|host| host.matches_name(wanted)).copied();
                 found.ok_or_else(|| PeerLookupError::Unknown(name(), wanted.to_owned()))
@@ -72,8 +72,8 @@ impl LocalHost<'_> {
 
 impl Configuration {
     /// Resolves the lower devices of stacked resources for the host `node`.
-    pub fn seen_by(mut self, node: &str) -> Configuration {
-        stacked::settle(&mut self, node, None);
+    pub fn resolved_for_host(mut self, node: &str) -> Configuration {
+        stacked::resolve_lower_devices(&mut self, node, None);
         self
     }
 }

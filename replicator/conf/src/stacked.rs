@@ -15,7 +15,7 @@ struct LowerResource {
 
 /// Sets each stacked volume's disk to the lower device on `node`, or to an empty path if `node` is not a host of the lower
 /// resource. If `node` is empty, uses the first host's device.
-pub(crate) fn settle(
+pub(crate) fn resolve_lower_devices(
     configuration: &mut Configuration,
     node: &str,
     mut findings: Option<&mut DiagnosticSink>,

@@ -139,7 +139,7 @@ impl StatementParser<'_> {
             Token::Open(text) => {
                 self.malformed_word(text, "has no closing quote; a string must end on the same line");
             }
-            Token::Bare(text) => self.malformed_word(
+            Token::NeedsQuotes(text) => self.malformed_word(
                 text,
                 "must be in double quotes, because it contains characters other than letters, digits, . _ / and -",
             ),

@@ -215,7 +215,7 @@ fn stacked_resource_uses_the_local_lower_device() {
     let all = reading(&format!("{above}\n{below}")).unwrap().configuration;
     let disk = |all: &Configuration| all.resources[0].hosts[0].volumes[0].disk.clone();
     assert_eq!(
-        (disk(&all).as_str(), disk(&all.clone().seen_by("bob")).as_str()),
+        (disk(&all).as_str(), disk(&all.clone().resolved_for_host("bob")).as_str()),
         ("/dev/drbd1", "/dev/drbd2")
     );
     let node = |name| LocalHost { name, has_address: NO_LOCAL_ADDRESS };

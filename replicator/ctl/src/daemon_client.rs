@@ -17,14 +17,14 @@ pub struct RequestFailure {
     /// The exit code and the message.
     pub stop: ExitError,
     /// The message comes from the node, and is printed without a prefix as drbdsetup does.
-    pub by_node: bool,
+    pub from_daemon: bool,
     /// The node has not attached the disk, so tools may access it directly.
     pub disk_is_unattached: bool,
 }
 
 impl From<ExitError> for RequestFailure {
     fn from(stop: ExitError) -> RequestFailure {
-        RequestFailure { stop, by_node: false, disk_is_unattached: false }
+        RequestFailure { stop, from_daemon: false, disk_is_unattached: false }
     }
 }
 
@@ -68,7 +68,7 @@ pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), Requ
         _ if reply.absent && ignores_missing_object(request) => Ok(()),
         code => Err(RequestFailure {
             stop: ExitError::new(code.into(), reply.complaint.trim_end()),
-            by_node: true,
+            from_daemon: true,
             disk_is_unattached: reply.absent,
         }),
     }
@@ -112,7 +112,7 @@ pub fn find(
     let mut volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.find(|(_, v)| v.minor == minor).ok_or_else(|| {
         let message = format!("{minor}: Failure: (127) Device minor not allocated");
-        RequestFailure { by_node: true, disk_is_unattached: true, stop: ExitError::new(10, message) }
+        RequestFailure { from_daemon: true, disk_is_unattached: true, stop: ExitError::new(10, message) }
     })
 }
 

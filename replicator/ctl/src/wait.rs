@@ -62,7 +62,7 @@ impl PeerWaitOptions {
             if self.is_over(volume) {
                 return Ok(());
             }
-            let limit = self.limit(volume.peer_was);
+            let limit = self.limit(volume.last_peer_state);
             let left = limit.map(|limit| limit.saturating_sub(began.elapsed()));
             if left == Some(Duration::ZERO) {
                 return Err(ExitError::said(EXIT_TIMEOUT).into());

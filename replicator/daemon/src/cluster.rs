@@ -56,7 +56,7 @@ impl ReplicaClusterLink {
     }
 
     pub fn is_cluster_peer(&self, resource: &str, peer: &HostAddress) -> Result<bool, PeerError> {
-        Ok(self.peers.knows(resource, peer) || self.find(resource, peer)?.is_some())
+        Ok(self.peers.is_known_peer(resource, peer) || self.find(resource, peer)?.is_some())
     }
 
     /// Looks up the node that is a resource's peer, and registers it with the arbiter if it is new.
@@ -95,7 +95,7 @@ impl ClusterInterface for ReplicaClusterLink {
         self.host.upgrade().is_some_and(|host| services::find(&*host, resource).is_some())
     }
 
-    fn manner(
+    fn encryption_mode(
         &self,
         resource: &str,
         local: &HostAddress,
@@ -104,7 +104,11 @@ impl ClusterInterface for ReplicaClusterLink {
         let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
         let params = self.peers.terms(resource, local, node)?;
         let allowed = self.peers.allows_plaintext(&params.peer.1);
-        Ok(if allowed { EncryptionMode::PlainUntil(params) } else { EncryptionMode::Encrypted(params) })
+        Ok(if allowed {
+            EncryptionMode::PlainUntilPeerEncrypts(params)
+        } else {
+            EncryptionMode::Encrypted(params)
+        })
     }
 
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
@@ -215,7 +219,9 @@ impl ClusterWorker {
                 }
                 Ok(WorkerInput::Replica(event)) => self.handle_replica_event(event),
                 Ok(WorkerInput::Claim(resource)) => self.arbiter.report_peer_lost(now, &resource),
-                Ok(WorkerInput::PeerFound(resource, peer)) => self.arbiter.know(now, &resource, peer),
+                Ok(WorkerInput::PeerFound(resource, peer)) => {
+                    self.arbiter.register_resource(now, &resource, peer)
+                }
                 Err(RecvTimeoutError::Timeout) if self.arbiter.due() <= now => {
                     self.arbiter.tick(now, |resource| self.replicator.awaits_cluster_verdict(resource))
                 }
@@ -248,7 +254,9 @@ impl ClusterWorker {
     fn execute(&self, group: Option<&Group>, actions: Vec<ArbiterAction>) {
         for action in actions {
             match (action, group) {
-                (ArbiterAction::Tell(resource, verdict), _) => self.replicator.heed(&resource, &verdict),
+                (ArbiterAction::DeliverVerdict(resource, verdict), _) => {
+                    self.replicator.apply_verdict(&resource, &verdict)
+                }
                 (ArbiterAction::Say(message), Some(group)) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
                         tracing::warn!(error = %e, "cannot send a replica arbitration message to the cluster; retrying");

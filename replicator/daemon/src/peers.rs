@@ -100,7 +100,7 @@ impl PeerResolver {
     }
 
     /// Whether [`PeerResolver::find`] has found a node at this address.
-    pub fn knows(&self, resource: &str, peer: &HostAddress) -> bool {
+    pub fn is_known_peer(&self, resource: &str, peer: &HostAddress) -> bool {
         lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
@@ -267,19 +267,19 @@ mod tests {
     use super::*;
 
     /// What the membership reports about this node.
-    enum Standing {
+    enum MembershipState {
         Outside,
         Evicted,
         Member(&'static str),
     }
 
-    fn resolver(root: &Root) -> (PeerResolver, Arc<Mutex<Standing>>) {
-        let membership = Arc::new(Mutex::new(Standing::Outside));
+    fn resolver(root: &Root) -> (PeerResolver, Arc<Mutex<MembershipState>>) {
+        let membership = Arc::new(Mutex::new(MembershipState::Outside));
         let current = Arc::clone(&membership);
         let incarnation = move || match *lock(&current) {
-            Standing::Outside => Ok(None),
-            Standing::Evicted => Err(Evicted),
-            Standing::Member(text) => Ok(Some(text.parse().unwrap())),
+            MembershipState::Outside => Ok(None),
+            MembershipState::Evicted => Err(Evicted),
+            MembershipState::Member(text) => Ok(Some(text.parse().unwrap())),
         };
         (PeerResolver::new(root, Box::new(incarnation)), membership)
     }
@@ -339,11 +339,11 @@ mod tests {
         assert!(peers.allows_plaintext("bob"));
         peers.revoke_plaintext(NodeId(2));
         assert!(!peers.allows_plaintext("bob"));
-        *lock(&membership) = Standing::Evicted;
+        *lock(&membership) = MembershipState::Evicted;
         assert!(
             peers.terms("r0", &local, NodeId(2)).is_err_and(|error| error.to_string().contains("evicted"))
         );
-        *lock(&membership) = Standing::Member("c/1/4/12");
+        *lock(&membership) = MembershipState::Member("c/1/4/12");
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
         // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY_PATH, &[8; 31]);

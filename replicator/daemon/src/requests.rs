@@ -169,7 +169,7 @@ fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result
         Some(log) => Ok(log.read(next, poll_timeout)),
         None => {
             std::thread::sleep(poll_timeout.min(Duration::from_secs(1)));
-            Ok(EventBatch { next: 0, anew: next > 0, events: Vec::new() })
+            Ok(EventBatch { next: 0, is_reset: next > 0, events: Vec::new() })
         }
     }
 }

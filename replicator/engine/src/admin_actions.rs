@@ -33,11 +33,11 @@ pub(crate) enum AwaitedResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerConsultation {
     /// No: this node was already running without the peer.
-    WasGone,
+    NotNeeded,
     /// Yes: a connection exists or is being attempted.
-    IsToCome,
+    ConnectionPending,
     /// Yes: an attempt starts as soon as this node has declared that it wants to be primary.
-    IsToBeCalled,
+    ConnectionNotStarted,
 }
 
 impl ReplicationEngine {
@@ -80,15 +80,15 @@ impl ReplicationEngine {
             return Ok(());
         }
         if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
-            (volume.may_fence, volume.forces) = (true, false);
+            (volume.may_fence, volume.is_forced) = (true, false);
         }
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         let due = match peer {
-            PeerConsultation::WasGone => Mono::ZERO,
-            PeerConsultation::IsToCome => {
+            PeerConsultation::NotNeeded => Mono::ZERO,
+            PeerConsultation::ConnectionPending => {
                 connection.and_then(PeerConnection::awaits_peer_until).unwrap_or_default()
             }
-            PeerConsultation::IsToBeCalled => self.now + FIRST_CONNECT_TIMEOUT,
+            PeerConsultation::ConnectionNotStarted => self.now + FIRST_CONNECT_TIMEOUT,
         };
         self.machine(key, |m, cx| m.wish(cx, number, AdminAction::Return(due)));
         Ok(())
@@ -113,7 +113,7 @@ impl ReplicationEngine {
         };
         let guarded = resource.is_guarded();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let (may_fence, forces) = (std::mem::take(&mut volume.may_fence), volume.forces && !guarded);
+        let (may_fence, is_forced) = (std::mem::take(&mut volume.may_fence), volume.is_forced && !guarded);
         if result.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
             // A detach was refused, because the data needs this disk.
             return self.complete_admin_action(key, AwaitedResult::Detached(number), minor, result);
@@ -123,9 +123,9 @@ impl ReplicationEngine {
         }
         self.outdate_peer(key, minor, move |engine, is_fenced| {
             if is_fenced {
-                return engine.machine(key, |m, cx| m.promote(cx, number, forces));
+                return engine.machine(key, |m, cx| m.promote(cx, number, is_forced));
             }
-            if forces {
+            if is_forced {
                 tracing::warn!("block drbd{minor}: Forced into split brain situation!");
                 engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 return engine.machine(key, |m, cx| m.promote(cx, number, true));
@@ -160,7 +160,7 @@ impl ReplicationEngine {
     /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
     /// miss newer data, or take the device from a primary that left only briefly. After that time the promotion proceeds, as DRBD
     /// users expect, and the log warns of the risk.
-    fn is_early(&self, key: u32, volume: u16) -> bool {
+    fn must_wait_for_peer(&self, key: u32, volume: u16) -> bool {
         let Some(resource) = self.resources.get(key as usize).filter(|r| !r.is_guarded()) else {
             return false;
         };
@@ -203,7 +203,7 @@ impl ReplicationEngine {
                 self.set_deferred_promotion(key, number, false);
                 return no_change;
             }
-            DeviceAction::Primary { force: false } if self.is_early(key, number) => {
+            DeviceAction::Primary { force: false } if self.must_wait_for_peer(key, number) => {
                 return Ok(RequestOutcome::Again);
             }
             DeviceAction::Primary { .. } | DeviceAction::Secondary => None,
@@ -244,7 +244,7 @@ impl ReplicationEngine {
         let force = matches!(action, DeviceAction::Primary { force: true });
         let promotes = matches!(action, DeviceAction::Primary { .. });
         if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
-            (volume.may_fence, volume.forces) = (promotes, force);
+            (volume.may_fence, volume.is_forced) = (promotes, force);
         }
         if matches!(action, DeviceAction::Secondary) {
             self.set_deferred_promotion(key, number, false);

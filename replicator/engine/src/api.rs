@@ -70,7 +70,8 @@ pub struct ConnectionStatus {
     pub complaint: Option<String>,
     /// The class of `complaint`. The previous release does not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub complaint_kind: Option<ComplaintKind>,
+    #[serde(rename = "complaint_kind")]
+    pub disconnect_kind: Option<DisconnectKind>,
     /// The cipher of the established connection; `None` for plain DRBD.
     #[serde(default)]
     pub encryption: Option<String>,
@@ -82,13 +83,14 @@ pub struct ConnectionStatus {
     pub epochs: usize,
     /// A temporary allowance for two primaries, which expires automatically.
     #[serde(default)]
-    pub two_primaries_lent: Option<DualPrimaryStatus>,
+    #[serde(rename = "two_primaries_lent")]
+    pub dual_primary_grant_status: Option<DualPrimaryStatus>,
 }
 
 /// Classifies why a connection ended or an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ComplaintKind {
+pub enum DisconnectKind {
     /// The nodes detected a split brain that no policy resolves.
     SplitBrain,
     /// An administrator requested the disconnect.
@@ -118,7 +120,8 @@ pub struct VolumeStatus {
     /// The write ordering method: `flush`, `drain` or `none`.
     pub write_ordering: String,
     /// The peer's last known state from before the disk was attached.
-    pub peer_was: LastPeerState,
+    #[serde(rename = "peer_was")]
+    pub last_peer_state: LastPeerState,
     /// How much may differ from the peer's disk; `None` until the whole bitmap has been counted.
     pub out_of_sync_bytes: Option<u64>,
     /// Counters since the volume was created.
@@ -268,7 +271,8 @@ pub struct EventBatch {
     /// The position to request next.
     pub next: u64,
     /// The client read too slowly and missed events, so the full state is reported again.
-    pub anew: bool,
+    #[serde(rename = "anew")]
+    pub is_reset: bool,
     /// The events, in order.
     pub events: Vec<EventLine>,
 }

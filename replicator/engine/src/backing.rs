@@ -129,7 +129,7 @@ pub(crate) fn prepare(
         let kib = recovery.marked.len() as u64 * 4096;
         tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
     }
-    recovery.steps.into_iter().try_for_each(|step| carry_out(&blocking, step)).map_err(&io_failure)?;
+    recovery.steps.into_iter().try_for_each(|step| execute_step(&blocking, step)).map_err(&io_failure)?;
     let (superblock, layout) = superblock()?;
     let data_sectors = match location {
         MetadataLocation::Internal => layout.data_sectors_max(),
@@ -199,7 +199,7 @@ pub(crate) fn move_to_end(
     let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, old_bytes)?;
     let moved = relocate(&found, &layout, device.geometry().size_bytes);
     let (_, steps) = moved.map_err(|e| RequestRefusal::new(111, format!("{path}: {e}")))?;
-    steps.into_iter().try_for_each(|step| carry_out(&device, step)).map_err(&io_failure)
+    steps.into_iter().try_for_each(|step| execute_step(&device, step)).map_err(&io_failure)
 }
 
 fn no_metadata(path: &str, reason: &str) -> RequestRefusal {
@@ -211,7 +211,7 @@ fn no_metadata(path: &str, reason: &str) -> RequestRefusal {
     )
 }
 
-fn carry_out(device: &BlockingDevice, step: MetadataStep) -> Result<(), IoError> {
+fn execute_step(device: &BlockingDevice, step: MetadataStep) -> Result<(), IoError> {
     match step {
         MetadataStep::Write { offset, block } => device.write(offset, &block[..], false),
         MetadataStep::Zero { offset, len } => {

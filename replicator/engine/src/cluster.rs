@@ -39,7 +39,7 @@ pub trait ClusterInterface: Send + Sync {
     }
     /// How a resource connects from `local` to `peer`. On an error, no connection is made. Called before each attempt; may read
     /// files.
-    fn manner(
+    fn encryption_mode(
         &self,
         resource: &str,
         local: &HostAddress,
@@ -63,7 +63,7 @@ pub enum EncryptionMode {
     Encrypted(HandshakeParams),
     /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. Encrypted with these parameters as soon
     /// as it can.
-    PlainUntil(HandshakeParams),
+    PlainUntilPeerEncrypts(HandshakeParams),
 }
 
 impl EncryptionMode {
@@ -90,7 +90,12 @@ impl ClusterInterface for () {
         false
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
+    fn encryption_mode(
+        &self,
+        _: &str,
+        _: &HostAddress,
+        _: &HostAddress,
+    ) -> Result<EncryptionMode, ClusterError> {
         Ok(EncryptionMode::Plain)
     }
 
@@ -184,7 +189,7 @@ impl EngineResource {
     }
 
     fn has_gate_to_open(&self) -> bool {
-        self.volumes.values().any(|volume| !volume.door.is_open() && self.may_open_gate(volume.number))
+        self.volumes.values().any(|volume| !volume.volume_gate.is_open() && self.may_open_gate(volume.number))
     }
 
     pub fn is_primary(&self) -> bool {
@@ -224,10 +229,10 @@ impl ReplicationEngine {
         for volume in resource.volumes.values() {
             let open = resource.may_open_gate(volume.number);
             // Without a connection, the device keeps its identity for initiators.
-            let identity = resource.common(volume.number).or_else(|| volume.door.common());
-            volume.shortcut.set_guarded(guarded);
-            let identity_changed = volume.door.set_cluster_identity(identity, guarded);
-            let gate_changed = volume.door.set_open(open);
+            let identity = resource.common(volume.number).or_else(|| volume.volume_gate.common());
+            volume.read_path.set_guarded(guarded);
+            let identity_changed = volume.volume_gate.set_cluster_identity(identity, guarded);
+            let gate_changed = volume.volume_gate.set_open(open);
             let device = volume.device.name().to_owned();
             match (gate_changed, open) {
                 (true, true) => self.cluster.hear(ReplicaEvent::Opened { device }),
@@ -245,8 +250,8 @@ impl ReplicationEngine {
     /// fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to the
     /// data.
     pub fn take_request(&mut self, key: u32, volume: u16, request: Request) {
-        match self.volume(key, volume).filter(|volume| volume.door.is_open()) {
-            Some(volume) => volume.shortcut.begins(&request),
+        match self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) {
+            Some(volume) => volume.read_path.begins(&request),
             None => return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into())),
         }
         self.machine(key, |m, cx| m.submit(cx, volume, request));
@@ -273,15 +278,15 @@ impl ReplicationEngine {
     }
 
     /// Applies a verdict of the cluster.
-    pub fn heed(&mut self, key: u32, verdict: ClusterVerdict) {
+    pub fn apply_verdict(&mut self, key: u32, verdict: ClusterVerdict) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let is_guarded = resource.is_guarded();
-        resource.guard.heed(verdict, is_guarded);
+        resource.guard.apply_verdict(verdict, is_guarded);
         self.due = self.now;
         while let Some(resource) = self.resources.get_mut(key as usize) {
             let states = resource.states();
             match resource.guard.step(&states) {
-                Some(GuardStep::Separate(reason)) => self.disconnect_until_allowed(key, &reason),
+                Some(GuardStep::Disconnect(reason)) => self.disconnect_until_allowed(key, &reason),
                 Some(GuardStep::GoOn) => {
                     tracing::warn!(resource = %resource.name, "continuing without the peer, as decided by the cluster");
                     self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
@@ -301,7 +306,7 @@ impl ReplicationEngine {
 
     /// Closes the connection or aborts the attempt. The next attempt waits for the cluster's permission.
     fn disconnect_until_allowed(&mut self, key: u32, reason: &str) {
-        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         self.close_auth_handshakes(key);
         self.close_peer_link(key, reason, false);
         let now = self.now;
@@ -403,7 +408,7 @@ impl ReplicationEngine {
                 self.ring.completions().push(request, result);
             }
             let states = resource.states();
-            ready = resource.guard.returning(&states);
+            ready = resource.guard.promotable_volumes(&states);
         }
         let opens = resource.has_gate_to_open();
         let is_pending = resource.guard.waits() || opens;

@@ -2,46 +2,46 @@
 
 use replicator_peer::handshake::HandshakeFailure;
 
-use crate::api::ComplaintKind;
+use crate::api::DisconnectKind;
 
 /// The reason that a resource has no connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Complaint {
-    pub kind: ComplaintKind,
+pub(crate) struct DisconnectCause {
+    pub kind: DisconnectKind,
     pub text: String,
 }
 
-impl Complaint {
+impl DisconnectCause {
     /// An administrator requested the disconnect.
-    pub fn requested() -> Complaint {
-        Complaint { kind: ComplaintKind::Requested, text: "disconnect requested".to_owned() }
+    pub fn requested() -> DisconnectCause {
+        DisconnectCause { kind: DisconnectKind::Requested, text: "disconnect requested".to_owned() }
     }
 
     /// The connection closed or timed out.
-    pub fn inconclusive(text: &str) -> Complaint {
-        Complaint { kind: ComplaintKind::Inconclusive, text: text.to_owned() }
+    pub fn inconclusive(text: &str) -> DisconnectCause {
+        DisconnectCause { kind: DisconnectKind::Inconclusive, text: text.to_owned() }
     }
 }
 
-impl From<String> for Complaint {
-    fn from(text: String) -> Complaint {
-        Complaint { kind: ComplaintKind::Other, text }
+impl From<String> for DisconnectCause {
+    fn from(text: String) -> DisconnectCause {
+        DisconnectCause { kind: DisconnectKind::Other, text }
     }
 }
 
-impl From<&str> for Complaint {
-    fn from(text: &str) -> Complaint {
+impl From<&str> for DisconnectCause {
+    fn from(text: &str) -> DisconnectCause {
         text.to_owned().into()
     }
 }
 
-impl From<HandshakeFailure> for Complaint {
-    fn from(failure: HandshakeFailure) -> Complaint {
+impl From<HandshakeFailure> for DisconnectCause {
+    fn from(failure: HandshakeFailure) -> DisconnectCause {
         let kind = match failure {
-            HandshakeFailure::Closed(_) | HandshakeFailure::Silent(_) => ComplaintKind::Inconclusive,
-            _ => ComplaintKind::Other,
+            HandshakeFailure::Closed(_) | HandshakeFailure::Silent(_) => DisconnectKind::Inconclusive,
+            _ => DisconnectKind::Other,
         };
-        Complaint { kind, text: failure.to_string() }
+        DisconnectCause { kind, text: failure.to_string() }
     }
 }
 
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn handshake_failure_is_inconclusive_unless_the_peer_replied() {
-        let kind = |failure| Complaint::from(failure).kind;
-        assert_eq!(kind(HandshakeFailure::Closed("features")), ComplaintKind::Inconclusive);
-        assert_eq!(kind(HandshakeFailure::Silent("features")), ComplaintKind::Inconclusive);
-        assert_eq!(kind(HandshakeFailure::SecretWanted), ComplaintKind::Other);
+        let kind = |failure| DisconnectCause::from(failure).kind;
+        assert_eq!(kind(HandshakeFailure::Closed("features")), DisconnectKind::Inconclusive);
+        assert_eq!(kind(HandshakeFailure::Silent("features")), DisconnectKind::Inconclusive);
+        assert_eq!(kind(HandshakeFailure::PeerRequiresSecret), DisconnectKind::Other);
     }
 }

@@ -22,9 +22,9 @@ use replicator_wire::{
 };
 
 use crate::admin_actions::AwaitedResult;
-use crate::api::ComplaintKind;
+use crate::api::DisconnectKind;
 use crate::cluster::ReplicaEvent;
-use crate::complaint::Complaint;
+use crate::complaint::DisconnectCause;
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::engine::ReplicationEngine;
 use crate::framing::Packet;
@@ -60,9 +60,9 @@ pub(crate) enum ConnectionStage {
     /// The next attempt starts at this time.
     Waiting(Mono),
     /// An attempt has started and is waiting for the cluster to identify the peer.
-    Asking,
-    Greeting(Box<Handshake>),
-    Talking(EstablishedLink),
+    ResolvingPeer,
+    Handshaking(Box<Handshake>),
+    Established(EstablishedLink),
 }
 
 /// The configuration and state of a resource's connection.
@@ -81,11 +81,11 @@ pub(crate) struct PeerConnection {
     /// drbd.conf or `connect` allows two primaries on this node, so the setting is permanent.
     pub allows_two_primaries: bool,
     /// A temporary allowance for two primaries, for a migration.
-    pub loan: Option<DualPrimaryGrant>,
+    pub temporary_grant: Option<DualPrimaryGrant>,
     /// Connections from the peer that arrived while no handshake was in progress.
     pub callers: Vec<SocketId>,
     /// Why the last attempt failed or the last connection ended.
-    pub complaint: Option<Complaint>,
+    pub complaint: Option<DisconnectCause>,
     /// The failure reasons that have been logged, so that each appears only once.
     pub said: Vec<String>,
     /// The encryption parameters, if the peer is a node of the cluster.
@@ -97,7 +97,7 @@ pub(crate) struct PeerConnection {
     /// That peer turned out to support encryption, so the next attempt is encrypted.
     pub peer_encrypts: bool,
     /// Outgoing encrypted connections that have failed since the last success.
-    pub unanswered: u32,
+    pub failed_auth_attempts: u32,
     /// When this node started waiting for a peer that has not connected yet.
     pub waiting_for_peer_since: Option<Mono>,
 }
@@ -115,7 +115,7 @@ impl PeerConnection {
             peer,
             addresses,
             allows_two_primaries: options.allow_two_primaries,
-            loan: None,
+            temporary_grant: None,
             options,
             discard_my_data,
             tentative: false,
@@ -128,7 +128,7 @@ impl PeerConnection {
             asked: 0,
             allows_plain_drbd: false,
             peer_encrypts: false,
-            unanswered: 0,
+            failed_auth_attempts: 0,
             waiting_for_peer_since: None,
         }
     }
@@ -140,22 +140,22 @@ impl PeerConnection {
 
     /// Until when this node must not continue without the peer, because the peer has had no time to connect yet.
     pub fn awaits_peer_until(&self) -> Option<Mono> {
-        let tries = !matches!(self.stage, ConnectionStage::StandAlone | ConnectionStage::Talking(_));
+        let tries = !matches!(self.stage, ConnectionStage::StandAlone | ConnectionStage::Established(_));
         self.waiting_for_peer_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
     }
 
     pub fn line(&self) -> Option<&EstablishedLink> {
-        if let ConnectionStage::Talking(link) = &self.stage { Some(link) } else { None }
+        if let ConnectionStage::Established(link) = &self.stage { Some(link) } else { None }
     }
 
     /// The DRBD connection state for the current stage.
     pub fn state(&self) -> State {
         match self.stage {
             ConnectionStage::StandAlone => State::StandAlone,
-            ConnectionStage::Waiting(_) | ConnectionStage::Asking | ConnectionStage::Greeting(_) => {
-                State::WFConnection
-            }
-            ConnectionStage::Talking(_) => State::Connected,
+            ConnectionStage::Waiting(_)
+            | ConnectionStage::ResolvingPeer
+            | ConnectionStage::Handshaking(_) => State::WFConnection,
+            ConnectionStage::Established(_) => State::Connected,
         }
     }
 
@@ -221,7 +221,7 @@ impl PeerConnection {
             flags: ConnectFlags::NONE
                 .with(ConnectFlags::DISCARD_MY_DATA, self.discard_my_data)
                 .with(ConnectFlags::DRY_RUN, self.tentative)
-                .with(ConnectFlags::LENT, self.loan.is_some()),
+                .with(ConnectFlags::LENT, self.temporary_grant.is_some()),
             two_primaries: net.allow_two_primaries,
             integrity: name("data-integrity-alg", &net.data_integrity_alg)?,
         })
@@ -303,7 +303,7 @@ impl ReplicationEngine {
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(20));
             return;
         }
-        connection.stage = ConnectionStage::Asking;
+        connection.stage = ConnectionStage::ResolvingPeer;
         self.request_encryption_mode(key);
     }
 
@@ -316,7 +316,7 @@ impl ReplicationEngine {
         match connection.config() {
             Ok(config) => {
                 incoming = std::mem::take(&mut connection.callers);
-                connection.stage = ConnectionStage::Greeting(Box::new(Handshake::new(now, config)));
+                connection.stage = ConnectionStage::Handshaking(Box::new(Handshake::new(now, config)));
             }
             Err(reason) => {
                 tracing::error!(resource = %resource.name, error = %reason, "cannot start the handshake; going StandAlone");
@@ -326,14 +326,14 @@ impl ReplicationEngine {
         for conn in incoming {
             // The connection may have closed in the meantime.
             if self.socket(conn).is_some() {
-                self.welcome(key, conn);
+                self.handle_incoming(key, conn);
             }
         }
-        self.greeting(key, |_, _, _| ());
+        self.drive_handshake(key, |_, _, _| ());
     }
 
     /// Calls the resource's handshake, if there is one, and executes its actions.
-    pub fn greeting(&mut self, key: u32, call: impl FnOnce(&mut Handshake, Mono, &mut dyn Entropy)) {
+    pub fn drive_handshake(&mut self, key: u32, call: impl FnOnce(&mut Handshake, Mono, &mut dyn Entropy)) {
         let now = self.now;
         if let Some(handshake) = self.handshake(key) {
             call(handshake, now, &mut SystemEntropy);
@@ -355,7 +355,11 @@ impl ReplicationEngine {
 
     fn handshake(&mut self, key: u32) -> Option<&mut Handshake> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
-        if let ConnectionStage::Greeting(handshake) = &mut connection.stage { Some(handshake) } else { None }
+        if let ConnectionStage::Handshaking(handshake) = &mut connection.stage {
+            Some(handshake)
+        } else {
+            None
+        }
     }
 
     pub fn handshake_recv_capacity(&mut self, key: u32, conn: SocketId) -> usize {
@@ -394,7 +398,12 @@ impl ReplicationEngine {
         }
     }
 
-    pub fn handle_attempt_failed(&mut self, key: u32, reason: impl Into<Complaint>, next: AfterFailure) {
+    pub fn handle_attempt_failed(
+        &mut self,
+        key: u32,
+        reason: impl Into<DisconnectCause>,
+        next: AfterFailure,
+    ) {
         let now = self.now;
         self.complain(key, reason);
         self.close_auth_handshakes(key);
@@ -419,7 +428,7 @@ impl ReplicationEngine {
         let Some(connection) = &mut resource.connection else { return };
         connection.complaint = None;
         connection.said.clear();
-        connection.unanswered = 0;
+        connection.failed_auth_attempts = 0;
         let both_have = |feature| agreed.plinth.is_some_and(|offer| offer.features.has(feature));
         let expires_grants = both_have(PlinthFeatures::LENDS);
         let link = EstablishedLink {
@@ -432,10 +441,10 @@ impl ReplicationEngine {
             heard: now,
             pinged: None,
         };
-        (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Talking(link), None);
+        (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Established(link), None);
         let algorithm = |name: &str| Algorithm::from_name(name);
         let survivor_has_all = peer.protocol == Protocol::C;
-        let knows_why = both_have(PlinthFeatures::KNOWS_WHY);
+        let reports_outdated_reason = both_have(PlinthFeatures::KNOWS_WHY);
         let agreement = ConnectionParameters {
             dialect: *sends,
             decides: *resolves_conflicts,
@@ -443,7 +452,7 @@ impl ReplicationEngine {
             two_primaries: peer.two_primaries && connection.options.allow_two_primaries,
             policies: SplitBrainPolicies {
                 rules: if agreed.plinth.is_some() {
-                    ComparisonRules::Plinth { survivor_has_all, knows_why }
+                    ComparisonRules::Plinth { survivor_has_all, reports_outdated_reason }
                 } else {
                     ComparisonRules::Drbd
                 },
@@ -466,7 +475,7 @@ impl ReplicationEngine {
             );
         }
         let param = connection.sync_param();
-        let peer_dropped_grant = connection.loan.is_some() && !peer.two_primaries;
+        let peer_dropped_grant = connection.temporary_grant.is_some() && !peer.two_primaries;
         if let Some(peer) = node {
             self.cluster.hear(ReplicaEvent::Encrypted { peer });
         }
@@ -481,23 +490,23 @@ impl ReplicationEngine {
         self.machine(key, |machine, cx| machine.connected(cx, agreement));
         // Later packets from the peer may already be buffered.
         for conn in [*data, *meta] {
-            self.unseal(key, conn);
+            self.decrypt_received(key, conn);
             self.arm(conn);
         }
     }
 
     /// Handles a lost connection or a protocol error.
-    pub fn handle_link_lost(&mut self, key: u32, reason: impl Into<Complaint>) {
+    pub fn handle_link_lost(&mut self, key: u32, reason: impl Into<DisconnectCause>) {
         self.close_peer_link(key, reason, false);
     }
 
     /// Closes both sockets. If `stay_standalone` is set, no new attempt is made until a command requests one.
-    pub fn close_peer_link(&mut self, key: u32, reason: impl Into<Complaint>, stay_standalone: bool) {
+    pub fn close_peer_link(&mut self, key: u32, reason: impl Into<DisconnectCause>, stay_standalone: bool) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let retry_delay = connection.pause();
-        let ConnectionStage::Talking(link) = &connection.stage else { return };
+        let ConnectionStage::Established(link) = &connection.stage else { return };
         let (data, meta) = (link.data, link.meta);
         let reason = reason.into();
         tracing::info!("drbd {}: Connection closed: {}", resource.name, reason.text);
@@ -526,10 +535,10 @@ impl ReplicationEngine {
     }
 
     /// Closes the connection at the state machine's request.
-    pub fn hang_up(&mut self, key: u32, reason: &DisconnectReason) {
+    pub fn close_for_reason(&mut self, key: u32, reason: &DisconnectReason) {
         let (complaint, stay_standalone) = match reason {
             DisconnectReason::Refused(refusal @ ConnectRefusal::SplitBrain) => {
-                (Complaint { kind: ComplaintKind::SplitBrain, text: refusal.to_string() }, true)
+                (DisconnectCause { kind: DisconnectKind::SplitBrain, text: refusal.to_string() }, true)
             }
             DisconnectReason::Refused(refusal) => (refusal.to_string().into(), true),
             DisconnectReason::TooSmall(message) => (message.as_str().into(), true),
@@ -538,7 +547,7 @@ impl ReplicationEngine {
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)
             }
-            DisconnectReason::Asked => (Complaint::requested(), true),
+            DisconnectReason::Asked => (DisconnectCause::requested(), true),
             // The node that requested the dry run closes the connection.
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
             DisconnectReason::Tentative => ("dry run finished".into(), true),
@@ -562,7 +571,7 @@ impl ReplicationEngine {
         loop {
             let pool = self.ring.pool().clone();
             let Some(socket) = self.socket(conn) else { return };
-            let SocketPurpose::Talking(reader) = &mut socket.usage else { return };
+            let SocketPurpose::Established(reader) = &mut socket.usage else { return };
             match reader.next(&pool) {
                 Ok(None) => return,
                 Ok(Some((_, Packet::Data(DataPacket::ProtocolUpdate(settings), _)))) => {
@@ -605,7 +614,7 @@ impl ReplicationEngine {
 
     fn established_link_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
-        if let ConnectionStage::Talking(link) = &mut connection.stage { Some(link) } else { None }
+        if let ConnectionStage::Established(link) = &mut connection.stage { Some(link) } else { None }
     }
 
     /// Sends a packet on the data socket.
@@ -664,23 +673,26 @@ impl ReplicationEngine {
         let ping_int = connection.ping_interval();
         let ping_timeout = connection.ping_timeout();
         match &mut connection.stage {
-            ConnectionStage::StandAlone | ConnectionStage::Asking => Mono::NEVER,
+            ConnectionStage::StandAlone | ConnectionStage::ResolvingPeer => Mono::NEVER,
             ConnectionStage::Waiting(at) if *at <= now => {
                 self.try_to_connect(key);
                 now + Duration::from_millis(20)
             }
             ConnectionStage::Waiting(at) => *at,
-            ConnectionStage::Greeting(handshake) => {
+            ConnectionStage::Handshaking(handshake) => {
                 let at = handshake.next_deadline();
                 if at > now {
                     return at.min(self.expire_auth_handshakes(key));
                 }
-                self.greeting(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
+                self.drive_handshake(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
                 now + Duration::from_millis(1)
             }
-            ConnectionStage::Talking(link) => match link.pinged {
+            ConnectionStage::Established(link) => match link.pinged {
                 Some(since) if now >= since + ping_timeout => {
-                    self.handle_link_lost(key, Complaint::inconclusive("PingAck did not arrive in time."));
+                    self.handle_link_lost(
+                        key,
+                        DisconnectCause::inconclusive("PingAck did not arrive in time."),
+                    );
                     now + Duration::from_millis(1)
                 }
                 Some(since) => since + ping_timeout,

@@ -166,7 +166,7 @@ impl ReplicationEngine {
         let Some(disk) = &mut volume.disk else { return };
         let progress = &mut disk.progress;
         progress.read_wait_rounds =
-            if volume.shortcut.has_old_reads() { progress.read_wait_rounds + 1 } else { 0 };
+            if volume.read_path.has_old_reads() { progress.read_wait_rounds + 1 } else { 0 };
         progress.waited = waited.max(progress.read_wait_rounds);
         progress.timed_out_round.take_if(|requested_round| round - *requested_round > AGREEMENT_ROUNDS);
         let age = Some(Duration::from_secs(progress.waited)).filter(|age| !age.is_zero());

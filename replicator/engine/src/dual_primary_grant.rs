@@ -101,9 +101,9 @@ impl PeerConnection {
     pub fn lend(&mut self, now: Mono, changes: &OptionChanges) {
         let allowed = self.options.allow_two_primaries;
         if lends(changes, self.allows_two_primaries, allowed) {
-            self.loan = Some(DualPrimaryGrant::new(now));
+            self.temporary_grant = Some(DualPrimaryGrant::new(now));
         } else if !allowed || changes.set_defaults {
-            (self.allows_two_primaries, self.loan) = (allowed, None);
+            (self.allows_two_primaries, self.temporary_grant) = (allowed, None);
         }
     }
 
@@ -112,9 +112,9 @@ impl PeerConnection {
         let peer_expires_grants = self.line().is_some_and(|link| link.lends);
         let is_temporary = settings.flags.has(ConnectFlags::LENT);
         if !settings.two_primaries || peer_expires_grants && !is_temporary {
-            self.loan = None;
+            self.temporary_grant = None;
         } else if is_temporary && !self.allows_two_primaries {
-            self.loan = Some(DualPrimaryGrant::new(now));
+            self.temporary_grant = Some(DualPrimaryGrant::new(now));
         }
     }
 }
@@ -133,7 +133,7 @@ impl EngineResource {
     /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
     /// primary.
     pub fn is_grant_in_grace_period(&self) -> bool {
-        let grant = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
+        let grant = self.connection.as_ref().and_then(|connection| connection.temporary_grant.as_ref());
         grant.is_some_and(|grant| grant.over.is_some())
     }
 }
@@ -144,7 +144,7 @@ impl ReplicationEngine {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let roles = resource.roles();
-        let Some(grant) = resource.connection.as_mut().and_then(|c| c.loan.as_mut()) else {
+        let Some(grant) = resource.connection.as_mut().and_then(|c| c.temporary_grant.as_mut()) else {
             return Mono::NEVER;
         };
         let before = grant.clone();
@@ -165,7 +165,7 @@ impl ReplicationEngine {
     pub fn end_dual_primary_grant(&mut self, key: u32, reason: &str) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        (connection.loan, connection.options.allow_two_primaries) = (None, false);
+        (connection.temporary_grant, connection.options.allow_two_primaries) = (None, false);
         let must_notify_peer = connection.line().is_some_and(|link| !link.lends);
         let settings = connection.settings().ok().filter(|_| must_notify_peer);
         resource.configure();
@@ -181,7 +181,7 @@ impl ReplicationEngine {
     /// Persists the allowance for the next process.
     pub fn persist_dual_primary_grant(&self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
-        let grant = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
+        let grant = resource.connection.as_ref().and_then(|connection| connection.temporary_grant.clone());
         let all = &mut self.kept().loans;
         match grant {
             Some(grant) => drop(all.insert(resource.name.clone(), grant)),

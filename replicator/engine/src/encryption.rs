@@ -16,7 +16,7 @@ use reactor::SystemEntropy;
 use replicator_peer::handshake::{AfterFailure, SocketId};
 
 use crate::cluster::{ClusterError, EncryptionMode};
-use crate::complaint::Complaint;
+use crate::complaint::DisconnectCause;
 use crate::connection::ConnectionStage;
 use crate::engine::ReplicationEngine;
 use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
@@ -31,7 +31,7 @@ const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections because i
 
 /// A connection in its authentication handshake.
 pub(crate) struct AuthHandshake {
-    meeting: StreamHandshake,
+    stream_auth: StreamHandshake,
     /// This node initiated the connection.
     calls: bool,
     until: Mono,
@@ -40,7 +40,7 @@ pub(crate) struct AuthHandshake {
 impl AuthHandshake {
     /// The number of bytes expected next.
     pub fn room(&self) -> usize {
-        self.meeting.room()
+        self.stream_auth.room()
     }
 
     /// Whether this node initiated the connection.
@@ -68,7 +68,7 @@ impl ReplicationEngine {
         let (name, ends) = (resource.name.clone(), connection.addresses.clone());
         connection.asked = number;
         let body = move || {
-            let found = cluster.manner(&name, &ends.0, &ends.1);
+            let found = cluster.encryption_mode(&name, &ends.0, &ends.1);
             let is_service = cluster.is_service(&name);
             // If the engine is gone, nothing is waiting for the result.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
@@ -77,7 +77,7 @@ impl ReplicationEngine {
             });
         };
         let spawned = task::detach("replica-peer", body);
-        if spawned.is_err() && matches!(connection.stage, ConnectionStage::Asking) {
+        if spawned.is_err() && matches!(connection.stage, ConnectionStage::ResolvingPeer) {
             connection.stage = ConnectionStage::Waiting(now + connection.pause());
         }
     }
@@ -97,25 +97,30 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
         match (&connection.stage, found) {
-            (ConnectionStage::Greeting(_), found) => self.refresh_encryption_mode(key, found),
-            (ConnectionStage::Asking, Err(reason)) => {
+            (ConnectionStage::Handshaking(_), found) => self.refresh_encryption_mode(key, found),
+            (ConnectionStage::ResolvingPeer, Err(reason)) => {
                 connection.stage = ConnectionStage::Waiting(now + connection.pause());
                 self.complain(key, reason.to_string());
             }
-            (ConnectionStage::Asking, Ok(mode)) if mode.is_cluster_peer() != resource.guard.has_peer => {
+            (ConnectionStage::ResolvingPeer, Ok(mode))
+                if mode.is_cluster_peer() != resource.guard.has_peer =>
+            {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = ConnectionStage::Waiting(now);
                 self.update_guard(key, |guard| guard.has_peer = mode.is_cluster_peer());
                 self.due = now;
             }
-            (ConnectionStage::Asking, Ok(mode)) => {
+            (ConnectionStage::ResolvingPeer, Ok(mode)) => {
                 // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
                 let encrypts = std::mem::take(&mut connection.peer_encrypts);
-                connection.allows_plain_drbd = matches!(mode, EncryptionMode::PlainUntil(_)) && !encrypts;
+                connection.allows_plain_drbd =
+                    matches!(mode, EncryptionMode::PlainUntilPeerEncrypts(_)) && !encrypts;
                 connection.terms = match mode {
                     EncryptionMode::Plain => None,
-                    EncryptionMode::PlainUntil(_) if !encrypts => None,
-                    EncryptionMode::PlainUntil(params) | EncryptionMode::Encrypted(params) => Some(params),
+                    EncryptionMode::PlainUntilPeerEncrypts(_) if !encrypts => None,
+                    EncryptionMode::PlainUntilPeerEncrypts(params) | EncryptionMode::Encrypted(params) => {
+                        Some(params)
+                    }
                 };
                 self.begin_peer_handshake(key);
             }
@@ -131,18 +136,20 @@ impl ReplicationEngine {
         let retry_delay = connection.pause();
         let (reason, retry_delay) = match (found, &mut connection.terms) {
             (Ok(EncryptionMode::Plain), None) if !resource.guard.has_peer => return,
-            (Ok(EncryptionMode::PlainUntil(_)), None) if connection.allows_plain_drbd => return,
+            (Ok(EncryptionMode::PlainUntilPeerEncrypts(_)), None) if connection.allows_plain_drbd => return,
             (Ok(EncryptionMode::Encrypted(new)), Some(params)) => return *params = new,
-            (Ok(EncryptionMode::PlainUntil(new)), Some(params)) if connection.unanswered < 2 => {
+            (Ok(EncryptionMode::PlainUntilPeerEncrypts(new)), Some(params))
+                if connection.failed_auth_attempts < 2 =>
+            {
                 return *params = new;
             }
-            (Ok(EncryptionMode::PlainUntil(_)), Some(_)) => {
+            (Ok(EncryptionMode::PlainUntilPeerEncrypts(_)), Some(_)) => {
                 ("the peer does not encrypt".to_owned(), retry_delay)
             }
             (Ok(_), _) => ("the cluster configuration has changed".to_owned(), Duration::ZERO),
             (Err(reason), _) => (reason.to_string(), retry_delay),
         };
-        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         self.handle_attempt_failed(key, reason, AfterFailure::TryAgain(retry_delay));
     }
 
@@ -154,9 +161,9 @@ impl ReplicationEngine {
     }
 
     /// Handles an incoming connection from the peer.
-    pub fn welcome(&mut self, key: u32, conn: SocketId) {
+    pub fn handle_incoming(&mut self, key: u32, conn: SocketId) {
         let Some(params) = self.terms(key) else {
-            self.greeting(key, |handshake, now, _| handshake.handle_accepted(now, conn));
+            self.drive_handshake(key, |handshake, now, _| handshake.handle_accepted(now, conn));
             return self.arm(conn);
         };
         let outgoing = self.pending_auth_handshakes(key).filter(|(_, auth)| auth.calls).count();
@@ -165,7 +172,7 @@ impl ReplicationEngine {
         if incoming >= INCOMING_SOCKETS_MAX || outgoing > 0 && params.own.life.node < params.peer.0 {
             return self.close(conn);
         }
-        self.introduce(key, conn, StreamHandshake::listen(), false);
+        self.begin_authentication(key, conn, StreamHandshake::listen(), false);
         self.arm(conn);
     }
 
@@ -173,14 +180,16 @@ impl ReplicationEngine {
     pub fn reached(&mut self, key: u32, conn: SocketId) {
         match self.terms(key) {
             None => {
-                self.greeting(key, |handshake, now, entropy| handshake.handle_connected(now, entropy, conn));
+                self.drive_handshake(key, |handshake, now, entropy| {
+                    handshake.handle_connected(now, entropy, conn)
+                });
             }
             Some(params) => {
                 let Some((stream_handshake, first)) = StreamHandshake::call(&params, &mut SystemEntropy)
                 else {
                     return self.handle_outgoing_failure(key, conn);
                 };
-                self.introduce(key, conn, stream_handshake, true);
+                self.begin_authentication(key, conn, stream_handshake, true);
                 self.put(conn, &first);
             }
         }
@@ -194,19 +203,25 @@ impl ReplicationEngine {
     }
 
     fn fail_handshake_connect(&mut self, key: u32) {
-        self.greeting(key, |handshake, now, entropy| handshake.handle_connect_failed(now, entropy));
+        self.drive_handshake(key, |handshake, now, entropy| handshake.handle_connect_failed(now, entropy));
         if self.is_handshake_active(key) {
             self.request_encryption_mode(key);
         }
     }
 
-    fn introduce(&mut self, key: u32, conn: SocketId, stream_handshake: StreamHandshake, is_outgoing: bool) {
+    fn begin_authentication(
+        &mut self,
+        key: u32,
+        conn: SocketId,
+        stream_handshake: StreamHandshake,
+        is_outgoing: bool,
+    ) {
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         let until = self.now + connection.map_or_else(Default::default, |c| c.ping_timeout() * 4);
         self.due = self.due.min(until);
         if let Some(socket) = self.socket(conn) {
-            socket.usage = SocketPurpose::Meeting(Box::new(AuthHandshake {
-                meeting: stream_handshake,
+            socket.usage = SocketPurpose::Authenticating(Box::new(AuthHandshake {
+                stream_auth: stream_handshake,
                 calls: is_outgoing,
                 until,
             }));
@@ -222,7 +237,9 @@ impl ReplicationEngine {
 
     fn pending_auth_handshakes(&self, key: u32) -> impl Iterator<Item = (SocketId, &AuthHandshake)> {
         self.sockets.iter().filter_map(move |(index, socket)| match &socket.usage {
-            SocketPurpose::Meeting(auth) if socket.resource == key => Some((socket.conn(index), &**auth)),
+            SocketPurpose::Authenticating(auth) if socket.resource == key => {
+                Some((socket.conn(index), &**auth))
+            }
             _ => None,
         })
     }
@@ -246,11 +263,11 @@ impl ReplicationEngine {
     /// Processes bytes received during an authentication handshake.
     pub fn meet(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
         let Some(params) = self.terms(key) else { return self.close(conn) };
-        let Some(PeerSocket { usage: SocketPurpose::Meeting(auth), .. }) = self.socket(conn) else {
+        let Some(PeerSocket { usage: SocketPurpose::Authenticating(auth), .. }) = self.socket(conn) else {
             return;
         };
         let is_outgoing = auth.calls;
-        match auth.meeting.received(&params, &mut SystemEntropy, bytes) {
+        match auth.stream_auth.received(&params, &mut SystemEntropy, bytes) {
             HandshakeStep::More => {}
             HandshakeStep::Send(reply) => self.put(conn, &reply),
             HandshakeStep::Met(stream) => self.met(key, conn, *stream, is_outgoing),
@@ -258,13 +275,13 @@ impl ReplicationEngine {
                 self.complain(key, error.to_string());
                 if let Some(socket) = self.socket(conn) {
                     // The socket no longer counts as a pending authentication.
-                    socket.usage = SocketPurpose::Greeting;
+                    socket.usage = SocketPurpose::Handshaking;
                 }
                 self.put(conn, &last);
                 self.finish(conn);
                 if is_outgoing {
                     let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
-                    connection.into_iter().for_each(|c| c.unanswered += 1);
+                    connection.into_iter().for_each(|c| c.failed_auth_attempts += 1);
                     self.fail_handshake_connect(key);
                 }
             }
@@ -273,24 +290,24 @@ impl ReplicationEngine {
 
     fn met(&mut self, key: u32, conn: SocketId, stream: EstablishedStream, is_outgoing: bool) {
         if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
-            connection.unanswered = 0;
+            connection.failed_auth_attempts = 0;
         }
         let EstablishedStream { peer, cipher, sealer, opener } = stream;
         if let Some(socket) = self.socket(conn) {
-            socket.usage = SocketPurpose::Greeting;
+            socket.usage = SocketPurpose::Handshaking;
             socket.seal = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
         }
         if !self.is_handshake_active(key) {
             return self.close(conn);
         }
-        self.greeting(key, |handshake, now, entropy| {
+        self.drive_handshake(key, |handshake, now, entropy| {
             if is_outgoing {
                 handshake.handle_connected(now, entropy, conn);
             } else {
                 handshake.handle_accepted(now, conn);
             }
         });
-        self.unseal(key, conn);
+        self.decrypt_received(key, conn);
     }
 
     /// Handles a peer that closed the connection or stayed silent instead of authenticating. The first failure is not reported,
@@ -302,10 +319,11 @@ impl ReplicationEngine {
         let params = self.terms(key);
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         if let (Some(connection), Some(params)) = (connection, params) {
-            connection.unanswered += 1;
-            let message = SecureStreamError::Unanswered(params.peer.1.clone()).to_string();
+            connection.failed_auth_attempts += 1;
+            let message = SecureStreamError::ClosedWithoutReply(params.peer.1.clone()).to_string();
             // Any other recorded reason is more informative.
-            if connection.unanswered > 1 && connection.said.iter().all(|logged| *logged == message) {
+            if connection.failed_auth_attempts > 1 && connection.said.iter().all(|logged| *logged == message)
+            {
                 self.complain(key, message);
             }
         }
@@ -313,13 +331,13 @@ impl ReplicationEngine {
     }
 
     /// Decrypts received data and passes on as much as its consumer wants now.
-    pub fn unseal(&mut self, key: u32, conn: SocketId) {
+    pub fn decrypt_received(&mut self, key: u32, conn: SocketId) {
         loop {
             let wanted = self.handshake_recv_capacity(key, conn);
             let pool = self.ring.pool().clone();
             let Some(PeerSocket { usage, seal: Some(seal), .. }) = self.socket(conn) else { return };
             let mut plaintext = vec![0; wanted];
-            let read = if let SocketPurpose::Talking(reader) = usage {
+            let read = if let SocketPurpose::Established(reader) = usage {
                 let mut batch = reader.room(&pool);
                 // Payloads go directly into their final buffer.
                 let read = match &mut batch.direct {
@@ -336,12 +354,14 @@ impl ReplicationEngine {
                 Ok(_) if wanted == 0 => self.read(key, conn),
                 Ok(count) => {
                     let plaintext = &plaintext[..count];
-                    self.greeting(key, |h, now, entropy| h.handle_received(now, entropy, conn, plaintext));
+                    self.drive_handshake(key, |h, now, entropy| {
+                        h.handle_received(now, entropy, conn, plaintext)
+                    });
                 }
                 Err(error)
                     if matches!(
                         self.socket(conn),
-                        Some(PeerSocket { usage: SocketPurpose::Talking(_), .. })
+                        Some(PeerSocket { usage: SocketPurpose::Established(_), .. })
                     ) =>
                 {
                     return self.handle_link_lost(key, error.to_string());
@@ -357,12 +377,12 @@ impl ReplicationEngine {
     /// Delivers buffered data of encrypted connections that the handshake did not want until now.
     pub fn deliver_buffered_plaintext(&mut self, key: u32) {
         let is_in_handshake = |s: &PeerSocket| {
-            s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Greeting)
+            s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Handshaking)
         };
         let all = self.sockets.iter().filter(|(_, s)| is_in_handshake(s)).map(|(index, s)| s.conn(index));
         for conn in all.collect::<Vec<_>>() {
             if self.handshake_recv_capacity(key, conn) > 0 {
-                self.unseal(key, conn);
+                self.decrypt_received(key, conn);
                 self.arm(conn);
             }
         }
@@ -374,7 +394,7 @@ impl ReplicationEngine {
         if !is_sealed(first) || self.terms(key).is_some() || !self.is_handshake_active(key) {
             return false;
         }
-        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         let Some(connection) = connection else { return true };
         connection.peer_encrypts = connection.allows_plain_drbd;
@@ -388,7 +408,7 @@ impl ReplicationEngine {
     }
 
     /// Records why there is no connection. Each reason is logged once until the next connection.
-    pub fn complain(&mut self, key: u32, reason: impl Into<Complaint>) {
+    pub fn complain(&mut self, key: u32, reason: impl Into<DisconnectCause>) {
         let reason = reason.into();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };

@@ -74,7 +74,7 @@ pub(crate) struct ReplicationEngine {
     pub bulk: BulkReadQueue,
     pub grown: PeerGrowthSender,
     /// Options without effect that have already been logged.
-    pub idle_options: BTreeSet<(String, &'static str)>,
+    pub logged_ineffective_options: BTreeSet<(String, &'static str)>,
     /// A device's state or options changed, so another device's resync may be able to run.
     pub needs_resync_order_check: bool,
     /// At least one device has used `resync-after`.
@@ -122,7 +122,7 @@ impl ReplicationEngine {
             held: Vec::new(),
             bulk: BulkReadQueue::default(),
             grown: growth_sender,
-            idle_options: BTreeSet::new(),
+            logged_ineffective_options: BTreeSet::new(),
             needs_resync_order_check: false,
             has_resync_order: false,
             events: Vec::new(),

@@ -31,7 +31,7 @@ impl ReplicationEngine {
                 self.update_device(key, number);
                 let Some(volume) = self.volume(key, number) else { return };
                 if new.connection < ConnectionState::Connected {
-                    volume.pace = None;
+                    volume.speed_meter = None;
                 }
                 self.note(key);
                 self.run_state_change_handlers(minor, &old, &new);
@@ -62,7 +62,7 @@ impl ReplicationEngine {
                 self.handle_divergence(key, number, &decision);
                 self.run_handshake_handlers(key, minor, &decision);
             }
-            VolumeEvent::WouldMeet(decision) => {
+            VolumeEvent::DryRunDecided(decision) => {
                 tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
             VolumeEvent::Answered(result) => self.complete_or_fence_peer(key, (number, minor), result),
@@ -95,7 +95,7 @@ impl ReplicationEngine {
             }
             VolumeEvent::BeforeResync => self.before_resync(key, number, minor),
             VolumeEvent::FencePeer => self.fence_peer(key, minor),
-            VolumeEvent::TakenAsEqual => tracing::warn!(
+            VolumeEvent::InitialSyncSkipped => tracing::warn!(
                 resource = %resource.name, minor,
                 "both disks were declared identical (new-current-uuid --clear-bitmap) without being copied or compared; run `drbdadm \
                  verify RESOURCE` to compare them"
@@ -131,8 +131,8 @@ impl ReplicationEngine {
         let volume = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number));
         let Some(volume) = volume else { return };
         match event {
-            VolumeEvent::ResyncBegins { blocks } => {
-                volume.pace = Some(SyncSpeedMeter::new(now, *blocks));
+            VolumeEvent::ResyncStarted { blocks } => {
+                volume.speed_meter = Some(SyncSpeedMeter::new(now, *blocks));
                 tracing::info!(
                     "block drbd{minor}: Began resync (will sync {} KB [{blocks} bits set]).",
                     blocks * 4
@@ -141,18 +141,18 @@ impl ReplicationEngine {
                     self.machine(key, |m, cx| m.record_full_sync(cx, number));
                 }
             }
-            VolumeEvent::ResyncEnds { as_target } => {
-                volume.pace = None;
+            VolumeEvent::ResyncFinished { as_target } => {
+                volume.speed_meter = None;
                 tracing::info!("block drbd{minor}: Resync done");
                 if *as_target {
                     self.spawn_handler("after-resync-target", minor);
                 }
             }
-            VolumeEvent::ResyncFails { blocks, again: None } => {
-                volume.pace = None;
+            VolumeEvent::ResyncFailed { blocks, again: None } => {
+                volume.speed_meter = None;
                 tracing::error!("block drbd{minor}: Resync ended: {blocks} failed blocks");
             }
-            VolumeEvent::ResyncFails { blocks, again: Some(retry_delay) } => tracing::error!(
+            VolumeEvent::ResyncFailed { blocks, again: Some(retry_delay) } => tracing::error!(
                 minor,
                 failed_blocks = *blocks,
                 retry_in_seconds = retry_delay.as_secs(),
@@ -162,8 +162,8 @@ impl ReplicationEngine {
                 let (start, size) = (sectors.start, sectors.end - sectors.start);
                 tracing::warn!("block drbd{minor}: Out of sync: start={start}, size={size} (sectors)");
             }
-            VolumeEvent::VerifyEnds { differing } => {
-                volume.pace = None;
+            VolumeEvent::VerifyFinished { differing } => {
+                volume.speed_meter = None;
                 tracing::info!("block drbd{minor}: Online verify done");
                 if *differing > 0 {
                     tracing::error!(
@@ -173,13 +173,13 @@ impl ReplicationEngine {
                     self.spawn_handler("out-of-sync", minor);
                 }
             }
-            VolumeEvent::VerifyStops { unverified } => {
-                volume.pace = None;
+            VolumeEvent::VerifyAborted { unverified } => {
+                volume.speed_meter = None;
                 tracing::warn!(
                     "block drbd{minor}: Online verify aborted: {unverified} 4k blocks were not compared"
                 );
             }
-            VolumeEvent::DiskErrs => {
+            VolumeEvent::DiskIoError => {
                 tracing::error!(
                     "block drbd{minor}: Local IO failed: the disk stays attached, because no other node has the data"
                 );
@@ -191,7 +191,7 @@ impl ReplicationEngine {
                 self.report_io_error(key, number);
             }
             VolumeEvent::Detached => {
-                volume.shortcut.set_disk(None);
+                volume.read_path.set_disk(None);
                 self.watch.detached(volume.disk.take().map(DiskChannels::close).unwrap_or_default());
                 self.answer(key, AwaitedResult::Detached(number), &over(ok(String::new())));
             }

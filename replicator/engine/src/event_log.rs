@@ -77,10 +77,14 @@ impl EventLog {
         let end = retained.first + retained.events.len() as u64;
         // A number from an earlier process may be beyond the end.
         if next < retained.first || next > end {
-            return EventBatch { next: end, anew: true, events: Vec::new() };
+            return EventBatch { next: end, is_reset: true, events: Vec::new() };
         }
         let seen = usize::try_from(next - retained.first).unwrap_or(usize::MAX);
-        EventBatch { next: end, anew: false, events: retained.events.iter().skip(seen).cloned().collect() }
+        EventBatch {
+            next: end,
+            is_reset: false,
+            events: retained.events.iter().skip(seen).cloned().collect(),
+        }
     }
 }
 
@@ -115,8 +119,8 @@ mod tests {
         let log = EventLog::default();
         log.tell((0..=EVENTS_MAX).map(|n| event(&n.to_string())).collect());
         let batch = log.read(0, Duration::ZERO);
-        assert!(batch.anew && batch.events.is_empty() && batch.next == EVENTS_MAX as u64 + 1);
-        assert!(log.read(batch.next + 7, Duration::ZERO).anew);
+        assert!(batch.is_reset && batch.events.is_empty() && batch.next == EVENTS_MAX as u64 + 1);
+        assert!(log.read(batch.next + 7, Duration::ZERO).is_reset);
         assert_eq!(log.read(1, Duration::ZERO).events.len(), EVENTS_MAX);
     }
 

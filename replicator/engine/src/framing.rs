@@ -131,7 +131,7 @@ impl PacketReader {
         let Some(partial) = self.open.take_if(|partial| partial.got == partial.payload.len()) else {
             return Ok(None);
         };
-        if !partial.digest.is_empty() && !self.is_right(&partial) {
+        if !partial.digest.is_empty() && !self.is_digest_valid(&partial) {
             let at = if let DataPacket::Data(head) = partial.packet { head.extent.sector().get() } else { 0 };
             return Err(StreamError::Integrity(partial.frame.payload, at));
         }
@@ -170,7 +170,7 @@ impl PacketReader {
         Ok(begun)
     }
 
-    fn is_right(&self, partial: &PartialPacket) -> bool {
+    fn is_digest_valid(&self, partial: &PartialPacket) -> bool {
         match self.dialect.integrity {
             Some(algorithm) if carries_data(&partial.packet) => {
                 algorithm.digest(&partial.payload)[..] == partial.digest[..]

@@ -255,7 +255,7 @@ impl ReplicationEngine {
     pub fn before_resync(&mut self, key: u32, volume: u16, minor: u32) {
         let creation = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
         if let Some(creation) =
-            creation.map(|v| &mut v.making).filter(|creation| **creation != StoreCreation::No)
+            creation.map(|v| &mut v.store_creation).filter(|creation| **creation != StoreCreation::No)
         {
             *creation = StoreCreation::Awaited;
             return;

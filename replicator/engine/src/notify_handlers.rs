@@ -11,7 +11,7 @@ impl ReplicationEngine {
     pub fn run_handshake_handlers(&self, key: u32, minor: u32, decision: &SyncDecision) {
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         if let Some(connection) = connection {
-            self.one_by_one(minor, handlers_for_decision(decision, &connection.options));
+            self.run_handlers_in_order(minor, handlers_for_decision(decision, &connection.options));
         }
     }
 
@@ -27,12 +27,12 @@ impl ReplicationEngine {
         }
     }
 
-    fn one_by_one(&self, minor: u32, mut names: Vec<&'static str>) {
+    fn run_handlers_in_order(&self, minor: u32, mut names: Vec<&'static str>) {
         if names.is_empty() {
             return;
         }
         let rest = names.split_off(1);
-        self.help(names[0], minor, move |engine, _| engine.one_by_one(minor, rest));
+        self.help(names[0], minor, move |engine, _| engine.run_handlers_in_order(minor, rest));
     }
 }
 

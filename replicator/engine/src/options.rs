@@ -151,7 +151,7 @@ impl ReplicationEngine {
     pub fn log_ineffective_options(&mut self, object: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
             if let Some(reason) = idle(option)
-                && self.idle_options.insert((object.to_owned(), option.name))
+                && self.logged_ineffective_options.insert((object.to_owned(), option.name))
             {
                 tracing::info!(%object, option = %option.name, %value, %reason, "option has no effect");
             }
@@ -168,7 +168,10 @@ impl ReplicationEngine {
             }
             resource.configure();
         }
-        self.log_ineffective_options(&format!("block drbd{minor}"), options.beside(&DiskOptions::default()));
+        self.log_ineffective_options(
+            &format!("block drbd{minor}"),
+            options.differences_from(&DiskOptions::default()),
+        );
         self.needs_resync_order_check = true;
         self.has_resync_order |= options.resync_after.is_some();
         self.called.push(key);
@@ -206,7 +209,7 @@ impl ReplicationEngine {
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         resource.options.apply(changes).map_err(wrong)?;
         resource.configure();
-        let set = resource.options.beside(&ResourceOptions::default());
+        let set = resource.options.differences_from(&ResourceOptions::default());
         self.log_ineffective_options(&format!("drbd {name}"), set);
         Ok(())
     }
@@ -238,7 +241,7 @@ impl ReplicationEngine {
         connection.lend(now, changes);
         let (settings, param) = (connection.settings()?, connection.sync_param()?);
         let (name, set) =
-            (format!("drbd {}", resource.name), connection.options.beside(&NetOptions::default()));
+            (format!("drbd {}", resource.name), connection.options.differences_from(&NetOptions::default()));
         resource.configure();
         self.log_ineffective_options(&name, set);
         if is_connected {
@@ -350,7 +353,10 @@ mod tests {
         };
         assert_eq!(limit(&disk), None);
         disk.set("c-max-rate", "100M").unwrap();
-        assert_eq!((limit(&disk), disk.beside(&DiskOptions::default()).len()), (Some(100 << 20), 1));
+        assert_eq!(
+            (limit(&disk), disk.differences_from(&DiskOptions::default()).len()),
+            (Some(100 << 20), 1)
+        );
     }
 
     #[test]

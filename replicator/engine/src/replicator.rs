@@ -77,7 +77,7 @@ fn silent() -> ReplicatorReply {
 }
 
 /// The error for a disk that cannot be detached because it hangs.
-fn hangs(minor: u32) -> ReplicatorReply {
+fn hung_disk_reply(minor: u32) -> ReplicatorReply {
     let message = format!(
         "{minor}: cannot detach the disk: it has requests in flight and has not responded for {} s; run `drbdadm detach --force` to \
          continue without it\n",
@@ -290,7 +290,7 @@ impl Replicator {
         let detach = |minor: &u32| {
             let reply = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
             if reply.cause == Some(FailureCause::Timeout) {
-                return hangs(*minor);
+                return hung_disk_reply(*minor);
             }
             reply
         };
@@ -362,7 +362,7 @@ impl Replicator {
         let (next, all) = self.engine.ask(ENGINE_CALL_TIMEOUT, begin).ok()?;
         let at_us = unix_us();
         let events = all.iter().flat_map(|resource| show::exists(resource, at_us)).collect();
-        Some(api::EventBatch { next, anew: true, events })
+        Some(api::EventBatch { next, is_reset: true, events })
     }
 
     // The configuration that outlives this process.
@@ -388,11 +388,11 @@ impl Replicator {
 
     /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
     /// the result.
-    pub fn heed(&self, resource: &str, verdict: &ClusterVerdict) {
+    pub fn apply_verdict(&self, resource: &str, verdict: &ClusterVerdict) {
         let name = resource.to_owned();
         let apply = move |engine: &mut ReplicationEngine, verdict: ClusterVerdict| {
             engine.refresh_now();
-            engine.find(&name).map(|key| engine.heed(key, verdict)).is_ok()
+            engine.find(&name).map(|key| engine.apply_verdict(key, verdict)).is_ok()
         };
         loop {
             let (apply, verdict) = (apply.clone(), verdict.clone());
@@ -473,20 +473,20 @@ impl Replicator {
         let replay = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
                 self.persisted_config_mut().note(request);
-                repromote(*minor, PeerConsultation::IsToCome)
+                repromote(*minor, PeerConsultation::ConnectionPending)
             }
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
                 let reply = self.retry_call_until(request, until);
                 if config.is_primary(*minor) && !is_guarded(resource) {
                     // Application requests resume as soon as the device has its disk, and must wait.
-                    repromote(*minor, PeerConsultation::IsToBeCalled);
+                    repromote(*minor, PeerConsultation::ConnectionNotStarted);
                 }
                 reply
             }
             ReplicatorRequest::Connect { resource, .. } => {
                 for volume in config.volumes(resource).iter().filter(|v| config.is_primary(v.minor)) {
                     if !is_guarded(resource) {
-                        repromote(volume.minor, PeerConsultation::IsToBeCalled);
+                        repromote(volume.minor, PeerConsultation::ConnectionNotStarted);
                     }
                 }
                 let request = &without_unknown_digests(request);
@@ -535,7 +535,7 @@ impl Replicator {
         for (name, _) in config.resources() {
             let is_identified = |PersistedConnection { local, peer, .. }| {
                 self.cluster.has_peer(name, peer)
-                    || matches!(self.cluster.manner(name, local, peer), Ok(EncryptionMode::Plain))
+                    || matches!(self.cluster.encryption_mode(name, local, peer), Ok(EncryptionMode::Plain))
             };
             if self.cluster.is_service(name) && !config.connection(name).is_some_and(is_identified) {
                 for PersistedVolume { minor, .. } in config.volumes(name) {

@@ -246,7 +246,7 @@ impl ReplicationEngine {
         let port = LocalChannel::open(&device, index, &self.inbox, &self.ring);
         let fast_path = FastPathDevice::new(Arc::clone(&device), Arc::clone(&self.cluster));
         let volume = EngineVolume::new((number, minor, index), device, port, fast_path);
-        if self.registry.insert(&path, volume.door.clone()).is_err() {
+        if self.registry.insert(&path, volume.volume_gate.clone()).is_err() {
             self.devices.remove(index as usize);
             volume.port.close();
             return Err(RequestRefusal::new(
@@ -275,7 +275,10 @@ impl ReplicationEngine {
         let now = self.now;
         check_protocol(options)?;
         check_algorithms(options, &NetOptions::default())?;
-        self.log_ineffective_options(&format!("drbd {name}"), options.beside(&NetOptions::default()));
+        self.log_ineffective_options(
+            &format!("drbd {name}"),
+            options.differences_from(&NetOptions::default()),
+        );
         // An allowance for two primaries that the previous process had. A disconnect removes it.
         let grant = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else {
@@ -289,8 +292,8 @@ impl ReplicationEngine {
         }
         let old = resource.connection.take().and_then(|c| c.listener);
         let mut connection = PeerConnection::new(addresses, (local, peer), options.clone(), discard);
-        connection.loan = grant;
-        connection.options.allow_two_primaries |= connection.loan.is_some();
+        connection.temporary_grant = grant;
+        connection.options.allow_two_primaries |= connection.temporary_grant.is_some();
         resource.connection = Some(PeerConnection { tentative, ..connection });
         resource.configure();
         if let Some(listener) = old {

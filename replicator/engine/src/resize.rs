@@ -125,7 +125,8 @@ impl Replicator {
         // A connected peer reports its own size.
         let is_connected = self.is_connected(minor);
         let is_alone = assume_peer_has_space && !is_connected;
-        let peer = if is_connected { PeerConsultation::IsToCome } else { PeerConsultation::WasGone };
+        let peer =
+            if is_connected { PeerConsultation::ConnectionPending } else { PeerConsultation::NotNeeded };
         let set_limit = |sectors| {
             // The handshake takes the smaller of the two limits, so the new limit is sent after it.
             let deadline = Instant::now() + RECONNECT_TIMEOUT;

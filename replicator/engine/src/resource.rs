@@ -28,7 +28,7 @@ use crate::read_fast_path::FastPathDevice;
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal, ok};
 use crate::resize;
 use crate::sector_emulation::SectorEmulator;
-use crate::status::peer_was;
+use crate::status::last_peer_state;
 use crate::suspensions::Suspensions;
 use crate::sync_progress::SyncSpeedMeter;
 
@@ -46,7 +46,7 @@ pub(crate) struct DiskChannels {
     pub data_sectors: u64,
     pub block_bytes: u32,
     /// An error of this disk has been logged.
-    has_erred: bool,
+    has_logged_error: bool,
     /// The `local-io-error` handler has run for this disk.
     pub has_run_handler: bool,
     pub progress: DiskProgress,
@@ -116,22 +116,22 @@ pub(crate) struct EngineVolume {
     pub minor: u32,
     pub device: Arc<ServedDevice>,
     pub port: Rc<LocalChannel>,
-    pub door: Arc<GatedVolume>,
-    pub shortcut: Arc<FastPathDevice>,
+    pub volume_gate: Arc<GatedVolume>,
+    pub read_path: Arc<FastPathDevice>,
     pub disk: Option<DiskChannels>,
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
     pub may_fence: bool,
     /// The promotion is forced, whatever the handler's result.
-    pub forces: bool,
+    pub is_forced: bool,
     /// Its index in the engine's table of devices.
     pub place: u32,
     pub done: VolumeCounters,
     pub write_ordering: &'static str,
-    pub peer_was: LastPeerState,
+    pub last_peer_state: LastPeerState,
     /// The progress of a running resync.
-    pub pace: Option<SyncSpeedMeter>,
-    pub making: StoreCreation,
+    pub speed_meter: Option<SyncSpeedMeter>,
+    pub store_creation: StoreCreation,
     /// The callers that have suspended I/O.
     pub suspensions: Suspensions,
     /// The state as last reported to listeners.
@@ -152,18 +152,18 @@ impl EngineVolume {
             minor,
             device,
             port,
-            door: io_gate,
-            shortcut: fast_path,
+            volume_gate: io_gate,
+            read_path: fast_path,
             disk: None,
             options: DiskOptions::default(),
             may_fence: false,
-            forces: false,
+            is_forced: false,
             place: index,
             done: VolumeCounters::default(),
             write_ordering: "flush",
-            peer_was: LastPeerState::default(),
-            pace: None,
-            making: StoreCreation::default(),
+            last_peer_state: LastPeerState::default(),
+            speed_meter: None,
+            store_creation: StoreCreation::default(),
             suspensions: Suspensions::default(),
             told: UNCONFIGURED_STATE,
         }
@@ -173,7 +173,7 @@ impl EngineVolume {
 impl Drop for EngineVolume {
     /// Releases the disk, because users may hold the I/O gate for longer.
     fn drop(&mut self) {
-        self.shortcut.set_disk(None);
+        self.read_path.set_disk(None);
     }
 }
 
@@ -226,7 +226,7 @@ impl ReplicationEngine {
         call(&mut resource.machine, &mut cx);
         // Update the read fast path before any output is executed.
         for volume in resource.volumes.values() {
-            volume.shortcut.allow(resource.machine.fast_path_readable_bytes(volume.number));
+            volume.read_path.allow(resource.machine.fast_path_readable_bytes(volume.number));
         }
         self.called.push(key);
     }
@@ -234,18 +234,18 @@ impl ReplicationEngine {
     /// Executes a state machine's outputs until none is left.
     pub fn settle(&mut self, key: u32) {
         while let Some(output) = self.resources.get_mut(key as usize).and_then(|r| r.machine.poll_output()) {
-            self.carry_out(key, output);
+            self.execute_step(key, output);
         }
         if let Some(due) = self.resources.get(key as usize).and_then(|r| r.machine.due()) {
             self.due = self.due.min(due);
         }
     }
 
-    fn carry_out(&mut self, key: u32, output: EngineAction) {
+    fn execute_step(&mut self, key: u32, output: EngineAction) {
         match output {
             EngineAction::Disk { volume, token, request } => {
                 let (round, mut route) = (self.watch.round, DiskRoute::Data);
-                if let Some(EngineVolume { done, shortcut: fast_path, disk, told: reported_state, .. }) =
+                if let Some(EngineVolume { done, read_path: fast_path, disk, told: reported_state, .. }) =
                     self.volume(key, volume)
                 {
                     fast_path.begins(&request);
@@ -292,10 +292,10 @@ impl ReplicationEngine {
             }
             EngineAction::Meta { volume, packet } => self.reply(key, volume, &packet),
             EngineAction::Finish { volume, request, result } => {
-                self.volume(key, volume).inspect(|volume| volume.shortcut.ends(&request));
+                self.volume(key, volume).inspect(|volume| volume.read_path.ends(&request));
                 self.complete_user_request(key, request, result);
             }
-            EngineAction::HangUp(reason) => self.hang_up(key, &reason),
+            EngineAction::HangUp(reason) => self.close_for_reason(key, &reason),
             EngineAction::Event { volume, event } => self.happened(key, volume, event),
         }
     }
@@ -376,7 +376,7 @@ impl ReplicationEngine {
         let Some(volume) = self.volume(key, volume) else { return };
         let minor = volume.minor;
         if let Some(disk) = volume.disk.as_mut()
-            && !std::mem::replace(&mut disk.has_erred, true)
+            && !std::mem::replace(&mut disk.has_logged_error, true)
         {
             let (path, op, sector) = (&disk.path, request.op, request.offset / 512);
             tracing::error!(minor, disk = %path, ?op, sector, %error, "disk I/O error");
@@ -399,7 +399,7 @@ impl ReplicationEngine {
                     let extent = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
                     // Only after the state machine has seen the result, because an error must disable fast-path reads first.
-                    self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&extent));
+                    self.volume(resource, volume).inspect(|volume| volume.read_path.ends(&extent));
                 }
                 DiskIoPurpose::Superblock { number, revision } => {
                     let ok = request.result.is_ok();
@@ -470,7 +470,7 @@ impl ReplicationEngine {
             bytes: geometry.size_bytes,
             data_sectors,
             block_bytes: geometry.logical_block_bytes,
-            has_erred: false,
+            has_logged_error: false,
             has_run_handler: false,
             progress: DiskProgress::new(&name, entry.minor, &path),
             revision: backing.attachment.superblock.revision,
@@ -489,9 +489,9 @@ impl ReplicationEngine {
             )?;
         }
         entry.disk = Some(disk);
-        entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));
-        entry.peer_was = peer_was(&backing.attachment.superblock);
-        if entry.peer_was == LastPeerState::Outdated {
+        entry.read_path.set_disk(Some(Arc::clone(&backing.disk)));
+        entry.last_peer_state = last_peer_state(&backing.attachment.superblock);
+        if entry.last_peer_state == LastPeerState::Outdated {
             self.expect_unfencing(key);
         }
         self.watch.attached(self.now);

@@ -11,7 +11,7 @@ use replicator_peer::handshake::SocketId;
 use replicator_wire::{SocketKind as Side, WireFormat};
 use rustix::net::RecvFlags;
 
-use crate::complaint::Complaint;
+use crate::complaint::DisconnectCause;
 use crate::connection::{ConnectionStage, PeerConnection};
 use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
@@ -28,11 +28,11 @@ pub(crate) enum SocketPurpose {
     Listening,
     Dialing,
     /// Both sides are proving that they are nodes of the same cluster.
-    Meeting(Box<AuthHandshake>),
+    Authenticating(Box<AuthHandshake>),
     /// The DRBD handshake is in progress.
-    Greeting,
+    Handshaking,
     /// Carries packets.
-    Talking(Box<PacketReader>),
+    Established(Box<PacketReader>),
 }
 
 /// A socket and its I/O state.
@@ -116,7 +116,7 @@ impl ReplicationEngine {
     /// Switches a socket to carrying packets.
     pub fn talk(&mut self, conn: SocketId, side: Side, format: WireFormat) {
         if let Some(socket) = self.socket(conn) {
-            socket.usage = SocketPurpose::Talking(Box::new(PacketReader::new(side, format)));
+            socket.usage = SocketPurpose::Established(Box::new(PacketReader::new(side, format)));
         }
         self.arm(conn);
     }
@@ -152,11 +152,11 @@ impl ReplicationEngine {
         if net::tune(&fd).is_err() {
             return;
         }
-        let conn = self.add_socket(resource, fd, SocketPurpose::Greeting);
+        let conn = self.add_socket(resource, fd, SocketPurpose::Handshaking);
         if self.start_attempt_on_accept(resource, conn) {
             return;
         }
-        self.welcome(resource, conn);
+        self.handle_incoming(resource, conn);
     }
 
     /// If the peer connects while no handshake is in progress, queues its connection and starts an attempt now. Returns whether
@@ -165,7 +165,7 @@ impl ReplicationEngine {
         let now = self.now;
         let connection = self.resources.get_mut(resource as usize).and_then(|r| r.connection.as_mut());
         let is_before_handshake = |c: &&mut PeerConnection| {
-            matches!(c.stage, ConnectionStage::Waiting(_) | ConnectionStage::Asking)
+            matches!(c.stage, ConnectionStage::Waiting(_) | ConnectionStage::ResolvingPeer)
         };
         let Some(connection) = connection.filter(is_before_handshake) else { return false };
         connection.callers.push(conn);
@@ -183,7 +183,7 @@ impl ReplicationEngine {
         let resource = socket.resource;
         match result {
             Ok(()) => {
-                socket.usage = SocketPurpose::Greeting;
+                socket.usage = SocketPurpose::Handshaking;
                 self.reached(resource, conn);
             }
             Err(_) => self.handle_outgoing_failure(resource, conn),
@@ -193,7 +193,7 @@ impl ReplicationEngine {
     /// Starts receiving on those of a resource's handshake sockets that were idle.
     pub fn arm_handshake_recv(&mut self, resource: u32) {
         let is_in_handshake = |s: &PeerSocket| {
-            s.resource == resource && matches!(s.usage, SocketPurpose::Greeting) && !s.is_reading
+            s.resource == resource && matches!(s.usage, SocketPurpose::Handshaking) && !s.is_reading
         };
         let idle = self.sockets.iter().filter(|(_, s)| is_in_handshake(s));
         let idle: Vec<SocketId> = idle.map(|(index, s)| s.conn(index)).collect();
@@ -207,13 +207,13 @@ impl ReplicationEngine {
         let Some(socket) = self.sockets.get(index).filter(|s| !s.is_reading) else { return };
         let (resource, handle) = (socket.resource, Rc::clone(&socket.handle));
         let is_busy = |r: &crate::resource::EngineResource| r.machine.is_busy();
-        if matches!(&socket.usage, SocketPurpose::Talking(reader) if reader.socket() == Side::Data)
+        if matches!(&socket.usage, SocketPurpose::Established(reader) if reader.socket() == Side::Data)
             && self.resources.get(resource as usize).is_some_and(is_busy)
         {
             // Backpressure: further data waits in the peer's memory.
             return self.held.push(conn);
         }
-        let is_in_handshake = matches!(socket.usage, SocketPurpose::Greeting);
+        let is_in_handshake = matches!(socket.usage, SocketPurpose::Handshaking);
         let capacity = if is_in_handshake { self.handshake_recv_capacity(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(index) else { return };
         if let Some(seal) = &mut socket.seal {
@@ -224,20 +224,20 @@ impl ReplicationEngine {
             return;
         }
         match &mut socket.usage {
-            SocketPurpose::Talking(reader) => {
+            SocketPurpose::Established(reader) => {
                 let batch = reader.room(self.ring.pool());
                 self.ring.receive(&handle, token, batch);
             }
-            SocketPurpose::Greeting if capacity > 0 => {
+            SocketPurpose::Handshaking if capacity > 0 => {
                 let batch = RxBatch { direct: None, staging: self.ring.pool().get(capacity) };
                 self.ring.receive(&handle, token, batch);
             }
-            SocketPurpose::Meeting(auth) => {
+            SocketPurpose::Authenticating(auth) => {
                 let staging = self.ring.pool().get(auth.room());
                 self.ring.receive(&handle, token, RxBatch { direct: None, staging });
             }
             // Only watch for the connection to close.
-            SocketPurpose::Greeting => self.ring.ready(&handle, token),
+            SocketPurpose::Handshaking => self.ring.ready(&handle, token),
             SocketPurpose::Listening | SocketPurpose::Dialing => return,
         }
         socket.is_reading = true;
@@ -248,7 +248,7 @@ impl ReplicationEngine {
         let Some(socket) = self.socket(conn) else { return };
         socket.is_reading = false;
         let resource = socket.resource;
-        if matches!(socket.usage, SocketPurpose::Talking(_) | SocketPurpose::Meeting(_)) {
+        if matches!(socket.usage, SocketPurpose::Established(_) | SocketPurpose::Authenticating(_)) {
             // The poll was submitted before the socket reached this stage.
             return self.arm(conn);
         }
@@ -277,12 +277,12 @@ impl ReplicationEngine {
             if count == 0 {
                 return self.gone(resource, conn);
             }
-            self.unseal(resource, conn);
+            self.decrypt_received(resource, conn);
             return self.arm(conn);
         }
         match &mut socket.usage {
-            SocketPurpose::Talking(reader) => reader.filled(batch, count),
-            SocketPurpose::Meeting(_) if count > 0 => {
+            SocketPurpose::Established(reader) => reader.filled(batch, count),
+            SocketPurpose::Authenticating(_) if count > 0 => {
                 self.meet(resource, conn, &batch.staging[..count]);
                 return self.arm(conn);
             }
@@ -291,7 +291,9 @@ impl ReplicationEngine {
                 if self.detect_encrypted_peer(resource, &bytes) {
                     return;
                 }
-                self.greeting(resource, |h, now, entropy| h.handle_received(now, entropy, conn, &bytes));
+                self.drive_handshake(resource, |h, now, entropy| {
+                    h.handle_received(now, entropy, conn, &bytes)
+                });
                 return self.arm(conn);
             }
             _ => {}
@@ -306,16 +308,16 @@ impl ReplicationEngine {
     /// Handles a connection that has ended.
     pub fn gone(&mut self, resource: u32, conn: SocketId) {
         let Some(socket) = self.socket(conn) else { return };
-        if let SocketPurpose::Meeting(auth) = &socket.usage {
+        if let SocketPurpose::Authenticating(auth) = &socket.usage {
             let is_outgoing = auth.calls();
             return self.handle_auth_aborted(resource, conn, is_outgoing);
         }
-        let is_established = matches!(socket.usage, SocketPurpose::Talking(_));
+        let is_established = matches!(socket.usage, SocketPurpose::Established(_));
         self.close(conn);
         if is_established {
-            return self.handle_link_lost(resource, Complaint::inconclusive("the connection ended"));
+            return self.handle_link_lost(resource, DisconnectCause::inconclusive("the connection ended"));
         }
-        self.greeting(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
+        self.drive_handshake(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
     }
 
     /// Sends queued data.

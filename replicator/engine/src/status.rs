@@ -27,7 +27,7 @@ fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> Replic
 }
 
 /// The peer's last state according to a disk's superblock.
-pub(crate) fn peer_was(superblock: &Superblock) -> LastPeerState {
+pub(crate) fn last_peer_state(superblock: &Superblock) -> LastPeerState {
     let flags = superblock.flags;
     match (flags.has(SuperblockFlags::PEER_OUTDATED), flags.has(SuperblockFlags::CONNECTED)) {
         (true, _) => LastPeerState::Outdated,
@@ -63,8 +63,8 @@ impl ReplicationEngine {
             let unverified = resource.machine.unverified(number);
             let is_uncompared = resource.machine.is_uncompared(number);
             let Some(v) = resource.volumes.get_mut(&number) else { continue };
-            if let (Some(blocks), None) = (unverified, &v.pace) {
-                v.pace = Some(SyncSpeedMeter::new(now, blocks));
+            if let (Some(blocks), None) = (unverified, &v.speed_meter) {
+                v.speed_meter = Some(SyncSpeedMeter::new(now, blocks));
             }
             volumes.push(api::VolumeStatus {
                 state,
@@ -73,12 +73,16 @@ impl ReplicationEngine {
                 out_of_sync_bytes: left.map(|blocks| blocks * 4096),
                 asks_to_return: resource.machine.asks_to_return(number),
                 pending: api::PendingCounts {
-                    upper: pending.users + v.shortcut.under_way(),
-                    lower: lower + v.shortcut.under_way(),
+                    upper: pending.users + v.read_path.under_way(),
+                    lower: lower + v.read_path.under_way(),
                     peer: pending.peer,
                     unacknowledged: pending.unacked_peer_requests,
                 },
-                progress: v.pace.as_mut().zip(unverified.or(left)).map(|(meter, left)| meter.at(now, left)),
+                progress: v
+                    .speed_meter
+                    .as_mut()
+                    .zip(unverified.or(left))
+                    .map(|(meter, left)| meter.at(now, left)),
                 ..v.facts()
             });
         }
@@ -88,11 +92,11 @@ impl ReplicationEngine {
             protocol: c.options.protocol.word().to_owned(),
             state: c.state(),
             complaint: c.complaint.as_ref().map(|reason| reason.text.clone()),
-            complaint_kind: c.complaint.as_ref().map(|reason| reason.kind),
+            disconnect_kind: c.complaint.as_ref().map(|reason| reason.kind),
             encryption: c.line().and_then(|link| link.cipher).map(|cipher| cipher.to_string()),
             congested: resource.machine.is_congested(),
             epochs: resource.machine.epochs(),
-            two_primaries_lent: c.loan.as_ref().map(DualPrimaryGrant::view),
+            dual_primary_grant_status: c.temporary_grant.as_ref().map(DualPrimaryGrant::view),
         });
         let (name, has_fenced) = (resource.name.clone(), resource.has_fenced);
         Some(api::ResourceStatus { name, volumes, connection, has_fenced })
@@ -147,10 +151,10 @@ impl EngineVolume {
             size_bytes: 0,
             state: UNCONFIGURED_STATE,
             write_ordering: self.write_ordering.to_owned(),
-            peer_was: self.peer_was,
+            last_peer_state: self.last_peer_state,
             out_of_sync_bytes: None,
             done: api::VolumeCounters {
-                read_bytes: self.done.read_bytes + self.shortcut.read_bytes(),
+                read_bytes: self.done.read_bytes + self.read_path.read_bytes(),
                 ..self.done
             },
             pending: api::PendingCounts::default(),

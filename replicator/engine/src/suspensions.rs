@@ -18,7 +18,7 @@ use crate::api;
 use crate::engine::ReplicationEngine;
 use crate::event_log::unix_us;
 use crate::requests::{RequestOutcome, RequestRefusal, ok};
-use crate::show::moment;
+use crate::show::format_local_time;
 
 /// The timeout of a suspension. A snapshot takes a second or two, and an iSCSI initiator times out a request after 30 seconds.
 pub const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(25);
@@ -36,7 +36,8 @@ const COMMAND_BYTES_MAX: usize = 200;
 struct ProcessIdentity {
     pid: i32,
     /// The start time, in ticks since boot.
-    born: u64,
+    #[serde(rename = "born")]
+    start_ticks: u64,
     name: String,
 }
 
@@ -46,7 +47,8 @@ pub struct CallingProcess {
     command: String,
     pid: i32,
     /// The process and its ancestors, up to init.
-    kin: Vec<ProcessIdentity>,
+    #[serde(rename = "kin")]
+    ancestry: Vec<ProcessIdentity>,
 }
 
 /// Parses `/proc/PID/stat` into the process and its parent's PID.
@@ -57,7 +59,7 @@ fn process(stat: &str) -> Option<(ProcessIdentity, i32)> {
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let process = ProcessIdentity {
         pid: pid.trim().parse().ok()?,
-        born: fields.get(19)?.parse().ok()?,
+        start_ticks: fields.get(19)?.parse().ok()?,
         name: name.to_owned(),
     };
     Some((process, fields.get(1)?.parse().ok()?))
@@ -79,13 +81,15 @@ impl CallingProcess {
             ancestors.push(found);
             next = parent;
         }
-        CallingProcess { command, pid, kin: ancestors }
+        CallingProcess { command, pid, ancestry: ancestors }
     }
 
     /// The number of ancestors that both callers share. More means more closely related.
     fn shared_ancestor_count(&self, other: &CallingProcess) -> usize {
-        let (ours, theirs) = (self.kin.iter().rev(), other.kin.iter().rev());
-        ours.zip(theirs).take_while(|(one, other)| (one.pid, one.born) == (other.pid, other.born)).count()
+        let (ours, theirs) = (self.ancestry.iter().rev(), other.ancestry.iter().rev());
+        ours.zip(theirs)
+            .take_while(|(one, other)| (one.pid, one.start_ticks) == (other.pid, other.start_ticks))
+            .count()
     }
 }
 
@@ -122,7 +126,7 @@ impl Suspension {
         api::SuspensionStatus {
             command: self.by.command.clone(),
             pid: self.by.pid,
-            caller: self.by.kin.get(1).map(|process| (process.name.clone(), process.pid)),
+            caller: self.by.ancestry.get(1).map(|process| (process.name.clone(), process.pid)),
             since: self.at,
             until: self.at + SUSPENSION_TIMEOUT.as_secs(),
         }
@@ -282,7 +286,7 @@ impl ReplicationEngine {
             "the suspension by {} expired {} s after {}, and I/O resumed, so a snapshot taken for it is not a point-in-time image{note}",
             broken.view(),
             SUSPENSION_TIMEOUT.as_secs(),
-            moment(broken.at)
+            format_local_time(broken.at)
         );
         Err(RequestRefusal::new(162, message).at(minor))
     }
@@ -301,7 +305,7 @@ impl ReplicationEngine {
             };
             for suspension in expired {
                 tracing::error!(
-                    minor = volume.minor, caller = %suspension.view(), since = %moment(suspension.at),
+                    minor = volume.minor, caller = %suspension.view(), since = %format_local_time(suspension.at),
                     timeout_seconds = SUSPENSION_TIMEOUT.as_secs(), outcome = note,
                     "suspend-io expired without resume-io"
                 );
@@ -348,9 +352,11 @@ mod tests {
     use super::*;
 
     fn caller(pids: &[i32]) -> CallingProcess {
-        let ancestors =
-            pids.iter().map(|&pid| ProcessIdentity { pid, born: 7, name: format!("p{pid}") }).collect();
-        CallingProcess { command: "drbdadm suspend-io r0".into(), pid: pids[0], kin: ancestors }
+        let ancestors = pids
+            .iter()
+            .map(|&pid| ProcessIdentity { pid, start_ticks: 7, name: format!("p{pid}") })
+            .collect();
+        CallingProcess { command: "drbdadm suspend-io r0".into(), pid: pids[0], ancestry: ancestors }
     }
 
     fn at(seconds: u64) -> Mono {
@@ -367,10 +373,13 @@ mod tests {
     fn process_is_identified_from_proc_stat() {
         let line = "4711 (a (b) c) S 4700 4711 4711 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654 0 0";
         let (found, parent) = process(line).unwrap();
-        assert_eq!((found.pid, found.born, found.name.as_str(), parent), (4711, 987_654, "a (b) c", 4700));
+        assert_eq!(
+            (found.pid, found.start_ticks, found.name.as_str(), parent),
+            (4711, 987_654, "a (b) c", 4700)
+        );
         assert_eq!(process("4711"), None);
         let me = CallingProcess::of(std::process::id().cast_signed());
-        assert!(me.kin.len() > 1 && me.kin[0].pid == me.pid && !me.command.is_empty(), "{me:?}");
+        assert!(me.ancestry.len() > 1 && me.ancestry[0].pid == me.pid && !me.command.is_empty(), "{me:?}");
     }
 
     #[test]

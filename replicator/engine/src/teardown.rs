@@ -6,7 +6,7 @@ use replicator_conf::HostAddress;
 use replicator_wire::{ConnectionState, DiskState, Role};
 
 use crate::admin_actions::{AwaitedResult, over};
-use crate::complaint::Complaint;
+use crate::complaint::DisconnectCause;
 use crate::engine::ReplicationEngine;
 use crate::requests::{RequestOutcome, RequestRefusal, ok, socket_address};
 use crate::resource::{EngineResource, EngineVolume};
@@ -65,9 +65,9 @@ impl ReplicationEngine {
 
     /// Closes a resource's connection and aborts all connection attempts.
     pub fn part(&mut self, key: u32) {
-        self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
+        self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         self.close_auth_handshakes(key);
-        self.close_peer_link(key, Complaint::requested(), true);
+        self.close_peer_link(key, DisconnectCause::requested(), true);
         self.machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if let Some(connection) = &resource.connection {

@@ -56,7 +56,7 @@ enum MetadataIoPurpose {
     Transaction,
     Load(u32),
     Save(u32),
-    Survey(u32),
+    CountBits(u32),
 }
 
 /// What a transaction waits for.
@@ -77,7 +77,7 @@ pub struct AttachedMetadata {
     bitmap: Bitmap,
     pending_prerequisites: Option<TransactionPrerequisites>,
     transactions: VecDeque<(u32, Box<MetadataBlock>)>,
-    under_way: BTreeMap<MetadataIoId, MetadataIoPurpose>,
+    in_flight: BTreeMap<MetadataIoId, MetadataIoPurpose>,
     next_id: u64,
     has_failed: bool,
 }
@@ -99,7 +99,7 @@ impl AttachedMetadata {
             bitmap: Bitmap::new(blocks, needed.saturating_add(cached_pages)),
             pending_prerequisites: None,
             transactions: VecDeque::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_id: 0,
             has_failed: false,
         })
@@ -172,26 +172,26 @@ impl AttachedMetadata {
                 PageIo::Save(page, block) => {
                     (MetadataIoPurpose::Save(page), at(page), MetadataIoKind::Write(block))
                 }
-                PageIo::Survey(pages) => {
+                PageIo::CountBits(pages) => {
                     let bytes = pages.len() as u64 * BLOCK_BYTES;
-                    (MetadataIoPurpose::Survey(pages.start), at(pages.start), MetadataIoKind::Read(bytes))
+                    (MetadataIoPurpose::CountBits(pages.start), at(pages.start), MetadataIoKind::Read(bytes))
                 }
             }
         };
         let id = MetadataIoId(self.next_id);
         self.next_id += 1;
-        self.under_way.insert(id, purpose);
+        self.in_flight.insert(id, purpose);
         Some(MetadataIo { id, offset, kind })
     }
 
     /// Completes a read or write. `result` holds the bytes of a read. `None` means that the I/O, and so the disk, has failed.
     pub fn done(&mut self, id: MetadataIoId, result: Option<&[u8]>) {
-        let Some(purpose) = self.under_way.remove(&id) else { return };
+        let Some(purpose) = self.in_flight.remove(&id) else { return };
         let Some(bytes) = result else { return self.fail() };
         match purpose {
             MetadataIoPurpose::Transaction => self.log.written(Ok(())),
             MetadataIoPurpose::Save(page) => self.bitmap.saved(page, Ok(())),
-            MetadataIoPurpose::Survey(first) => self.bitmap.surveyed(first, Ok(bytes)),
+            MetadataIoPurpose::CountBits(first) => self.bitmap.count_read_done(first, Ok(bytes)),
             MetadataIoPurpose::Load(page) => match bytes.try_into() {
                 Ok(block) => self.bitmap.loaded(page, Ok(block)),
                 Err(_) => self.fail(),
@@ -247,7 +247,7 @@ impl AttachedMetadata {
         while let Some(&page) = pending_prerequisites.joining.get(pending_prerequisites.held) {
             match bitmap.hold(page) {
                 Ok(_) => pending_prerequisites.held += 1,
-                Err(BitmapError::NoRoom) => return false,
+                Err(BitmapError::CacheFull) => return false,
                 Err(_) => {
                     self.fail();
                     return false;

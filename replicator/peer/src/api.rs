@@ -242,7 +242,7 @@ pub enum VolumeEvent {
     /// The handshake reached this decision about the data.
     Met(Box<SyncDecision>),
     /// A dry run reached this decision, which is not acted on.
-    WouldMeet(Box<SyncDecision>),
+    DryRunDecided(Box<SyncDecision>),
     /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::mark_peer_fenced`] afterwards. I/O waits until then if the
     /// fencing policy requires it.
     FencePeer,
@@ -272,17 +272,17 @@ pub enum VolumeEvent {
     /// A resync is ready to start.
     BeforeResync,
     /// A resync has started.
-    ResyncBegins {
+    ResyncStarted {
         /// Blocks to copy.
         blocks: u64,
     },
     /// The resync has finished.
-    ResyncEnds {
+    ResyncFinished {
         /// This node was the resync target.
         as_target: bool,
     },
     /// The source could not read all blocks, so the target's disk is still inconsistent.
-    ResyncFails {
+    ResyncFailed {
         /// The number of missing blocks.
         blocks: u64,
         /// The delay before they are retried, or `None` if the resync has ended.
@@ -294,19 +294,19 @@ pub enum VolumeEvent {
         sectors: Range<u64>,
     },
     /// An administrator declared both disks identical, without a comparison.
-    TakenAsEqual,
+    InitialSyncSkipped,
     /// A verify has finished.
-    VerifyEnds {
+    VerifyFinished {
         /// Blocks that differ.
         differing: u64,
     },
     /// A verify was aborted because the connection ended.
-    VerifyStops {
+    VerifyAborted {
         /// Blocks that were not compared.
         unverified: u64,
     },
     /// The disk had an I/O error but stays attached, because no other copy of the data is available.
-    DiskErrs,
+    DiskIoError,
     /// The disk failed and is no longer used.
     DiskFailed,
     /// The disk is no longer used, and all in-memory state has been written to it.

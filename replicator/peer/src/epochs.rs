@@ -102,7 +102,7 @@ impl SentEpochs {
 
     /// Removes a write that the peer refused and does not count. If `expects_no_barrier_ack` is set, the peer will not acknowledge the rest of
     /// the epoch either.
-    pub fn taken_back(&mut self, epoch: WriteEpoch, expects_no_barrier_ack: bool) {
+    pub fn remove_rejected_write(&mut self, epoch: WriteEpoch, expects_no_barrier_ack: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
             epoch.writes = epoch.writes.saturating_sub(1);
@@ -331,7 +331,7 @@ mod tests {
         let peer_epoch = received.write();
         received.written(peer_epoch, false);
         let barrier = sent.answered(epoch).unwrap();
-        sent.taken_back(epoch, false);
+        sent.remove_rejected_write(epoch, false);
         assert!(sent.is_durable(epoch));
         received.barrier(barrier);
         assert!(!received.wants_flush());
@@ -350,7 +350,7 @@ mod tests {
         let epoch = sent.write(4096);
         sent.write(4096);
         sent.answered(epoch).unwrap();
-        sent.taken_back(epoch, true);
+        sent.remove_rejected_write(epoch, true);
         epoch
     }
 

@@ -93,7 +93,7 @@ fn missed_resync_end(source: &Uuids, target: &Uuids) -> bool {
 }
 
 /// Whether `source` missed the end of a resync that `target` completed, and has continued alone since.
-fn went_on(source: &Uuids, target: &Uuids) -> bool {
+fn continued_after_resync(source: &Uuids, target: &Uuids) -> bool {
     !source.bitmap.is_none()
         && source.bitmap.is_same(target.history[0])
         && source.history[0].is_same(target.current)
@@ -134,7 +134,7 @@ pub enum ComparisonRules {
         survivor_has_all: bool,
         /// Both nodes report why a disk is outdated and why blocks are marked. A disk that failed under a primary is then never
         /// the source for an up-to-date disk.
-        knows_why: bool,
+        reports_outdated_reason: bool,
     },
 }
 
@@ -173,7 +173,7 @@ pub fn compare(
         (false, false) => {}
     }
     if rules != ComparisonRules::Drbd {
-        match (went_on(b, a), went_on(a, b)) {
+        match (continued_after_resync(b, a), continued_after_resync(a, b)) {
             (true, false) => return is(older, 51),
             (false, true) => return GenerationComparison { own: Some(rebased_on(b, *a)), ..is(newer, 71) },
             _ => {}
@@ -268,8 +268,8 @@ fn compare_common_ancestor(
     let marked = rules != ComparisonRules::Drbd && own.uuids.bits_set + peer.uuids.bits_set > 0;
     // Any other marks were left by a crash after a finished resync.
     let found = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
-    let is_found =
-        matches!(rules, ComparisonRules::Plinth { knows_why: true, .. }) && (found(own) || found(peer));
+    let is_found = matches!(rules, ComparisonRules::Plinth { reports_outdated_reason: true, .. })
+        && (found(own) || found(peer));
     match (own.primary, peer.primary) {
         _ if !crashed && !marked => GenerationRelation::Equal,
         (true, true) if crashed => GenerationRelation::SplitLongAgo,
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn plinth_rules_resync_from_crash_survivor_or_primary_with_dirty_bits() {
-        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let (survivor, crashed) =
             (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
         assert_eq!(compare(&survivor, &crashed, plinth).relation, NEWER);
@@ -306,7 +306,7 @@ mod tests {
             compare(
                 &survivor,
                 &crashed,
-                ComparisonRules::Plinth { survivor_has_all: false, knows_why: true }
+                ComparisonRules::Plinth { survivor_has_all: false, reports_outdated_reason: true }
             )
             .relation,
             OLDER
@@ -330,7 +330,7 @@ mod tests {
     fn both(a: NodeGenerations, b: NodeGenerations) -> (GenerationRelation, u8, u8) {
         let (a, b) = (NodeGenerations { decides: true, ..a }, NodeGenerations { decides: false, ..b });
         for survivor_has_all in [false, true] {
-            let rules = ComparisonRules::Plinth { survivor_has_all, knows_why: true };
+            let rules = ComparisonRules::Plinth { survivor_has_all, reports_outdated_reason: true };
             assert_eq!(compare(&a, &b, rules).relation, compare(&b, &a, rules).relation.mirrored());
         }
         let (local, remote) =
@@ -349,8 +349,8 @@ mod tests {
         let used = side(0x933f_da54_2c51_5087, 4, [0; 2]);
         assert_eq!(both(side(4, 0, [0; 2]), used), (GenerationRelation::Older { full: true }, 20, 30));
         // The link failed during a write.
-        let went_on = side(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
-        assert_eq!(both(side(0x8569_12a1_4d9d_072e, 0, [0; 2]), went_on), (OLDER, 50, 70));
+        let continued_after_resync = side(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
+        assert_eq!(both(side(0x8569_12a1_4d9d_072e, 0, [0; 2]), continued_after_resync), (OLDER, 50, 70));
         // A primary crashed and is back.
         let crashed = side(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
         assert_eq!(both(NodeGenerations { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn verify_mismatches_are_resynced_only_from_a_primary() {
-        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let mut marked = side(0x1000, 0, [0; 2]);
         marked.uuids.bits_set = 3;
         let left = marked;
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn secondary_without_writes_does_not_cause_split_brain() {
-        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let began = |current, bits_set| {
             let mut side = side(current, 0x1000, [0; 2]);
             side.uuids.bits_set = bits_set;
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn source_with_new_generation_still_recognizes_its_resync_target() {
-        let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+        let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let (old, new, newest) = (0x8000_0000_0000_1000, 0x8000_0000_0000_3000, 0x8000_0000_0000_5000);
         let source = side(newest, old + RESYNC_STEP, [new, old]);
         let compare_with = |target: NodeGenerations| {

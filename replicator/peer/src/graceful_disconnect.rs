@@ -95,7 +95,7 @@ impl ReplicatedResource {
 
     /// Cancels a disconnect that the peer has granted but that is no longer possible.
     fn send_cancellation(&mut self) {
-        self.stay();
+        self.clear_disconnect_terms();
         self.is_cancelling_disconnect = true;
         let change = StateChange { connection: Some(Conn::Connected), ..StateChange::default() };
         self.send_conn_state_request(change);
@@ -131,7 +131,7 @@ impl ReplicatedResource {
                 }
             };
         }
-        self.stay();
+        self.clear_disconnect_terms();
         let fences = matches!(reply, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
         if fences && terms == DisconnectTerms::default() {
             // The peer is a primary that must be sure that this node will not continue with stale data.
@@ -151,7 +151,7 @@ impl ReplicatedResource {
     pub(crate) fn handle_disconnect_request(&mut self, change: StateChange) {
         let change = change.mirrored();
         if change.connection == Some(Conn::Connected) {
-            self.stay();
+            self.clear_disconnect_terms();
             return self.send_conn_state_reply(StateChangeReply::GRANTED);
         }
         let terms = DisconnectTerms::of(change);

@@ -11,7 +11,7 @@ pub enum RangeLockKind {
     /// A local application read. It must not see a write that the peer's applications cannot see yet.
     Read,
     /// A local read that the peer serves. On the peer, it is already ordered after the peer's writes.
-    ReadThere,
+    RemoteRead,
     /// A local application write.
     Write,
     /// A local write that lost a conflict with a peer write to the same blocks. It yields to that write and to nothing else.
@@ -28,9 +28,9 @@ impl RangeLockKind {
     /// Whether a `new` use has to wait for this one.
     const fn excludes(self, new: RangeLockKind) -> bool {
         match (self, new) {
-            (RangeLockKind::Read | RangeLockKind::ReadThere, RangeLockKind::Read) => false,
+            (RangeLockKind::Read | RangeLockKind::RemoteRead, RangeLockKind::Read) => false,
             // The peer replies to the read only after that write has completed.
-            (RangeLockKind::ReadThere, RangeLockKind::PeerWrite) => false,
+            (RangeLockKind::RemoteRead, RangeLockKind::PeerWrite) => false,
             (RangeLockKind::Yielding, RangeLockKind::PeerWrite) => false,
             // These are writes that the peer sent before it read the requested blocks.
             (RangeLockKind::Asked, RangeLockKind::PeerWrite | RangeLockKind::Resync) => false,

@@ -42,7 +42,7 @@ pub struct ReplicatedResource {
     patience: Option<Duration>,
     out: VecDeque<EngineAction>,
     /// The terms of a graceful disconnect, if one was agreed.
-    pub(crate) parting: Option<DisconnectTerms>,
+    pub(crate) disconnect_terms: Option<DisconnectTerms>,
     pub(crate) requested_disconnect: Option<DisconnectTerms>,
     pub(crate) is_cancelling_disconnect: bool,
 }
@@ -88,8 +88,8 @@ impl ReplicatedResource {
 
     /// Records a disconnect. No other state change is requested on this connection afterwards.
     pub(crate) fn commit_disconnect(&mut self, terms: DisconnectTerms) {
-        let before = self.parting.unwrap_or_default();
-        self.parting = Some(DisconnectTerms {
+        let before = self.disconnect_terms.unwrap_or_default();
+        self.disconnect_terms = Some(DisconnectTerms {
             outdates_local: before.outdates_local || terms.outdates_local,
             outdates_peer: before.outdates_peer || terms.outdates_peer,
         });
@@ -98,8 +98,8 @@ impl ReplicatedResource {
         }
     }
 
-    pub(crate) fn stay(&mut self) {
-        self.parting = None;
+    pub(crate) fn clear_disconnect_terms(&mut self) {
+        self.disconnect_terms = None;
         if let Some(link) = &mut self.line {
             link.is_ending = false;
         }
@@ -107,7 +107,7 @@ impl ReplicatedResource {
 
     /// Whether a state change is being negotiated.
     pub(crate) fn is_state_change_pending(&self) -> bool {
-        self.parting.is_some() || self.is_cancelling_disconnect || self.has_volume_state_change()
+        self.disconnect_terms.is_some() || self.is_cancelling_disconnect || self.has_volume_state_change()
     }
 
     pub(crate) fn has_volume_state_change(&self) -> bool {
@@ -189,7 +189,7 @@ impl ReplicatedResource {
 
     /// When to call [`ReplicatedResource::tick`].
     pub fn due(&self) -> Option<Mono> {
-        let request_deadline = self.silent_at();
+        let request_deadline = self.peer_request_deadline();
         self.volumes.values().filter_map(ReplicatedVolume::due).chain(request_deadline).min()
     }
 
@@ -353,7 +353,7 @@ impl ReplicatedResource {
     /// The handshake has succeeded with these parameters.
     pub fn connected(&mut self, cx: &mut CallContext<'_>, agreed: ConnectionParameters) {
         self.line = Some(LinkState::new(agreed));
-        self.each(cx, |v, env| v.greet(env));
+        self.each(cx, |v, env| v.start_volume_handshake(env));
     }
 
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
@@ -362,7 +362,7 @@ impl ReplicatedResource {
             return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
         };
         (self.requested_disconnect, self.is_cancelling_disconnect) = (None, false);
-        let terms = self.parting.take().unwrap_or_default();
+        let terms = self.disconnect_terms.take().unwrap_or_default();
         self.each(cx, |v, env| v.lost(env, &link, connection, terms));
     }
 
@@ -443,11 +443,11 @@ impl ReplicatedResource {
             }
             packet => {
                 if matches!(packet, DataPacket::DataReply(_)) {
-                    self.hear(cx.now);
+                    self.record_peer_reply(cx.now);
                 }
                 self.with(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
                 let tentative = self.line.as_ref().is_some_and(|link| link.agreed.tentative);
-                if tentative && self.volumes.values().all(ReplicatedVolume::has_tried) {
+                if tentative && self.volumes.values().all(ReplicatedVolume::has_finished_dry_run) {
                     self.out.push_back(EngineAction::HangUp(DisconnectReason::Tentative));
                 }
             }
@@ -461,7 +461,7 @@ impl ReplicatedResource {
             return;
         }
         if !matches!(packet, MetaPacket::Ping | MetaPacket::PingAck) {
-            self.hear(cx.now);
+            self.record_peer_reply(cx.now);
         }
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
@@ -495,20 +495,20 @@ impl ReplicatedResource {
     // Helpers.
 
     /// Records that the peer answered a request.
-    fn hear(&mut self, now: Mono) {
+    fn record_peer_reply(&mut self, now: Mono) {
         if let Some(link) = &mut self.line {
             link.heard = Some(now);
         }
     }
 
     /// When the peer's request timeout expires.
-    fn silent_at(&self) -> Option<Mono> {
+    fn peer_request_deadline(&self) -> Option<Mono> {
         Some(self.line.as_ref()?.heard? + self.patience?)
     }
 
     /// Checks the request timeout. A peer whose disk hangs still answers pings, but blocks all I/O on this node.
     fn check_request_timeout(&mut self, now: Mono) {
-        if self.silent_at().is_none_or(|at| now < at) {
+        if self.peer_request_deadline().is_none_or(|at| now < at) {
             return;
         }
         let Some(link) = &mut self.line else { return };

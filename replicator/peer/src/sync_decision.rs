@@ -140,8 +140,8 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
     let done = |verdict, split_brain_resolution| SyncDecision { comparison, verdict, split_brain_resolution };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
     let mut split_brain_resolution = None;
-    let forced_direction =
-        decide_by_disk_state(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
+    let forced_direction = decide_by_disk_state(own.disk, peer.disk)
+        .or_else(|| decide_by_disk_failure(own, peer, &comparison, policies));
     let (direction, full) = match forced_direction {
         _ if comparison.relation == GenerationRelation::Unrelated => {
             return done(Err(ConnectRefusal::Unrelated), None);
@@ -203,14 +203,18 @@ fn decide_by_disk_state(own: DiskState, peer: DiskState) -> Option<ResyncDirecti
 
 /// Handles equal generations if one disk failed or was detached while the other was written to. A disk that is outdated without a
 /// crash does not count, because it may only have missed the end of its resync.
-fn by_age(
+fn decide_by_disk_failure(
     own: &VolumeReport,
     peer: &VolumeReport,
     comparison: &GenerationComparison,
     policies: &SplitBrainPolicies,
 ) -> Option<ResyncDirection> {
-    let knows_why = matches!(policies.rules, ComparisonRules::Plinth { knows_why: true, .. });
-    if !knows_why || !matches!(comparison.rule, 40 | 41) || comparison.relation == GenerationRelation::Equal {
+    let reports_outdated_reason =
+        matches!(policies.rules, ComparisonRules::Plinth { reports_outdated_reason: true, .. });
+    if !reports_outdated_reason
+        || !matches!(comparison.rule, 40 | 41)
+        || comparison.relation == GenerationRelation::Equal
+    {
         return None;
     }
     let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.side.crashed;
@@ -344,7 +348,8 @@ mod tests {
         Ok(SyncVerdict::Resync { direction, full: false })
     }
 
-    const PLINTH: ComparisonRules = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
+    const PLINTH: ComparisonRules =
+        ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
     const SOURCE: ResyncDirection = ResyncDirection::Source;
     const TARGET: ResyncDirection = ResyncDirection::Target;
 
@@ -398,7 +403,7 @@ mod tests {
         let crashed = VolumeReport { side: NodeGenerations { crashed: true, ..a.side }, ..a };
         assert_eq!(both(crashed, alive, &plinth), resync(TARGET));
         // The previous release lacks this rule.
-        let rules = ComparisonRules::Plinth { survivor_has_all: true, knows_why: false };
+        let rules = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: false };
         assert_eq!(
             both(old(DiskState::Outdated), b, &SplitBrainPolicies { rules, ..plinth }),
             resync(SOURCE)

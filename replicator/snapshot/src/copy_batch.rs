@@ -42,11 +42,11 @@ pub(crate) struct CopyBatch {
     stored: u64,
     room: u64,
     /// Why a chunk could not be copied.
-    pub loses: Option<IoError>,
+    pub copy_error: Option<IoError>,
     /// Why copying has stopped.
     pub cut_off: Option<IoError>,
     /// The store has recorded that copying has stopped.
-    pub is_noted: bool,
+    pub is_recorded: bool,
 }
 
 impl CopyBatch {
@@ -70,9 +70,9 @@ impl CopyBatch {
             chunks: chunks.into_iter().map(|chunk| (chunk, ChunkLocation::Lost)).collect(),
             stored: 0,
             room: snapshot.room(),
-            loses: None,
+            copy_error: None,
             cut_off: None,
-            is_noted: false,
+            is_recorded: false,
         };
         (batch, requests)
     }
@@ -98,7 +98,7 @@ impl CopyBatch {
                 return vec![(index, IoTarget::Store, write)];
             }
         } else if self.step == CopyStep::Mark {
-            self.is_noted = failed.is_none();
+            self.is_recorded = failed.is_none();
         } else if self.cut_off.is_none() {
             self.cut_off = failed;
         }
@@ -117,7 +117,7 @@ impl CopyBatch {
         if let Err(error) = request.result {
             self.stored -= if *location == ChunkLocation::Store { size } else { 0 };
             *location = ChunkLocation::Lost;
-            self.loses.get_or_insert(error);
+            self.copy_error.get_or_insert(error);
             return None;
         }
         if request.op != Op::Read {
@@ -128,7 +128,7 @@ impl CopyBatch {
             return None;
         }
         if self.stored + size > self.room {
-            self.loses.get_or_insert(IoErrorKind::NoSpace.into());
+            self.copy_error.get_or_insert(IoErrorKind::NoSpace.into());
             return None;
         }
         self.stored += size;

@@ -27,14 +27,14 @@ const PASSTHROUGH_TOKEN: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotEvent {
     /// The first failure to copy a chunk, because free space ran out or the disk or the store failed.
-    Loses(IoError),
+    CopyFailed(IoError),
     /// Copying has stopped, because the store cannot even record what is missing.
     CutOff {
         /// What went wrong.
         why: IoError,
         /// The store has recorded that copying stopped. If not, the caller must record it elsewhere, or the snapshot would later
         /// look complete.
-        is_noted: bool,
+        is_recorded: bool,
     },
 }
 
@@ -60,7 +60,7 @@ struct CowInner {
     below: Rc<dyn Channel>,
     thread: WeakContext,
     /// The number of writes at the disk.
-    under_way: Cell<usize>,
+    writes_in_flight: Cell<usize>,
     now: RefCell<CowState>,
 }
 
@@ -80,7 +80,7 @@ struct CowState {
 struct ActiveSnapshot {
     snapshot: Arc<Snapshot>,
     store: Rc<dyn Channel>,
-    tell: EventCallback,
+    event_callback: EventCallback,
     has_lost: bool,
 }
 
@@ -98,7 +98,7 @@ impl CowChannel {
             me: Weak::clone(me),
             below,
             thread: WeakContext::new(context),
-            under_way: Cell::default(),
+            writes_in_flight: Cell::default(),
             now: RefCell::default(),
         });
         CowChannel(Rc::new(CowHandle(inner)))
@@ -123,7 +123,7 @@ impl CowChannel {
         self.hold();
         let (snapshot, on_event) = (Arc::clone(snapshot), Box::new(on_event));
         self.0.now.borrow_mut().next =
-            Some(Some(ActiveSnapshot { snapshot, store, tell: on_event, has_lost: false }));
+            Some(Some(ActiveSnapshot { snapshot, store, event_callback: on_event, has_lost: false }));
         self.0.advance();
         Ok(())
     }
@@ -235,7 +235,7 @@ impl CowInner {
     }
 
     fn pass(&self, mut request: Request) {
-        self.under_way.set(self.under_way.get() + 1);
+        self.writes_in_flight.set(self.writes_in_flight.get() + 1);
         self.frame(&mut request, PASSTHROUGH_TOKEN);
         self.below.submit(request);
     }
@@ -280,7 +280,7 @@ impl CowInner {
                 drop(state);
                 return self.send(requests);
             }
-            if self.under_way.get() > 0 {
+            if self.writes_in_flight.get() > 0 {
                 return;
             }
             let Some(next) = state.next.take() else { return };
@@ -313,15 +313,16 @@ impl CowInner {
             drop(state);
             return self.send(requests);
         }
-        let (loses, cut_off, is_noted) = (current_batch.loses, current_batch.cut_off, current_batch.is_noted);
+        let (copy_error, cut_off, is_recorded) =
+            (current_batch.copy_error, current_batch.cut_off, current_batch.is_recorded);
         *batch = None;
         if let Some(error) =
-            loses.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, loses.is_some()))
+            copy_error.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, copy_error.is_some()))
         {
-            (active_snapshot.tell)(SnapshotEvent::Loses(error));
+            (active_snapshot.event_callback)(SnapshotEvent::CopyFailed(error));
         }
         if let Some(error) = cut_off {
-            (active_snapshot.tell)(SnapshotEvent::CutOff { why: error, is_noted });
+            (active_snapshot.event_callback)(SnapshotEvent::CutOff { why: error, is_recorded });
             *active = None;
         }
         drop(state);
@@ -334,10 +335,10 @@ impl CompletionHandler for CowInner {
         if token != PASSTHROUGH_TOKEN {
             return self.answered(token, request);
         }
-        self.under_way.set(self.under_way.get() - 1);
+        self.writes_in_flight.set(self.writes_in_flight.get() - 1);
         let result = request.result;
         request.complete(result);
-        if self.under_way.get() == 0 {
+        if self.writes_in_flight.get() == 0 {
             self.advance();
         }
     }

@@ -280,13 +280,13 @@ fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
     let snapshot = machine.make(0);
     let keeper = machine.keeper();
     let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let tell = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
+    let event_callback = Rc::clone(&told);
+    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
     for chunk in 0..5 {
         machine.room.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
         machine.write(&keeper, chunk * CHUNK, &[0xee; 512]).unwrap();
     }
-    assert_eq!(*told.borrow(), [SnapshotEvent::Loses(IoErrorKind::NoSpace.into())]);
+    assert_eq!(*told.borrow(), [SnapshotEvent::CopyFailed(IoErrorKind::NoSpace.into())]);
     let figures = SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_cut_off: false };
     assert_eq!(snapshot.figures(), figures);
     machine.crash();
@@ -315,14 +315,14 @@ fn store_failure_invalidates_snapshot_persistently() {
     let snapshot = machine.make(0);
     let keeper = machine.keeper();
     let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let tell = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
+    let event_callback = Rc::clone(&told);
+    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
     machine.write(&keeper, 0, &[0xee; 512]).unwrap();
     let fails = Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
     machine.stores[0].inject(fails.times(1));
     machine.write(&keeper, CHUNK, &[0xee; 512]).unwrap();
     machine.write(&keeper, 2 * CHUNK, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_noted: true, .. }]), "{told:?}");
+    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_recorded: true, .. }]), "{told:?}");
     machine.crash();
     let snapshot = machine.load(0);
     assert!(!snapshot.figures().is_whole() && snapshot.figures().is_cut_off);
@@ -334,11 +334,11 @@ fn invalidation_that_cannot_be_persisted_is_reported_to_caller() {
     let mut machine = SimHost::new(3, 1);
     let (snapshot, keeper) = (machine.make(0), machine.keeper());
     let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let tell = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| tell.borrow_mut().push(happened)).unwrap();
+    let event_callback = Rc::clone(&told);
+    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
     machine.stores[0].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
     machine.write(&keeper, 0, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_noted: false, .. }]), "{told:?}");
+    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_recorded: false, .. }]), "{told:?}");
 }
 
 #[test]

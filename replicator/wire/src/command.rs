@@ -130,7 +130,7 @@ impl Command {
             Below(end, needs) => (dialect.version.get() < end, needs),
             Feature(feature, needs) => (dialect.features.has(feature), needs),
         };
-        if agreed { Ok(()) } else { Err(WireError::NotAgreed { command: self, needs }) }
+        if agreed { Ok(()) } else { Err(WireError::NotNegotiated { command: self, needs }) }
     }
 }
 

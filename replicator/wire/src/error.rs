@@ -29,7 +29,7 @@ pub enum WireError {
     },
     /// The packet type needs a version or feature that was not negotiated.
     #[error("{command} requires {needs}, which was not negotiated")]
-    NotAgreed {
+    NotNegotiated {
         /// The packet.
         command: Command,
         /// The feature or the version.
@@ -47,7 +47,7 @@ pub enum WireError {
     },
     /// A decoder was given more or fewer bytes than the header announced.
     #[error("{command}: got {given} bytes, expected {expected}")]
-    Given {
+    HeadLength {
         /// The packet.
         command: Command,
         /// The number of bytes given.

@@ -25,7 +25,7 @@ impl<'a> FieldReader<'a> {
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let Some((bytes, rest)) = self.rest.split_first_chunk() else {
             let expected = self.given - self.rest.len() + N;
-            return Err(WireError::Given { command: self.command, given: self.given, expected });
+            return Err(WireError::HeadLength { command: self.command, given: self.given, expected });
         };
         self.rest = rest;
         Ok(*bytes)

@@ -142,7 +142,7 @@ impl LedgerUnit {
     }
 
     /// Removes a server that can no longer do I/O. Returns whether that released a reservation.
-    fn dismiss(&mut self, node: NodeId) -> bool {
+    fn remove_server(&mut self, node: NodeId) -> bool {
         self.servers.remove(&node);
         self.unlock(|lock| lock.by == node);
         self.rounds.values_mut().for_each(|round| round.waits.retain(|&id| id != node));
@@ -176,7 +176,7 @@ impl LedgerUnit {
                 self.locks.push(LedgerLock { by: from, number: *number, round, start: *start, end: *end });
             }
             UnitOperation::Clear => {}
-            UnitOperation::Close if self.dismiss(from) => self.number = round,
+            UnitOperation::Close if self.remove_server(from) => self.number = round,
             UnitOperation::Release(nexus) if self.reserver == Some((from, *nexus)) => {
                 (self.reserver, self.number) = (None, round);
             }
@@ -209,9 +209,11 @@ pub struct Ledger {
     /// The version of the state to persist.
     pub stamp: LedgerVersion,
     /// The version that each ledger holder has persisted.
-    pub keepers: BTreeMap<NodeId, LedgerVersion>,
+    #[serde(rename = "keepers")]
+    pub ledger_holders: BTreeMap<NodeId, LedgerVersion>,
     /// Members that are not ledger holders yet, each with the sequence number of its join and the first version that lists it.
-    coming: BTreeMap<NodeId, (u64, LedgerVersion)>,
+    #[serde(rename = "coming")]
+    joining: BTreeMap<NodeId, (u64, LedgerVersion)>,
     pub units: BTreeMap<String, LedgerUnit>,
     /// The round counter.
     round: u64,
@@ -225,8 +227,8 @@ impl Ledger {
         let others = members.all.iter().filter(|&&id| id != me);
         Ledger {
             stamp,
-            keepers: [(me, LedgerVersion::default())].into(),
-            coming: others.map(|&id| (id, (members.place, stamp))).collect(),
+            ledger_holders: [(me, LedgerVersion::default())].into(),
+            joining: others.map(|&id| (id, (members.place, stamp))).collect(),
             units: persisted.units.into_iter().map(unit).collect(),
             // Round numbers must not collide with those of an earlier ledger.
             round: stamp.era << 32,
@@ -249,7 +251,7 @@ impl Ledger {
         let non_empty = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
         PersistedLedger {
             stamp: self.stamp,
-            keepers: self.keepers.keys().chain(self.coming.keys()).copied().collect(),
+            ledger_holders: self.ledger_holders.keys().chain(self.joining.keys()).copied().collect(),
             units: non_empty.map(|(name, unit)| (name.clone(), unit.record.clone())).collect(),
         }
     }
@@ -261,7 +263,7 @@ impl Ledger {
 
     /// The latest version that every ledger holder has persisted.
     fn durable(&self) -> LedgerVersion {
-        self.keepers.values().copied().min().unwrap_or_default()
+        self.ledger_holders.values().copied().min().unwrap_or_default()
     }
 
     /// Whether every ledger holder has persisted the current version.
@@ -276,17 +278,17 @@ impl Ledger {
     }
 
     /// The ledger holders that have not yet persisted the version that a round of `unit` waits for.
-    pub fn behind(&self, unit: &LedgerUnit) -> Vec<NodeId> {
+    pub fn lagging_holders(&self, unit: &LedgerUnit) -> Vec<NodeId> {
         let needed = unit.rounds.values().filter_map(|round| round.stamp).max().unwrap_or_default();
-        self.keepers.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()
+        self.ledger_holders.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()
     }
 
     /// Applies a membership change.
-    pub fn regroup(&mut self, members: &GroupMembers) {
+    pub fn apply_membership(&mut self, members: &GroupMembers) {
         let stamp = self.touch();
         for node in &members.left {
-            self.keepers.remove(node);
-            self.coming.remove(node);
+            self.ledger_holders.remove(node);
+            self.joining.remove(node);
             self.units
                 .values_mut()
                 .filter_map(|unit| unit.servers.get_mut(node))
@@ -294,22 +296,22 @@ impl Ledger {
         }
         for incarnation in &members.joined {
             // The node's earlier incarnations are fenced, or it would not have been admitted.
-            self.keepers.remove(&incarnation.node);
-            self.dismiss(incarnation.node, |_| true);
-            self.coming.insert(incarnation.node, (members.place, stamp));
+            self.ledger_holders.remove(&incarnation.node);
+            self.remove_server(incarnation.node, |_| true);
+            self.joining.insert(incarnation.node, (members.place, stamp));
         }
     }
 
     /// Records that a failed node has been fenced.
-    pub fn harmless(&mut self, node: NodeId) {
-        self.dismiss(node, |server| server.is_lost);
+    pub fn mark_fenced(&mut self, node: NodeId) {
+        self.remove_server(node, |server| server.is_lost);
     }
 
-    fn dismiss(&mut self, node: NodeId, should_remove: fn(&ServingNode) -> bool) {
+    fn remove_server(&mut self, node: NodeId, should_remove: fn(&ServingNode) -> bool) {
         self.round = self.round.wrapping_add(1);
         for unit in self.units.values_mut().filter(|unit| unit.servers.get(&node).is_some_and(should_remove))
         {
-            if unit.dismiss(node) {
+            if unit.remove_server(node) {
                 unit.number = self.round;
             }
         }
@@ -317,23 +319,23 @@ impl Ledger {
 
     /// The new members that are listed in the state files of all ledger holders.
     pub fn newcomers(&self) -> JoiningMembers {
-        let named = self.coming.iter().filter(|(_, (_, since))| *since <= self.durable());
+        let named = self.joining.iter().filter(|(_, (_, since))| *since <= self.durable());
         named.map(|(&id, &(join_sequence, _))| (id, join_sequence)).collect()
     }
 
     /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
     pub fn informed(&mut self, newcomers: &JoiningMembers) {
         for &(id, join_sequence) in newcomers {
-            if self.coming.get(&id).is_some_and(|&(joined, _)| joined == join_sequence) {
-                self.coming.remove(&id);
-                self.keepers.insert(id, LedgerVersion::default());
+            if self.joining.get(&id).is_some_and(|&(joined, _)| joined == join_sequence) {
+                self.joining.remove(&id);
+                self.ledger_holders.insert(id, LedgerVersion::default());
             }
         }
     }
 
     /// Records the version that a ledger holder has persisted.
     pub fn stored(&mut self, node: NodeId, stamp: LedgerVersion) {
-        self.keepers.get_mut(&node).into_iter().for_each(|stored| *stored = stamp.max(*stored));
+        self.ledger_holders.get_mut(&node).into_iter().for_each(|stored| *stored = stamp.max(*stored));
     }
 
     /// Checks whether a node may become a server of a LUN.
@@ -346,7 +348,7 @@ impl Ledger {
     }
 
     fn permits(&self, from: NodeId, name: &str, op: &UnitOperation) -> Result<(), LedgerError> {
-        if !self.keepers.contains_key(&from) {
+        if !self.ledger_holders.contains_key(&from) {
             return Err(LedgerError::Again);
         }
         if let UnitOperation::Open { is_shared, .. } = op {

@@ -40,7 +40,7 @@ pub struct OpenLunRequest {
 pub(crate) enum LocalLunState {
     Wanted,
     /// The open request was sent in the message with this ID.
-    Asked(u64),
+    OpenRequested(u64),
     /// The node is a server of the LUN, and waits for this round to finish.
     Opening(u64),
     Served,
@@ -71,7 +71,7 @@ impl LocalLun {
         matches!(self.stage, LocalLunState::Opening(_) | LocalLunState::Served)
     }
 
-    fn tell(&mut self, result: Result<(), LedgerError>) {
+    fn notify_result(&mut self, result: Result<(), LedgerError>) {
         self.told.take().into_iter().for_each(|on_result| on_result(result));
     }
 
@@ -115,7 +115,7 @@ enum Requester {
 }
 
 impl Requester {
-    fn tell(self, result: Result<(), LedgerError>) {
+    fn notify_result(self, result: Result<(), LedgerError>) {
         match self {
             Requester::Administrator(on_result) => on_result(result),
             Requester::Task(on_verdict) | Requester::Proposer(_, _, on_verdict) => on_verdict(match result {
@@ -133,7 +133,7 @@ pub(crate) struct LocalLuns {
     post: EventSender,
     pub outputs: VecDeque<LedgerAction>,
     pub locals: BTreeMap<LocalLunId, LocalLun>,
-    seats: BTreeMap<String, LocalLunId>,
+    ids_by_name: BTreeMap<String, LocalLunId>,
     last_id: u64,
     /// Requesters whose message has not been delivered yet, by message ID.
     sent: BTreeMap<u64, Requester>,
@@ -149,14 +149,14 @@ pub(crate) struct LocalLuns {
 
 impl LocalLuns {
     pub fn new(event_sender: EventSender) -> LocalLuns {
-        let (outputs, locals, seats, sent, waiting) = Default::default();
+        let (outputs, locals, ids_by_name, sent, waiting) = Default::default();
         let me = NodeId(0);
         LocalLuns {
             me,
             post: event_sender,
             outputs,
             locals,
-            seats,
+            ids_by_name,
             last_id: 0,
             sent,
             waiting,
@@ -177,7 +177,7 @@ impl LocalLuns {
 
     pub fn open(&mut self, request: OpenLunRequest, ledger: Option<&Ledger>) {
         let OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result } = request;
-        self.seats.insert(name.clone(), lun_id);
+        self.ids_by_name.insert(name.clone(), lun_id);
         let mut local = LocalLun {
             name,
             is_shared,
@@ -193,7 +193,7 @@ impl LocalLuns {
             released: None,
         };
         if ledger.is_none() {
-            local.tell(Ok(()));
+            local.notify_result(Ok(()));
         }
         self.locals.insert(lun_id, local);
         // Send the request regardless of the ledger's current state: another node's Close may be ordered before it.
@@ -203,7 +203,7 @@ impl LocalLuns {
     fn request_open(&mut self, lun_id: LocalLunId) {
         let Some(local) = self.locals.get_mut(&lun_id).filter(|_| !self.awaits_fences) else { return };
         let (name, path) = (local.name.clone(), local.path());
-        (local.stage, local.said) = (LocalLunState::Asked(self.last_id + 1), Some(path.clone()));
+        (local.stage, local.said) = (LocalLunState::OpenRequested(self.last_id + 1), Some(path.clone()));
         let op = UnitOperation::Open { is_shared: local.is_shared, path };
         self.send(&name, op, None);
     }
@@ -211,7 +211,7 @@ impl LocalLuns {
     pub fn close(&mut self, lun_id: LocalLunId, on_result: ResultCallback) {
         let Some(local) = self.locals.remove(&lun_id) else { return on_result(Ok(())) };
         local.is_served.store(false, Ordering::Release);
-        self.seats.remove(&local.name);
+        self.ids_by_name.remove(&local.name);
         if local.stage == LocalLunState::Wanted {
             return on_result(Ok(()));
         }
@@ -264,7 +264,7 @@ impl LocalLuns {
                 return ledger
                     .and_then(|ledger| ledger.units.get(&name))
                     .into_iter()
-                    .for_each(|u| self.look(lun_id, u));
+                    .for_each(|u| self.report_local_changes(lun_id, u));
             }
             ClusterRequest::Cut => {
                 self.cuts += 1;
@@ -281,7 +281,7 @@ impl LocalLuns {
     }
 
     /// Notifies the other nodes if this node's path has changed, or if the nexus that holds a RESERVE reservation is lost.
-    fn look(&mut self, lun_id: LocalLunId, unit: &LedgerUnit) {
+    fn report_local_changes(&mut self, lun_id: LocalLunId, unit: &LedgerUnit) {
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
         let lost =
             unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.knows(NexusId(nexus)));
@@ -320,16 +320,16 @@ impl LocalLuns {
             }
             match applied {
                 Ok(Some(round)) => drop(self.waiting.insert(round, requester)),
-                _ => requester.tell(applied.map(drop)),
+                _ => requester.notify_result(applied.map(drop)),
             }
         }
-        let Some(&lun_id) = self.seats.get(name) else { return };
+        let Some(&lun_id) = self.ids_by_name.get(name) else { return };
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
-        let opens = is_own && local.stage == LocalLunState::Asked(id);
+        let opens = is_own && local.stage == LocalLunState::OpenRequested(id);
         let (Ok(Some(round)), Some(unit)) = (applied, ledger.units.get(name)) else {
             if opens {
                 local.stage = LocalLunState::Wanted;
-                local.tell(applied.map(drop));
+                local.notify_result(applied.map(drop));
             }
             if !is_own && matches!(op, UnitOperation::Lock { .. }) {
                 local.unit.lock_was_refused();
@@ -345,7 +345,7 @@ impl LocalLuns {
                 local.hold(lun_id, lock, &self.post);
             }
             if unit.servers.values().any(|server| server.is_lost) {
-                local.tell(Ok(()));
+                local.notify_result(Ok(()));
             }
         }
         if !local.is_server() {
@@ -386,7 +386,7 @@ impl LocalLuns {
 
     /// Calls [`LocalLuns::follow`] for all LUNs.
     pub fn reconcile_all_luns(&mut self, ledger: &mut Ledger) {
-        let new = self.seats.keys().filter(|name| !ledger.units.contains_key(*name));
+        let new = self.ids_by_name.keys().filter(|name| !ledger.units.contains_key(*name));
         let names: Vec<String> = ledger.units.keys().chain(new).cloned().collect();
         names.iter().for_each(|name| self.follow(ledger, name));
     }
@@ -397,13 +397,13 @@ impl LocalLuns {
         if self.is_catching_up {
             return;
         }
-        if let Some(&lun_id) = self.seats.get(name) {
+        if let Some(&lun_id) = self.ids_by_name.get(name) {
             self.reconcile_local_lun(lun_id, ledger, &finished_rounds);
         }
         finished_rounds
             .iter()
             .filter_map(|round| self.waiting.remove(round))
-            .for_each(|requester| requester.tell(Ok(())));
+            .for_each(|requester| requester.notify_result(Ok(())));
     }
 
     fn reconcile_local_lun(&mut self, lun_id: LocalLunId, ledger: &Ledger, finished_rounds: &[u64]) {
@@ -430,16 +430,16 @@ impl LocalLuns {
         if matches!(local.stage, LocalLunState::Opening(round) if finished_rounds.contains(&round)) {
             local.stage = LocalLunState::Served;
             local.is_served.store(true, Ordering::Release);
-            local.tell(Ok(()));
+            local.notify_result(Ok(()));
         }
-        self.look(lun_id, unit);
+        self.report_local_changes(lun_id, unit);
     }
 
     /// Stops all LUNs from responding, because other nodes may take them over.
     pub fn cut_off_all(&mut self) {
         for (&lun_id, local) in &mut self.locals {
             local.is_served.store(false, Ordering::Release);
-            local.tell(Ok(()));
+            local.notify_result(Ok(()));
             if std::mem::replace(&mut local.stage, LocalLunState::Wanted) == LocalLunState::Served {
                 self.cuts += 1;
                 self.outputs.push_back(LedgerAction::Cut(lun_id));
@@ -453,6 +453,6 @@ impl LocalLuns {
         let requesters = std::mem::take(&mut self.sent)
             .into_values()
             .chain(std::mem::take(&mut self.waiting).into_values());
-        requesters.for_each(|requester| requester.tell(Err(LedgerError::Again)));
+        requesters.for_each(|requester| requester.notify_result(Err(LedgerError::Again)));
     }
 }

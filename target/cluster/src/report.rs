@@ -26,7 +26,8 @@ pub struct LedgerReport {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fence_unconfirmed: Vec<u32>,
     /// The nodes that persist the state.
-    pub keepers: Vec<u32>,
+    #[serde(rename = "keepers")]
+    pub ledger_holders: Vec<u32>,
     /// The LUNs that have persisted state, are being served, or are configured on this node.
     pub units: Vec<UnitReport>,
 }
@@ -45,7 +46,8 @@ pub struct UnitReport {
     /// The type of the persistent reservation, if there is one.
     pub reservation: Option<u8>,
     /// The nodes that have not persisted this state yet. No initiator sees it until they have.
-    pub unstored: Vec<u32>,
+    #[serde(rename = "unstored")]
+    pub unpersisted_nodes: Vec<u32>,
     /// Why this node does not serve the LUN although it is configured here.
     pub waits: Option<String>,
     /// The nodes whose overdue answer delays this node's reads and writes of a shared LUN.
@@ -98,7 +100,7 @@ fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
         generation: registry.generation(),
         keys: registry.keys().map(|key| format!("{key:#x}")).collect(),
         reservation: registry.reservation(),
-        unstored: Vec::new(),
+        unpersisted_nodes: Vec::new(),
         waits: None,
         unresponsive: Vec::new(),
     }
@@ -107,7 +109,7 @@ fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
 impl LedgerMachine {
     /// Returns the current status.
     pub fn report(&self) -> LedgerReport {
-        let ledger = self.stay.ledger.as_ref();
+        let ledger = self.membership.ledger.as_ref();
         let locals = || self.servers.locals.values();
         let known = ledger.into_iter().flat_map(|ledger| ledger.units.keys());
         let names: BTreeSet<&String> = known.chain(locals().map(|local| &local.name)).collect();
@@ -117,13 +119,14 @@ impl LedgerMachine {
             let local = locals().find(|local| local.name == *name && local.stage != LocalLunState::Served);
             let wait_reason = local
                 .and_then(|local| ledger.map(|l| self.lun_wait_reason(l, local)).or_else(|| unknown.clone()));
-            let lagging = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
-            let unstored = lagging.iter().map(|id| id.0).collect();
+            let lagging =
+                ledger.zip(known).map(|(ledger, unit)| ledger.lagging_holders(unit)).unwrap_or_default();
+            let unpersisted_nodes = lagging.iter().map(|id| id.0).collect();
             let is_overdue = locals().any(|l| l.name == *name && l.unit.poll_delay() >= Some(POLL_OVERDUE));
             let unresponsive =
                 known.filter(|_| is_overdue).map(|unit| self.unresponsive(unit)).unwrap_or_default();
             UnitReport {
-                unstored,
+                unpersisted_nodes,
                 waits: wait_reason,
                 unresponsive,
                 ..unit_report(name, known.unwrap_or(&LedgerUnit::default()))
@@ -131,8 +134,14 @@ impl LedgerMachine {
         };
         LedgerReport {
             units: names.into_iter().map(unit).collect(),
-            can_accept: self.stay.finding().is_some_and(|comparison| !comparison.is_certain()),
-            keepers: ledger.into_iter().flat_map(|ledger| ledger.keepers.keys().map(|id| id.0)).collect(),
+            can_accept: self
+                .membership
+                .compare_state_files()
+                .is_some_and(|comparison| !comparison.is_certain()),
+            ledger_holders: ledger
+                .into_iter()
+                .flat_map(|ledger| ledger.ledger_holders.keys().map(|id| id.0))
+                .collect(),
             fence_unconfirmed: self.fences.unconfirmed().iter().map(|id| id.0).collect(),
             unknown,
             trouble: None,
@@ -152,8 +161,8 @@ impl LedgerMachine {
     fn no_ledger_reason(&self) -> String {
         let advice =
             "`plinth unit accept` continues without the reservations and fences that are stored only there";
-        match self.stay.finding() {
-            _ if self.stay.members.is_none() => "this node is not a cluster member".into(),
+        match self.membership.compare_state_files() {
+            _ if self.membership.members.is_none() => "this node is not a cluster member".into(),
             Some(comparison) if !comparison.absent.is_empty() => {
                 format!(
                     "waiting for {}, which may have newer reservations; {advice}",
@@ -166,8 +175,8 @@ impl LedgerMachine {
                     nodes(&comparison.damaged)
                 )
             }
-            Some(_) if !self.stay.feared.is_empty() => {
-                format!("waiting for {} to be fenced", nodes(&self.stay.feared))
+            Some(_) if !self.membership.feared.is_empty() => {
+                format!("waiting for {} to be fenced", nodes(&self.membership.feared))
             }
             _ => "the other nodes have not sent the state to this node yet".into(),
         }

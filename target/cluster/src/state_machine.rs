@@ -43,7 +43,7 @@ pub enum LedgerEvent {
     /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes know.
     Close(LocalLunId, ResultCallback),
     /// A request from a LUN.
-    Wish(LocalLunId, ClusterRequest),
+    LunRequest(LocalLunId, ClusterRequest),
     /// This node has finished its part of the given round.
     Done(LocalLunId, u64),
     /// [`LedgerAction::Cut`] has finished.
@@ -109,7 +109,7 @@ pub(crate) struct MembershipState {
 
 impl MembershipState {
     /// Compares the members' state files. `None` unless all members have reported that they have no ledger.
-    pub fn finding(&self) -> Option<StateFileComparison> {
+    pub fn compare_state_files(&self) -> Option<StateFileComparison> {
         let all_reported = self.members.as_ref()?.all.iter().all(|id| self.files.contains_key(id));
         StateFileComparison::of(&self.files).filter(|_| all_reported && self.ledger.is_none())
     }
@@ -121,7 +121,7 @@ pub struct LedgerMachine {
     configured: BTreeSet<NodeId>,
     file: LedgerFile,
     is_storing: bool,
-    pub(crate) stay: MembershipState,
+    pub(crate) membership: MembershipState,
     /// Set when the membership has ended: the output to emit once all sessions have been dropped.
     ending: Option<LedgerAction>,
     pub(crate) servers: LocalLuns,
@@ -131,10 +131,10 @@ pub struct LedgerMachine {
 impl LedgerMachine {
     /// Creates a node that is not in the group yet, from the state that it found on disk.
     pub fn new(file: LedgerFile, fences: FenceTable, event_sender: EventSender) -> LedgerMachine {
-        let (configured, stay) = Default::default();
+        let (configured, membership) = Default::default();
         let me = NodeId(0);
         let (servers, fences) = (LocalLuns::new(event_sender), FenceReplicator::new(fences));
-        LedgerMachine { me, configured, file, is_storing: false, stay, ending: None, servers, fences }
+        LedgerMachine { me, configured, file, is_storing: false, membership, ending: None, servers, fences }
     }
 
     /// Sets this node's ID and the nodes in its cluster.conf. Call this before a membership's first event, and whenever they
@@ -145,7 +145,7 @@ impl LedgerMachine {
 
     /// Whether this node has the cluster's LUN state.
     pub fn has_ledger(&self) -> bool {
-        self.stay.ledger.is_some()
+        self.membership.ledger.is_some()
     }
 
     /// Returns the next action for the driver.
@@ -164,7 +164,7 @@ impl LedgerMachine {
     /// Processes an event.
     pub fn handle(&mut self, event: LedgerEvent) {
         self.servers.awaits_fences = !self.fences.is_enforced();
-        let ledger = self.stay.ledger.as_ref();
+        let ledger = self.membership.ledger.as_ref();
         match event {
             LedgerEvent::Fence(change, on_result) => {
                 self.fences.change(&change, on_result, &mut self.servers.outputs)
@@ -173,24 +173,26 @@ impl LedgerMachine {
             LedgerEvent::Enforced => {
                 self.fences.enforced();
                 self.servers.awaits_fences = !self.fences.is_enforced();
-                self.stay.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
+                self.membership.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
             }
             LedgerEvent::News(group_event) => self.hear(group_event),
             LedgerEvent::Stored => {
                 self.is_storing = false;
-                if let Some(stamp) = self.stay.written {
+                if let Some(stamp) = self.membership.written {
                     self.send(&LedgerMessage::Stored(stamp));
                 }
             }
             LedgerEvent::Open(request) => self.servers.open(request, ledger),
             LedgerEvent::Close(lun_id, on_result) => self.servers.close(lun_id, on_result),
-            LedgerEvent::Wish(lun_id, request) => self.servers.wish(lun_id, request, ledger),
+            LedgerEvent::LunRequest(lun_id, request) => self.servers.wish(lun_id, request, ledger),
             LedgerEvent::Done(lun_id, round) => self.servers.done(lun_id, round),
             LedgerEvent::Cut => self.servers.cuts = self.servers.cuts.saturating_sub(1),
             LedgerEvent::Forget(name, on_result) if ledger.is_some() => self.servers.forget(&name, on_result),
             LedgerEvent::Forget(_, on_result) => on_result(Err(LedgerError::Again)),
             LedgerEvent::Accept => {
-                if let (Some(members), Some(_)) = (&self.stay.members, self.stay.finding()) {
+                if let (Some(members), Some(_)) =
+                    (&self.membership.members, self.membership.compare_state_files())
+                {
                     self.send(&LedgerMessage::Accept { place: members.place });
                 }
             }
@@ -205,7 +207,7 @@ impl LedgerMachine {
     }
 
     fn give_up(&mut self, final_action: LedgerAction) {
-        self.stay = MembershipState::default();
+        self.membership = MembershipState::default();
         self.fences.left();
         self.outputs().retain(|output| !matches!(output, LedgerAction::Send(_)));
         self.servers.cut_off_all();
@@ -222,92 +224,100 @@ impl LedgerMachine {
             GroupEvent::Evicted { .. } => return self.give_up(LedgerAction::Released),
             GroupEvent::Ended { .. } => return self.give_up(LedgerAction::Part),
             _ if self.ending.is_some() => return,
-            GroupEvent::Active { epoch, .. } => return self.stay.epoch = epoch.0,
+            GroupEvent::Active { epoch, .. } => return self.membership.epoch = epoch.0,
             GroupEvent::Suspended => return,
             GroupEvent::Members(members) => {
-                let stay = &mut self.stay;
-                stay.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
-                (stay.files, stay.has_sent_initial_state, stay.is_accepted) = Default::default();
-                stay.transfer.take_if(|transfer| members.left.contains(&transfer.from));
-                stay.members = Some(members.clone());
+                let membership = &mut self.membership;
+                membership.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
+                (membership.files, membership.has_sent_initial_state, membership.is_accepted) =
+                    Default::default();
+                membership.transfer.take_if(|transfer| members.left.contains(&transfer.from));
+                membership.members = Some(members.clone());
             }
-            GroupEvent::Harmless(incarnation) => drop(self.stay.feared.remove(&incarnation.node)),
+            GroupEvent::Harmless(incarnation) => drop(self.membership.feared.remove(&incarnation.node)),
             GroupEvent::Message { bytes, .. } if is_fence_message(bytes) => return,
             GroupEvent::Message { .. } => {}
         }
-        if self.stay.ledger.is_some() { self.enter(&event) } else { self.on_event_without_ledger(event) }
+        if self.membership.ledger.is_some() {
+            self.apply_group_event(&event)
+        } else {
+            self.on_event_without_ledger(event)
+        }
     }
 
     fn on_event_without_ledger(&mut self, event: GroupEvent) {
-        let (me, stay) = (self.me, &mut self.stay);
-        let current_sequence = stay.members.as_ref().map(|members| members.place);
+        let (me, membership) = (self.me, &mut self.membership);
+        let current_sequence = membership.members.as_ref().map(|members| members.place);
         let mut weight = EVENT_BYTES_MIN;
         if let GroupEvent::Message { from, bytes } = &event {
             weight += bytes.len();
             match decode(*from, bytes) {
                 Some(LedgerMessage::Hello { place, have }) if current_sequence == Some(place) => {
-                    drop(stay.files.insert(*from, have));
+                    drop(membership.files.insert(*from, have));
                 }
                 Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => {
-                    stay.is_accepted = true
+                    membership.is_accepted = true
                 }
                 Some(LedgerMessage::Offer(to)) => {
                     let transfer =
                         LedgerTransfer { from: *from, bytes: Vec::new(), since: Vec::new(), weight: 0 };
-                    return stay.transfer = to.iter().any(|&(id, _)| id == me).then_some(transfer);
+                    return membership.transfer = to.iter().any(|&(id, _)| id == me).then_some(transfer);
                 }
-                Some(LedgerMessage::Part { bytes, last }) => return self.take_part(*from, &bytes, last),
+                Some(LedgerMessage::Part { bytes, last }) => {
+                    return self.receive_ledger_chunk(*from, &bytes, last);
+                }
                 _ => {}
             }
         }
-        if let Some(transfer) = &mut stay.transfer {
+        if let Some(transfer) = &mut membership.transfer {
             transfer.since.push(event);
             transfer.weight += weight;
         }
     }
 
-    fn take_part(&mut self, from: NodeId, bytes: &[u8], last: Option<JoiningMembers>) {
-        let Some(transfer) = self.stay.transfer.as_mut().filter(|transfer| transfer.from == from) else {
+    fn receive_ledger_chunk(&mut self, from: NodeId, bytes: &[u8], last: Option<JoiningMembers>) {
+        let Some(transfer) = self.membership.transfer.as_mut().filter(|transfer| transfer.from == from)
+        else {
             return;
         };
         transfer.bytes.extend_from_slice(bytes);
         transfer.weight += bytes.len();
         let Some(newcomers) = last else { return };
-        let Some(transfer) = self.stay.transfer.take() else { return };
+        let Some(transfer) = self.membership.transfer.take() else { return };
         let Some(ledger) = Ledger::decode(&transfer.bytes) else {
             tracing::error!(node = %from, "received invalid clustered LUN state; leaving the group");
             return self.give_up(LedgerAction::Part);
         };
-        self.stay.ledger = Some(ledger);
+        self.membership.ledger = Some(ledger);
         self.servers.is_catching_up = true;
-        transfer.since.iter().for_each(|event| self.enter(event));
+        transfer.since.iter().for_each(|event| self.apply_group_event(event));
         self.servers.is_catching_up = false;
-        let Some(ledger) = &mut self.stay.ledger else { return };
+        let Some(ledger) = &mut self.membership.ledger else { return };
         ledger.informed(&newcomers);
-        if ledger.keepers.contains_key(&self.me) {
+        if ledger.ledger_holders.contains_key(&self.me) {
             self.servers.reconcile_all_luns(ledger);
         } else {
             // The transfer was meant for an earlier membership of this node.
-            self.stay.ledger = None;
+            self.membership.ledger = None;
         }
     }
 
     /// Applies a group event to the ledger.
-    fn enter(&mut self, event: &GroupEvent) {
-        let Some(ledger) = &mut self.stay.ledger else { return };
+    fn apply_group_event(&mut self, event: &GroupEvent) {
+        let Some(ledger) = &mut self.membership.ledger else { return };
         match event {
-            GroupEvent::Members(members) => ledger.regroup(members),
-            GroupEvent::Harmless(incarnation) => ledger.harmless(incarnation.node),
+            GroupEvent::Members(members) => ledger.apply_membership(members),
+            GroupEvent::Harmless(incarnation) => ledger.mark_fenced(incarnation.node),
             GroupEvent::Message { from, bytes } => match decode(*from, bytes) {
                 Some(LedgerMessage::Unit { name, id, op }) => {
                     return self.apply_ledger_op(*from, &name, id, &op);
                 }
                 Some(LedgerMessage::Stored(stamp)) => ledger.stored(*from, stamp),
-                Some(LedgerMessage::Offer(to)) if *from == self.me && self.stay.is_offering_ledger => {
-                    return self.hand_on(to);
+                Some(LedgerMessage::Offer(to)) if *from == self.me && self.membership.is_offering_ledger => {
+                    return self.send_ledger(to);
                 }
                 Some(LedgerMessage::Part { last: Some(to), .. }) => {
-                    self.stay.is_offering_ledger &= *from != self.me;
+                    self.membership.is_offering_ledger &= *from != self.me;
                     ledger.informed(&to);
                 }
                 _ => return,
@@ -318,15 +328,15 @@ impl LedgerMachine {
     }
 
     fn apply_ledger_op(&mut self, from: NodeId, name: &str, id: u64, op: &UnitOperation) {
-        let Some(ledger) = &mut self.stay.ledger else { return };
+        let Some(ledger) = &mut self.membership.ledger else { return };
         let applied = ledger.apply(from, name, op);
         self.servers.applied(ledger, (from, id), (name, op), applied);
         self.servers.follow(ledger, name);
     }
 
-    fn hand_on(&mut self, to: JoiningMembers) {
+    fn send_ledger(&mut self, to: JoiningMembers) {
         let encoded =
-            self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
+            self.membership.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
         let mut parts: Vec<&[u8]> = encoded.chunks(PART_BYTES).collect();
         let last = parts.pop().unwrap_or_default();
         parts
@@ -337,7 +347,7 @@ impl LedgerMachine {
 
     /// Starts whatever work the last event has made possible.
     fn tend(&mut self) {
-        if self.stay.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
+        if self.membership.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
             tracing::error!(
                 "too many changes arrived during the transfer of the clustered LUN state; leaving the group"
             );
@@ -349,31 +359,35 @@ impl LedgerMachine {
             self.servers.give_up();
             self.outputs().push_back(ending);
         }
-        if self.stay.ledger.is_none() {
-            self.greet();
+        if self.membership.ledger.is_none() {
+            self.announce_state_file();
             self.resume();
         }
-        self.fences.tend(self.stay.ledger.as_ref(), &mut self.servers.outputs);
-        let Some(ledger) = &self.stay.ledger else { return };
-        let offers = !self.stay.is_offering_ledger && ledger.keepers.keys().next() == Some(&self.me);
+        self.fences.tend(self.membership.ledger.as_ref(), &mut self.servers.outputs);
+        let Some(ledger) = &self.membership.ledger else { return };
+        let offers =
+            !self.membership.is_offering_ledger && ledger.ledger_holders.keys().next() == Some(&self.me);
         let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
-        let may_store = self.stay.written.is_some() || self.fences.is_enforced();
-        if may_store && !self.is_storing && self.stay.written != Some(ledger.stamp) {
+        let may_store = self.membership.written.is_some() || self.fences.is_enforced();
+        if may_store && !self.is_storing && self.membership.written != Some(ledger.stamp) {
             let persisted = ledger.kept();
-            (self.is_storing, self.stay.written, self.file) =
+            (self.is_storing, self.membership.written, self.file) =
                 (true, Some(persisted.stamp), LedgerFile::Whole(persisted.clone()));
             self.outputs().push_back(LedgerAction::Store(persisted));
         }
         if !newcomers.is_empty() {
-            self.stay.is_offering_ledger = true;
+            self.membership.is_offering_ledger = true;
             self.send(&LedgerMessage::Offer(newcomers));
         }
     }
 
     /// Announces the version of this node's state file, once the file is durable.
-    fn greet(&mut self) {
-        let Some(members) =
-            self.stay.members.as_ref().filter(|_| !self.stay.has_sent_initial_state && !self.is_storing)
+    fn announce_state_file(&mut self) {
+        let Some(members) = self
+            .membership
+            .members
+            .as_ref()
+            .filter(|_| !self.membership.has_sent_initial_state && !self.is_storing)
         else {
             return;
         };
@@ -381,20 +395,23 @@ impl LedgerMachine {
             LedgerFile::Missing => LedgerFileStatus::Missing(self.configured.clone()),
             LedgerFile::Damaged => LedgerFileStatus::Damaged,
             LedgerFile::Whole(persisted) => {
-                LedgerFileStatus::Whole(persisted.stamp, persisted.keepers.clone())
+                LedgerFileStatus::Whole(persisted.stamp, persisted.ledger_holders.clone())
             }
         };
         self.send(&LedgerMessage::Hello { place: members.place, have });
-        self.stay.has_sent_initial_state = true;
+        self.membership.has_sent_initial_state = true;
     }
 
     fn resume(&mut self) {
-        let stay = &mut self.stay;
-        let (Some(comparison), Some(members)) = (stay.finding(), &stay.members) else { return };
+        let membership = &mut self.membership;
+        let (Some(comparison), Some(members)) = (membership.compare_state_files(), &membership.members)
+        else {
+            return;
+        };
         // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
         if comparison.latest != self.me
-            || !stay.feared.is_empty()
-            || !(comparison.is_certain() || stay.is_accepted)
+            || !membership.feared.is_empty()
+            || !(comparison.is_certain() || membership.is_accepted)
         {
             return;
         }
@@ -409,8 +426,8 @@ impl LedgerMachine {
             PersistedLedger::default()
         };
         // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
-        let ledger = stay.ledger.insert(Ledger::resume(persisted, stay.epoch, self.me, members));
-        stay.transfer = None;
+        let ledger = membership.ledger.insert(Ledger::resume(persisted, membership.epoch, self.me, members));
+        membership.transfer = None;
         self.servers.reconcile_all_luns(ledger);
     }
 }

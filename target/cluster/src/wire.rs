@@ -80,7 +80,8 @@ impl PersistedUnit {
 pub struct PersistedLedger {
     pub(crate) stamp: LedgerVersion,
     /// The nodes that may have newer state than this file.
-    pub keepers: BTreeSet<NodeId>,
+    #[serde(rename = "keepers")]
+    pub ledger_holders: BTreeSet<NodeId>,
     pub(crate) units: BTreeMap<String, PersistedUnit>,
 }
 
@@ -91,7 +92,10 @@ impl base::stored::Stored for PersistedLedger {
 impl PersistedLedger {
     /// Validates the file's contents.
     pub fn check(&self) -> Result<(), InvalidLedger> {
-        if self.keepers.is_empty() || self.keepers.len() > NODES_MAX || self.units.len() > crate::UNITS_MAX {
+        if self.ledger_holders.is_empty()
+            || self.ledger_holders.len() > NODES_MAX
+            || self.units.len() > crate::UNITS_MAX
+        {
             return Err(InvalidLedger::Size);
         }
         self.units.iter().try_for_each(|(name, record)| {

@@ -233,7 +233,7 @@ impl LunSpec {
     }
 
     /// Warnings about unknown bsopts entries. They are not errors, because tgt accepts anything.
-    pub fn idle_options(&self) -> impl Iterator<Item = String> {
+    pub fn unknown_bsopts_warnings(&self) -> impl Iterator<Item = String> {
         const WORDS: [&str; 2] = [ZERO_COPY, crate::config::ALLOW_IN_USE];
         let is_known = |word: &&str| {
             WORDS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))

@@ -326,7 +326,10 @@ mod tests {
     #[test]
     fn unknown_bsopts_are_reported() {
         let warnings = |options: &str| {
-            parse_new(1, &format!("path=/a,bsopts={options}")).unwrap().idle_options().collect::<Vec<_>>()
+            parse_new(1, &format!("path=/a,bsopts={options}"))
+                .unwrap()
+                .unknown_bsopts_warnings()
+                .collect::<Vec<_>>()
         };
         assert!(warnings("zero-copy:allow-in-use;shared=x:cluster=y").is_empty());
         for invalid in ["zerocopy", "Zero_Copy", "zero-copy=1"] {

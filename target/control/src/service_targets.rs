@@ -46,7 +46,7 @@ impl ServiceTarget {
         if let Some(tid) = self.tid.filter(|tid| *tid <= 0) {
             return Err(MgmtError::invalid(format!("invalid tid {tid}: must be greater than 0")));
         }
-        self.shape(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
+        self.configure_target(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
     }
 
     /// Whether a connection to the address `local` may log in.
@@ -59,7 +59,7 @@ impl ServiceTarget {
         initiator_access::portal_group_tag_for(&self.portals, local)
     }
 
-    fn shape(&self, target: &mut Target) -> Result<(), MgmtError> {
+    fn configure_target(&self, target: &mut Target) -> Result<(), MgmtError> {
         let duplicate = |rule: &str| MgmtError::invalid(format!("duplicate access rule {rule}"));
         self.addresses
             .iter()
@@ -260,7 +260,7 @@ impl ControlState {
             ));
         };
         let mut target = self.empty_target(tid, name);
-        desired.shape(&mut target)?;
+        desired.configure_target(&mut target)?;
         let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
         let handle = self.open_logical_unit(tid, name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));

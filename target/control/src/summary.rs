@@ -77,7 +77,7 @@ impl ControlState {
     }
 
     /// The paths of the backing stores that could not be opened.
-    pub fn missing_media(&self) -> BTreeSet<String> {
+    pub fn missing_backing_stores(&self) -> BTreeSet<String> {
         let luns = self.conf.targets.values().flat_map(|target| target.luns.values());
         luns.filter(|lun| lun.missing).filter_map(|lun| Some(lun.spec.medium()?.into_owned())).collect()
     }

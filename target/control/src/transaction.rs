@@ -41,11 +41,11 @@ impl PendingChange<'_> {
 /// A step that has been performed, with the data needed to undo it.
 #[derive(Debug)]
 enum UndoStep {
-    OpenedUnit(LunHandle),
+    OpenedLun(LunHandle),
     /// Holds the changes that restore the LUN, in order.
-    UpdatedUnit(LunHandle, Vec<LunChange>, Box<LunSpec>),
+    UpdatedLun(LunHandle, Vec<LunChange>, Box<LunSpec>),
     /// Closed early because its backing store was needed.
-    ClosedUnit(LunHandle),
+    ClosedLun(LunHandle),
     OpenedPortal(SocketAddr),
     ClosedPortal(Portal),
 }
@@ -53,12 +53,12 @@ enum UndoStep {
 /// A step that is deferred until the change is persisted.
 #[derive(Debug)]
 enum DeferredStep {
-    CloseUnit(LunHandle),
+    CloseLun(LunHandle),
     ClosePortal(Portal),
     /// The LUN was brought back online.
     AcceptLoss(LunHandle),
     /// The target was deleted: end its sessions, and then close its LUNs.
-    EndTarget(Tid, Vec<LunHandle>),
+    TearDownTarget(Tid, Vec<LunHandle>),
 }
 
 /// The progress of the current change.
@@ -165,10 +165,10 @@ impl ControlState {
         let mut ended = Vec::new();
         for step in std::mem::take(&mut self.work.later).into_iter().flatten() {
             match step {
-                DeferredStep::CloseUnit(unit) => close_unit(unit, backend),
+                DeferredStep::CloseLun(unit) => close_unit(unit, backend),
                 DeferredStep::ClosePortal(portal) => close_portal(portal.address, backend),
                 DeferredStep::AcceptLoss(unit) => backend.accept_loss(unit),
-                DeferredStep::EndTarget(tid, units) => ended.push((tid, units)),
+                DeferredStep::TearDownTarget(tid, units) => ended.push((tid, units)),
             }
         }
         if !changed {
@@ -195,25 +195,25 @@ impl ControlState {
         let mut reopened = false;
         for done in undo.into_iter().rev() {
             match done {
-                UndoStep::OpenedUnit(unit) => close_unit(unit, backend),
+                UndoStep::OpenedLun(unit) => close_unit(unit, backend),
                 UndoStep::OpenedPortal(address) => close_portal(address, backend),
-                UndoStep::UpdatedUnit(unit, changes, spec) => {
+                UndoStep::UpdatedLun(unit, changes, spec) => {
                     for change in changes {
                         if let Err(refusal) = backend.update_lun(unit, &change, &spec) {
                             tracing::error!(lun = spec.lun, ?change, error = %refusal, "could not roll back a LUN change");
                         }
                     }
                 }
-                UndoStep::ClosedUnit(unit) => match self.owner(unit) {
+                UndoStep::ClosedLun(unit) => match self.owner(unit) {
                     Some((tid, lun)) => {
                         let restored = self.reopen_unit(tid, lun, backend);
                         // A rollback to an earlier savepoint must also see that the LUN was closed.
-                        self.work.done.push(UndoStep::ClosedUnit(unit));
-                        self.work.done.extend(restored.map(UndoStep::OpenedUnit));
+                        self.work.done.push(UndoStep::ClosedLun(unit));
+                        self.work.done.extend(restored.map(UndoStep::OpenedLun));
                         reopened = true;
                     }
                     // An earlier, successful part of the change deleted the LUN.
-                    None => self.work.done.push(UndoStep::ClosedUnit(unit)),
+                    None => self.work.done.push(UndoStep::ClosedLun(unit)),
                 },
                 UndoStep::ClosedPortal(portal) if self.conf.portals.contains(&portal) => {
                     let host = portal.address.ip().to_string();
@@ -255,13 +255,13 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<LunHandle, MgmtError> {
         let opened = backend.open_lun(tid, target, spec).or_else(|refusal| {
-            let released = self.let_go(backend);
+            let released = self.release_deferred_early(backend);
             if released { backend.open_lun(tid, target, spec) } else { Err(refusal) }
         });
         let opened = opened.inspect_err(
             |failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"),
         )?;
-        self.work.done.push(UndoStep::OpenedUnit(opened));
+        self.work.done.push(UndoStep::OpenedLun(opened));
         Ok(opened)
     }
 
@@ -274,7 +274,7 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<Vec<SocketAddr>, MgmtError> {
         let opened = backend.open_portal(host, port, tag).or_else(|refusal| {
-            let released = self.let_go(backend);
+            let released = self.release_deferred_early(backend);
             if released { backend.open_portal(host, port, tag) } else { Err(refusal) }
         })?;
         self.work.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
@@ -291,12 +291,12 @@ impl ControlState {
     ) -> Result<(), MgmtError> {
         backend.update_lun(unit, change, after)?;
         let inverse = change.inverse(before);
-        self.work.done.push(UndoStep::UpdatedUnit(unit, inverse, Box::new(before.clone())));
+        self.work.done.push(UndoStep::UpdatedLun(unit, inverse, Box::new(before.clone())));
         Ok(())
     }
 
     pub(super) fn defer_close_unit(&mut self, unit: LunHandle) {
-        self.work.later.push(Some(DeferredStep::CloseUnit(unit)));
+        self.work.later.push(Some(DeferredStep::CloseLun(unit)));
     }
 
     pub(super) fn defer_accept_loss(&mut self, unit: LunHandle) {
@@ -310,17 +310,17 @@ impl ControlState {
     /// Schedules the teardown of a target. The controller is closed last.
     pub(super) fn defer_target_teardown(&mut self, target: &Target) {
         let units = target.luns.values().rev().map(|l| l.handle).collect();
-        self.work.later.push(Some(DeferredStep::EndTarget(target.tid, units)));
+        self.work.later.push(Some(DeferredStep::TearDownTarget(target.tid, units)));
     }
 
     /// Performs the deferred steps now, as far as they can be undone. Returns false if there were none.
-    fn let_go(&mut self, backend: &mut dyn Backend) -> bool {
+    fn release_deferred_early(&mut self, backend: &mut dyn Backend) -> bool {
         let before = self.work.done.len();
         for slot in &mut self.work.later {
             match slot {
-                Some(DeferredStep::CloseUnit(unit)) => {
+                Some(DeferredStep::CloseLun(unit)) => {
                     close_unit(*unit, backend);
-                    self.work.done.push(UndoStep::ClosedUnit(*unit));
+                    self.work.done.push(UndoStep::ClosedLun(*unit));
                     *slot = None;
                 }
                 Some(DeferredStep::ClosePortal(portal)) => {
@@ -328,10 +328,10 @@ impl ControlState {
                     self.work.done.push(UndoStep::ClosedPortal(*portal));
                     *slot = None;
                 }
-                Some(DeferredStep::EndTarget(_, units)) => {
+                Some(DeferredStep::TearDownTarget(_, units)) => {
                     for unit in std::mem::take(units) {
                         close_unit(unit, backend);
-                        self.work.done.push(UndoStep::ClosedUnit(unit));
+                        self.work.done.push(UndoStep::ClosedLun(unit));
                     }
                 }
                 Some(DeferredStep::AcceptLoss(_)) | None => {}

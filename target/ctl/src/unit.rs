@@ -76,7 +76,7 @@ fn text(report: &LedgerReport) -> String {
         let reservation = unit.reservation.map_or("-".into(), |kind| format!("type {kind}"));
         let generation = unit.generation.to_string();
         table.row([unit.name.clone(), list(nodes), generation, reservation, list(unit.keys.clone())]);
-        notes.extend(unit.unstored.iter().map(|node| {
+        notes.extend(unit.unpersisted_nodes.iter().map(|node| {
             format!("{} is waiting for node {node} to store its latest change; run `plinth status` on that node for the cause\n", unit.name)
         }));
         notes.extend(

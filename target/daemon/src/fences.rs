@@ -31,7 +31,7 @@ impl FenceStore {
     }
 
     /// The fences that the target has persisted itself.
-    pub fn filter_by_target(&self) -> Vec<FencedNode> {
+    pub fn target_fences(&self) -> Vec<FencedNode> {
         lock(&self.target).iter().flat_map(Admission::closed).collect()
     }
 

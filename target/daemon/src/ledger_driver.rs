@@ -105,15 +105,15 @@ enum DriverInput {
     Event(LedgerEvent),
     Open(OpenLunRequest, OperationSink),
     /// An event from the membership with this number. `None` means that one of its messages could not be sent.
-    Heard(u64, Option<GroupEvent>),
+    FromMembership(u64, Option<GroupEvent>),
     /// Why the state file cannot be written. `None` clears the error.
-    Trouble(Option<String>),
+    StoreFailure(Option<String>),
     /// Why the fences cannot be persisted or enforced. `None` clears the error.
-    FenceTrouble(Option<String>),
+    FenceFailure(Option<String>),
     TargetStarted,
     Report(SyncSender<LedgerReport>),
     /// The node has joined its cluster, or is joining it.
-    Came,
+    ClusterJoined,
 }
 
 fn put(inbox: &Sender<DriverInput>, input: DriverInput) {
@@ -139,7 +139,7 @@ pub struct LedgerStore {
     is_lease_lost: AtomicBool,
     /// Maps the cluster-wide names of this node's LUNs to their local names.
     names: Mutex<BTreeMap<String, String>>,
-    seats: AtomicU64,
+    next_lun_id: AtomicU64,
     fences: FenceStore,
 }
 
@@ -153,7 +153,7 @@ impl LedgerStore {
     /// Creates the store. No thread runs before [`LedgerStore::came`].
     pub fn new(root: &Root, cluster: Box<dyn LedgerCluster>) -> Arc<LedgerStore> {
         let (inbox, inputs) = channel();
-        let (member, until, is_lease_lost, names, seats) = Default::default();
+        let (member, until, is_lease_lost, names, next_lun_id) = Default::default();
         let (path, inputs) = (root.join(LEDGER_FILE), Mutex::new(Some(inputs)));
         let fences = FenceStore::new(root);
         Arc::new(LedgerStore {
@@ -165,7 +165,7 @@ impl LedgerStore {
             until,
             is_lease_lost,
             names,
-            seats,
+            next_lun_id,
             fences,
         })
     }
@@ -225,7 +225,7 @@ impl LedgerStore {
             let ledger = Arc::clone(self);
             spawn("units", move || LedgerDriver::new(ledger).run(&inputs))?;
         }
-        put(&self.inbox, DriverInput::Came);
+        put(&self.inbox, DriverInput::ClusterJoined);
         Ok(())
     }
 
@@ -318,7 +318,7 @@ impl LedgerStore {
             std::collections::btree_map::Entry::Vacant(slot) => slot.insert(local_name),
         };
         let (lun_id, is_served) =
-            (LocalLunId(self.seats.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
+            (LocalLunId(self.next_lun_id.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
         let link =
             || LedgerLink { keeper: Arc::clone(self), seat: lun_id, is_served: Arc::clone(&is_served) };
         unit.tie(Box::new(link()), is_shared);
@@ -354,7 +354,7 @@ impl scsi::cluster::LunCluster for LedgerLink {
     }
 
     fn ask(&self, request: ClusterRequest) {
-        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::Wish(self.seat, request)));
+        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::LunRequest(self.seat, request)));
     }
 }
 
@@ -400,8 +400,8 @@ struct LedgerDriver {
     keeper: Arc<LedgerStore>,
     machine: LedgerMachine,
     engines: BTreeMap<LocalLunId, OperationSink>,
-    stay: Option<MembershipPeriod>,
-    stays: u64,
+    membership_period: Option<MembershipPeriod>,
+    membership_count: u64,
     /// When to retry joining the group, or to end the sessions of a suspended node.
     due: Option<Instant>,
     trouble: Option<String>,
@@ -433,8 +433,17 @@ impl LedgerDriver {
             ledger.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
         let machine =
             LedgerMachine::new(file, fences, Arc::new(move |event| put(&inbox, DriverInput::Event(event))));
-        let (engines, stay, due, problem, fence_error) = Default::default();
-        LedgerDriver { keeper: ledger, machine, engines, stay, stays: 0, due, trouble: problem, fence_error }
+        let (engines, membership_period, due, problem, fence_error) = Default::default();
+        LedgerDriver {
+            keeper: ledger,
+            machine,
+            engines,
+            membership_period,
+            membership_count: 0,
+            due,
+            trouble: problem,
+            fence_error,
+        }
     }
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
@@ -442,7 +451,7 @@ impl LedgerDriver {
             let timeout = self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
             match inputs.recv_timeout(timeout) {
                 Ok(input) => self.take(input),
-                Err(RecvTimeoutError::Timeout) if self.stay.is_none() => self.join(),
+                Err(RecvTimeoutError::Timeout) if self.membership_period.is_none() => self.join(),
                 Err(RecvTimeoutError::Timeout) => self.shut(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -464,24 +473,30 @@ impl LedgerDriver {
                 self.engines.insert(request.seat, engine);
                 self.machine.handle(LedgerEvent::Open(request));
             }
-            DriverInput::Heard(number, _) if self.stay.as_ref().is_none_or(|stay| stay.number != number) => {}
-            DriverInput::Heard(_, Some(group_event)) => {
-                self.stay.iter().for_each(|stay| _ = stay.heard.try_recv());
+            DriverInput::FromMembership(number, _)
+                if self
+                    .membership_period
+                    .as_ref()
+                    .is_none_or(|membership_period| membership_period.number != number) => {}
+            DriverInput::FromMembership(_, Some(group_event)) => {
+                self.membership_period
+                    .iter()
+                    .for_each(|membership_period| _ = membership_period.heard.try_recv());
                 self.hear(group_event);
             }
-            DriverInput::Heard(_, None) => self.machine.leave(),
-            DriverInput::Trouble(problem) => self.trouble = problem,
-            DriverInput::FenceTrouble(problem) => self.fence_error = problem,
+            DriverInput::FromMembership(_, None) => self.machine.leave(),
+            DriverInput::StoreFailure(problem) => self.trouble = problem,
+            DriverInput::FenceFailure(problem) => self.fence_error = problem,
             DriverInput::TargetStarted => {
-                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.filter_by_target()));
+                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.target_fences()));
             }
             // The requester may have timed out.
             DriverInput::Report(result_tx) => {
                 let problem = self.trouble.clone().or_else(|| self.fence_error.clone());
                 drop(result_tx.send(LedgerReport { trouble: problem, ..self.machine.report() }));
             }
-            DriverInput::Came if self.stay.is_none() => self.join(),
-            DriverInput::Came => {}
+            DriverInput::ClusterJoined if self.membership_period.is_none() => self.join(),
+            DriverInput::ClusterJoined => {}
         }
     }
 
@@ -512,7 +527,7 @@ impl LedgerDriver {
         }
         self.engines
             .keys()
-            .for_each(|&lun_id| self.machine.handle(LedgerEvent::Wish(lun_id, ClusterRequest::Cut)));
+            .for_each(|&lun_id| self.machine.handle(LedgerEvent::LunRequest(lun_id, ClusterRequest::Cut)));
     }
 
     fn join(&mut self) {
@@ -526,21 +541,24 @@ impl LedgerDriver {
         let (me, all) = self.keeper.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
         let member = self.keeper.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
         self.machine.configure(me, all);
-        self.stays += 1;
-        let (number, has_ended) = (self.stays, Arc::<AtomicBool>::default());
+        self.membership_count += 1;
+        let (number, has_ended) = (self.membership_count, Arc::<AtomicBool>::default());
         let ((outgoing, outgoing_rx), (credits, heard)) =
             (sync_channel(QUEUED_MESSAGES_MAX), sync_channel(QUEUED_EVENTS_MAX));
         let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&has_ended));
         let (send_handles, receive_handles) = (share(), share());
-        spawn("units-send", move || speak(number, &outgoing_rx, &send_handles))?;
+        spawn("units-send", move || send_group_messages(number, &outgoing_rx, &send_handles))?;
         spawn("units-hear", move || listen(number, &credits, &receive_handles))?;
         *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
-        self.stay = Some(MembershipPeriod { number, words: outgoing, heard, is_over: has_ended });
+        self.membership_period =
+            Some(MembershipPeriod { number, words: outgoing, heard, is_over: has_ended });
         Ok(())
     }
 
     fn say(&mut self, item: OutgoingMessage) {
-        if let Some(Err(TrySendError::Full(_))) = self.stay.as_ref().map(|stay| stay.words.try_send(item)) {
+        if let Some(Err(TrySendError::Full(_))) =
+            self.membership_period.as_ref().map(|membership_period| membership_period.words.try_send(item))
+        {
             tracing::error!(
                 queued_messages = QUEUED_MESSAGES_MAX,
                 "the group's send queue is full; no longer serving clustered LUNs on this node"
@@ -578,7 +596,10 @@ impl LedgerDriver {
                 }
             }
             LedgerAction::Part => {
-                self.stay.take().into_iter().for_each(|stay| stay.is_over.store(true, Ordering::Release));
+                self.membership_period
+                    .take()
+                    .into_iter()
+                    .for_each(|membership_period| membership_period.is_over.store(true, Ordering::Release));
                 *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = None;
                 self.due = Some(Instant::now() + RETRY_DELAY);
             }
@@ -589,7 +610,7 @@ impl LedgerDriver {
 /// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
 type MembershipHandles = (Arc<dyn LedgerGroupMember>, Sender<DriverInput>, Arc<AtomicBool>);
 
-fn speak(
+fn send_group_messages(
     membership: u64,
     outgoing: &Receiver<OutgoingMessage>,
     (member, inbox, has_ended): &MembershipHandles,
@@ -605,7 +626,7 @@ fn speak(
                         error = %e,
                         "cannot send to the group; no longer serving clustered LUNs on this node"
                     );
-                    return put(inbox, DriverInput::Heard(membership, None));
+                    return put(inbox, DriverInput::FromMembership(membership, None));
                 }
             },
         }
@@ -619,7 +640,7 @@ fn listen(membership: u64, credits: &SyncSender<()>, (member, inbox, has_ended):
         if credits.send(()).is_err() {
             return;
         }
-        put(inbox, DriverInput::Heard(membership, Some(event)));
+        put(inbox, DriverInput::FromMembership(membership, Some(event)));
         if is_last {
             return;
         }
@@ -634,11 +655,11 @@ fn enforce(ledger: &LedgerStore, table: &FenceTable) {
             let problem =
                 format!("{error}; fencing at the cluster's targets is blocked until this is resolved");
             tracing::error!("{problem}");
-            put(&ledger.inbox, DriverInput::FenceTrouble(Some(problem)));
+            put(&ledger.inbox, DriverInput::FenceFailure(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&ledger.inbox, DriverInput::FenceTrouble(None));
+    put(&ledger.inbox, DriverInput::FenceFailure(None));
     put(&ledger.inbox, DriverInput::Event(LedgerEvent::Enforced));
 }
 
@@ -650,10 +671,10 @@ fn store(ledger: &LedgerStore, persisted: &PersistedLedger) {
             let problem =
                 format!("{e}; reservation changes in the cluster are blocked until this is resolved");
             tracing::error!("{problem}");
-            put(&ledger.inbox, DriverInput::Trouble(Some(problem)));
+            put(&ledger.inbox, DriverInput::StoreFailure(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&ledger.inbox, DriverInput::Trouble(None));
+    put(&ledger.inbox, DriverInput::StoreFailure(None));
     put(&ledger.inbox, DriverInput::Event(LedgerEvent::Stored));
 }

@@ -187,7 +187,7 @@ impl TargetDaemon {
     }
 
     /// A read-only view of the sessions and their traffic.
-    pub fn onlooker(&self) -> crate::ActivityMonitor {
+    pub fn activity_monitor(&self) -> crate::ActivityMonitor {
         crate::ActivityMonitor(self.engine.backend())
     }
 
@@ -306,7 +306,7 @@ impl TargetHandle {
     /// A path that fails to open stays in `tried`, and is retried only after it has disappeared and reappeared.
     fn poll_media(&self, tried: &mut BTreeSet<String>) -> ControlFlow<()> {
         let Some(plane) = self.plane.upgrade() else { return ControlFlow::Break(()) };
-        let missing = lock(&plane).manager.control().missing_media();
+        let missing = lock(&plane).manager.control().missing_backing_stores();
         drop(plane);
         tried.retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
         for path in missing {

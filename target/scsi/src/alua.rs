@@ -113,7 +113,7 @@ impl Default for Alua {
 
 impl Alua {
     /// Adds a group through which the LUN is reached.
-    pub(crate) fn know(&mut self, group: u16) {
+    pub(crate) fn add_group(&mut self, group: u16) {
         if self.groups.len() < PORT_GROUPS_MAX {
             self.groups.entry(group).or_default();
         }
@@ -219,17 +219,17 @@ impl LogicalUnit {
         state.reservations.lock().set_ports(groups.to_vec());
         state.alua.groups.retain(|g, _| groups.contains(g));
         for &g in groups {
-            state.alua.know(g);
+            state.alua.add_group(g);
         }
         drop(state);
         self.ask(crate::cluster::ClusterRequest::Look);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Sets a target port group's state. If it changed, every nexus gets a unit attention.
     pub fn set_access_state(&self, group: u16, to: AccessState, preferred: bool) {
         let mut state = self.lock();
-        state.alua.know(group);
+        state.alua.add_group(group);
         let changed = state.alua.set(group, to, AluaStatusCode::Implicit);
         if let Some(g) = state.alua.groups.get_mut(&group) {
             g.preferred = preferred;
@@ -239,7 +239,7 @@ impl LogicalUnit {
         }
         drop(state);
         if changed {
-            self.moved();
+            self.advance_epoch();
         }
     }
 
@@ -255,7 +255,7 @@ impl LogicalUnit {
         state.alua.explicit = explicit;
         state.raise(Asc::INQUIRY_DATA_CHANGED, None);
         drop(state);
-        self.moved();
+        self.advance_epoch();
     }
 
     fn set_target_port_groups(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
@@ -270,7 +270,7 @@ impl LogicalUnit {
         }
         drop(state);
         if changed {
-            self.moved();
+            self.advance_epoch();
         }
         Ok(())
     }
@@ -330,8 +330,8 @@ mod tests {
 
     fn two() -> Alua {
         let mut a = Alua::default();
-        a.know(1);
-        a.know(2);
+        a.add_group(1);
+        a.add_group(2);
         a
     }
 

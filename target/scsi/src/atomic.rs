@@ -184,14 +184,14 @@ struct AtomicJob {
     range: ByteRange,
     fua: bool,
     then: AtomicStep,
-    under_way: Option<AtomicWriteGuard>,
+    in_flight: Option<AtomicWriteGuard>,
     /// The cluster-wide lock that replaces the local range lock if other nodes also write.
     lock: Option<ClusterRangeLock>,
 }
 
 impl AtomicJob {
     fn job(range: ByteRange, fua: bool, then: AtomicStep) -> HandlerOutcome {
-        HandlerOutcome::Job(Box::new(AtomicJob { range, fua, then, under_way: None, lock: None }))
+        HandlerOutcome::Job(Box::new(AtomicJob { range, fua, then, in_flight: None, lock: None }))
     }
 
     fn acquire(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
@@ -210,7 +210,7 @@ impl AtomicJob {
     }
 
     fn woken(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
-        match self.lock.as_ref().map(|lock| lock.asked.verdict()) {
+        match self.lock.as_ref().map(|lock| lock.pending_verdict.verdict()) {
             Some(Some(ClusterVerdict::Agreed)) => self.begin(call),
             Some(Some(ClusterVerdict::Again | ClusterVerdict::Full)) => {
                 self.lock = None;
@@ -234,7 +234,7 @@ impl AtomicJob {
     }
 
     fn write(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> TaskStep {
-        self.under_way = Some(call.unit().atomic_write());
+        self.in_flight = Some(call.unit().atomic_write());
         let fua = self.fua || call.unit().write_through();
         TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs, fua } }
     }
@@ -248,7 +248,7 @@ impl CommandJob for AtomicJob {
             TaskInput::Io { result, mut bufs, .. } => {
                 match std::mem::replace(&mut self.then, AtomicStep::Finish) {
                     AtomicStep::Finish => {
-                        self.under_way = None;
+                        self.in_flight = None;
                         result.map_err(|e| Sense::from_io(&e, true, shift))?;
                         Ok(TaskStep::Done(call.good()))
                     }

@@ -152,7 +152,7 @@ pub(crate) enum ClusterWait {
     /// Waits until the LUN is served again, and then continues with this input.
     Parked(TaskInput),
     /// Waits until the cluster has persisted the task's change. `None` means that the request must be retried.
-    Kept(Option<PendingVerdict>),
+    Persisting(Option<PendingVerdict>),
     /// Waits for the session to be dropped.
     Cut,
 }
@@ -168,17 +168,19 @@ impl ClusterWait {
         let input = match wait.take().map(|wait| *wait) {
             None => input,
             Some(ClusterWait::Parked(input)) => input,
-            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.stay(wait, TaskStep::Wait)),
-            Some(ClusterWait::Kept(None)) => return Err(ClusterWait::keep(wait, link, cx)),
-            Some(ClusterWait::Kept(Some(pending))) => match pending.verdict() {
-                None => return Err(ClusterWait::Kept(Some(pending)).stay(wait, TaskStep::Wait)),
+            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.suspend(wait, TaskStep::Wait)),
+            Some(ClusterWait::Persisting(None)) => return Err(ClusterWait::keep(wait, link, cx)),
+            Some(ClusterWait::Persisting(Some(pending))) => match pending.verdict() {
+                None => return Err(ClusterWait::Persisting(Some(pending)).suspend(wait, TaskStep::Wait)),
                 Some(ClusterVerdict::Agreed) => TaskInput::Persisted(Ok(())),
                 Some(ClusterVerdict::Full) => TaskInput::Persisted(Err(IoErrorKind::NoSpace.into())),
-                Some(ClusterVerdict::Again) => return Err(ClusterWait::Kept(None).stay(wait, again(cx))),
+                Some(ClusterVerdict::Again) => {
+                    return Err(ClusterWait::Persisting(None).suspend(wait, again(cx)));
+                }
             },
         };
         if !link.cluster.serves() {
-            return Err(ClusterWait::Parked(input).stay(wait, again(cx)));
+            return Err(ClusterWait::Parked(input).suspend(wait, again(cx)));
         }
         match &input {
             TaskInput::Io { result: Ok(()), .. } => link.set_usable(true),
@@ -187,7 +189,7 @@ impl ClusterWait {
             TaskInput::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
                 if !link.is_shared {
                     link.cluster.ask(ClusterRequest::Cut);
-                    return Err(ClusterWait::Cut.stay(wait, TaskStep::Wait));
+                    return Err(ClusterWait::Cut.suspend(wait, TaskStep::Wait));
                 }
                 link.set_usable(false);
             }
@@ -202,10 +204,11 @@ impl ClusterWait {
         link: &ClusterLink,
         cx: &StepContext<'_>,
     ) -> TaskStep {
-        ClusterWait::Kept(Some(link.ask((cx.waker)(), ClusterRequest::Keep))).stay(wait, TaskStep::Wait)
+        ClusterWait::Persisting(Some(link.ask((cx.waker)(), ClusterRequest::Keep)))
+            .suspend(wait, TaskStep::Wait)
     }
 
-    fn stay(self, wait: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
+    fn suspend(self, wait: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
         *wait = Some(Box::new(self));
         step
     }
@@ -221,7 +224,7 @@ pub(crate) fn again(cx: &StepContext<'_>) -> TaskStep {
 pub(crate) struct ClusterRangeLock {
     unit: Arc<LogicalUnit>,
     number: u64,
-    pub(crate) asked: PendingVerdict,
+    pub(crate) pending_verdict: PendingVerdict,
 }
 
 impl ClusterRangeLock {
@@ -230,12 +233,12 @@ impl ClusterRangeLock {
         let link = unit.shared_link()?;
         let number = link.next_lock();
         let pending = link.ask(wake, |callback| ClusterRequest::Lock(number, bytes, callback));
-        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked: pending })
+        Some(ClusterRangeLock { unit: Arc::clone(unit), number, pending_verdict: pending })
     }
 
     /// Whether the cluster has refused the lock, which can be requested again.
     pub(crate) fn is_refused(&self) -> bool {
-        self.asked.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Agreed)
+        self.pending_verdict.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Agreed)
     }
 }
 
@@ -334,12 +337,12 @@ impl LogicalUnit {
             settings.interrupted.map_or(SanitizeState::Idle, SanitizeState::from);
         state.reservations.lock().set_node_index(node_index);
         drop(state);
-        self.renewed();
-        self.moved();
+        self.device_reopened();
+        self.advance_epoch();
     }
 
     /// Reports that the LUN's device was reopened.
-    pub fn renewed(&self) {
+    pub fn device_reopened(&self) {
         self.tie.get().into_iter().for_each(|link| link.set_usable(true));
     }
 
@@ -363,7 +366,7 @@ impl LogicalUnit {
         if state.alua.set_all(ports) {
             state.raise(Asc::ALUA_STATE_CHANGED, None);
             drop(state);
-            self.moved();
+            self.advance_epoch();
         }
     }
 

@@ -38,7 +38,7 @@ impl FlushErrorCount {
 /// How many failures have been reported to a nexus.
 #[derive(Debug)]
 pub(crate) struct ReportedFlushErrors {
-    told: AtomicU64,
+    reported_failures: AtomicU64,
     /// How many of them were reported in replies that are known to have arrived.
     heard: AtomicU64,
     /// The number of flushes that began since the last report.
@@ -49,7 +49,7 @@ impl ReportedFlushErrors {
     /// Creates the state for an initiator port that already knows of `delivered` failures.
     pub(crate) fn new(delivered: u64) -> Self {
         ReportedFlushErrors {
-            told: AtomicU64::new(delivered),
+            reported_failures: AtomicU64::new(delivered),
             heard: AtomicU64::new(delivered),
             flushes: AtomicU32::new(0),
         }
@@ -57,7 +57,7 @@ impl ReportedFlushErrors {
 
     /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
     fn flush(&self) -> u64 {
-        let reported = self.told.load(Ordering::Acquire);
+        let reported = self.reported_failures.load(Ordering::Acquire);
         if self.heard.load(Ordering::Relaxed) != reported
             && self.flushes.fetch_add(1, Ordering::Relaxed) >= PIPELINED_FLUSHES_MAX
         {
@@ -67,7 +67,7 @@ impl ReportedFlushErrors {
     }
 
     fn tell(&self, count: u64) {
-        if self.told.fetch_max(count, Ordering::AcqRel) < count {
+        if self.reported_failures.fetch_max(count, Ordering::AcqRel) < count {
             self.flushes.store(0, Ordering::Relaxed);
         }
     }
@@ -75,14 +75,14 @@ impl ReportedFlushErrors {
     /// Reports only the newest of `count` failures. It is a write's failure, which covers only that write's blocks, so unreported
     /// earlier failures stay unreported.
     fn report_newest_failure(&self, count: u64) {
-        if self.told.load(Ordering::Acquire) == count - 1 {
+        if self.reported_failures.load(Ordering::Acquire) == count - 1 {
             self.tell(count);
         }
     }
 
     /// Records that all replies so far have arrived.
     pub(crate) fn arrived(&self) {
-        self.heard.store(self.told.load(Ordering::Acquire), Ordering::Relaxed);
+        self.heard.store(self.reported_failures.load(Ordering::Acquire), Ordering::Relaxed);
     }
 
     pub(crate) fn heard(&self) -> u64 {
@@ -116,8 +116,8 @@ impl FlushErrorsByPort {
 pub(crate) enum DurableOperation {
     /// The operation's own data (FUA).
     Write,
-    /// All data. `told` is the number of failures reported to the nexus when the flush began.
-    Flush { told: u64 },
+    /// All data. `reported_failures` is the number of failures reported to the nexus when the flush began.
+    Flush { reported_failures: u64 },
 }
 
 impl DurableOperation {
@@ -125,7 +125,7 @@ impl DurableOperation {
     pub(crate) fn of(at: &AttachedNexus, step: &TaskStep) -> Option<DurableOperation> {
         match step {
             TaskStep::Io { on: None, op: IoOp::Flush } => {
-                Some(DurableOperation::Flush { told: at.told.flush() })
+                Some(DurableOperation::Flush { reported_failures: at.reported_failures.flush() })
             }
             TaskStep::Io { on: None, op: IoOp::Write { fua: true, .. } } => Some(DurableOperation::Write),
             _ => None,
@@ -138,22 +138,22 @@ impl DurableOperation {
     }
 
     /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
-    pub(crate) fn judge(self, at: &AttachedNexus, input: TaskInput) -> TaskInput {
+    pub(crate) fn account_result(self, at: &AttachedNexus, input: TaskInput) -> TaskInput {
         let TaskInput::Io { result, bufs, extents } = input else { return input };
         let failures = &at.unit.failures;
         let result = match (self, result) {
             (_, Err(e)) if e.kind == IoErrorKind::Unsupported => Err(e),
             (DurableOperation::Flush { .. }, Err(e)) => {
-                at.told.tell(failures.add());
+                at.reported_failures.tell(failures.add());
                 Err(e)
             }
             (DurableOperation::Write, Err(e)) => {
-                at.told.report_newest_failure(failures.add());
+                at.reported_failures.report_newest_failure(failures.add());
                 Err(e)
             }
-            (DurableOperation::Flush { told: reported }, Ok(())) => {
+            (DurableOperation::Flush { reported_failures: reported }, Ok(())) => {
                 let count = failures.count();
-                at.told.tell(count);
+                at.reported_failures.tell(count);
                 if reported == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
             }
             (DurableOperation::Write, Ok(())) => Ok(()),

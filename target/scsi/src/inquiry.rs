@@ -92,7 +92,7 @@ fn capabilities(kind: LuKind, state: &LogicalUnitState) -> u8 {
 }
 
 /// The standard data for a LUN with no logical unit: qualifier 011b, type 1Fh (SPC-4 6.6.2).
-pub(crate) fn nothing_there() -> Vec<u8> {
+pub(crate) fn no_device_inquiry_data() -> Vec<u8> {
     let mut b = vec![0x7f, 0, 0x06, 0x02, 31, 0, 0, 0x02];
     b.resize(36, b' ');
     b

@@ -47,17 +47,17 @@ impl LogicalUnit {
         let reported = Arc::new(ReportedFlushErrors::new(delivered));
         let entry = NexusEntry {
             port: Arc::clone(&nexus.initiator),
-            told: Arc::clone(&reported),
+            reported_failures: Arc::clone(&reported),
             attentions,
             prevents_removal: false,
-            only_reads: false,
+            is_write_protected: false,
             deferred: None,
         };
         state.nexuses.insert(nexus.id, entry);
         state.reservations.lock().attach(nexus);
-        state.alua.know(nexus.target.portal_group);
+        state.alua.add_group(nexus.target.portal_group);
         drop(state);
-        self.moved();
+        self.advance_epoch();
         self.ask(crate::cluster::ClusterRequest::Look);
         ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), reported)) }
     }
@@ -65,17 +65,17 @@ impl LogicalUnit {
     /// Sets or clears write protection for one nexus.
     pub fn set_nexus_write_protect(&self, nexus: NexusId, on: bool) {
         let mut state = self.lock();
-        if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.only_reads != on) {
-            entry.only_reads = on;
+        if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.is_write_protected != on) {
+            entry.is_write_protected = on;
             drop(state);
-            self.moved();
+            self.advance_epoch();
         }
     }
 
     /// Records that the nexus is logging out, so every reply sent to it has arrived.
     pub fn logged_out(&self, nexus: NexusId) {
         if let Some(entry) = self.lock().nexuses.get(&nexus) {
-            entry.told.arrived();
+            entry.reported_failures.arrived();
         }
     }
 
@@ -83,13 +83,13 @@ impl LogicalUnit {
     pub fn detach(&self, nexus: NexusId) {
         let mut state = self.lock();
         if let Some(entry) = state.nexuses.remove(&nexus) {
-            state.heard.leave(&entry.port, entry.told.heard());
+            state.heard.leave(&entry.port, entry.reported_failures.heard());
         }
         let reservations = Arc::clone(&state.reservations);
         state.copies.detach(nexus);
         drop(state);
         reservations.lock().detach(nexus);
-        reservations.moved();
+        reservations.advance_epoch();
         self.ask(crate::cluster::ClusterRequest::Look);
     }
 
@@ -120,7 +120,7 @@ impl LogicalUnit {
         }
         self.set_write_through(!new.write_cache);
         drop(state);
-        self.moved();
+        self.advance_epoch();
         self.ask(crate::cluster::ClusterRequest::Look);
         Ok(())
     }
@@ -140,7 +140,7 @@ impl LogicalUnit {
             state.raise(Asc::CAPACITY_CHANGED, None);
         }
         drop(state);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Resets the LUN (SAM-5 6.3.3): raises a unit attention for all nexuses, restores the configured mode parameters, and allows
@@ -161,7 +161,7 @@ impl LogicalUnit {
         self.set_write_through(!state.config.write_cache);
         drop(state);
         reservations.lock().reset();
-        reservations.moved();
+        reservations.advance_epoch();
     }
 
     /// Raises a unit attention for `victims` after `by` aborted their tasks (SAM-5 5.14), even if they had no command in flight.
@@ -176,19 +176,19 @@ impl LogicalUnit {
             }
         }
         drop(state);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Raises a unit attention after another node has cleared the task set.
     pub fn tasks_cleared_remotely(&self) {
         self.lock().raise(Asc::COMMANDS_CLEARED, None);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Raises a unit attention because the target's set of LUNs has changed.
     pub fn luns_changed(&self) {
         self.lock().raise(Asc::LUNS_DATA_CHANGED, None);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Whether some nexus prevents the removal of the medium.

@@ -57,12 +57,12 @@ struct AtomicWriteCounters {
 pub(crate) struct NexusEntry {
     pub(crate) port: Arc<InitiatorPort>,
     /// The flush failures that were reported to the nexus.
-    pub(crate) told: Arc<ReportedFlushErrors>,
+    pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) attentions: UnitAttentionQueue,
     /// PREVENT ALLOW MEDIUM REMOVAL by this nexus (SPC-4 6.15).
     pub(crate) prevents_removal: bool,
     /// Whether the LUN is write-protected for this nexus.
-    pub(crate) only_reads: bool,
+    pub(crate) is_write_protected: bool,
     /// A deferred error of a command that has already returned its status.
     pub(crate) deferred: Option<Sense>,
 }
@@ -127,13 +127,13 @@ impl LogicalUnitState {
     }
 
     /// Whether the LUN is write-protected specifically for `nexus`.
-    pub(crate) fn only_reads(&self, nexus: NexusId) -> bool {
-        self.nexuses.get(&nexus).is_some_and(|entry| entry.only_reads)
+    pub(crate) fn is_write_protected(&self, nexus: NexusId) -> bool {
+        self.nexuses.get(&nexus).is_some_and(|entry| entry.is_write_protected)
     }
 
     /// Checks that the LUN accepts writes from `nexus` (SBC-3 4.14).
     pub(crate) fn writable(&self, nexus: NexusId) -> Result<(), Sense> {
-        if self.config.read_only || self.config.is_protected || self.only_reads(nexus) {
+        if self.config.read_only || self.config.is_protected || self.is_write_protected(nexus) {
             return Err(Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED));
         }
         if self.config.swp {
@@ -146,12 +146,18 @@ impl LogicalUnitState {
 impl LogicalUnit {
     /// Creates a disk (or a controller, according to `config.kind`) on a device with this geometry.
     pub fn new(config: LuConfig, geometry: Geometry, features: Features) -> Arc<Self> {
-        LogicalUnit::made(config, geometry, features, Arc::default(), Arc::default())
+        LogicalUnit::with_shared_state(config, geometry, features, Arc::default(), Arc::default())
     }
 
     /// Creates a LUN on the same device as `other`. An atomic write through either is atomic for the other too.
     pub fn beside(other: &Self, config: LuConfig, geometry: Geometry, features: Features) -> Arc<Self> {
-        LogicalUnit::made(config, geometry, features, Arc::clone(&other.ranges), Arc::clone(&other.atomics))
+        LogicalUnit::with_shared_state(
+            config,
+            geometry,
+            features,
+            Arc::clone(&other.ranges),
+            Arc::clone(&other.atomics),
+        )
     }
 
     /// Records a loss of data that no nexus of this LUN has been told about. Each nexus's next flush fails.
@@ -159,7 +165,7 @@ impl LogicalUnit {
         self.failures.add();
     }
 
-    fn made(
+    fn with_shared_state(
         config: LuConfig,
         geometry: Geometry,
         features: Features,
@@ -208,7 +214,7 @@ impl LogicalUnit {
     }
 
     /// Advances the epoch. Call this after any change that commands must notice.
-    pub(crate) fn moved(&self) {
+    pub(crate) fn advance_epoch(&self) {
         self.epoch.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -244,7 +250,7 @@ impl LogicalUnit {
         if let Some(entry) = self.lock().nexuses.get_mut(&nexus) {
             entry.deferred = Some(Sense { deferred: true, ..sense });
         }
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Marks an atomic write as in flight until the guard is dropped. Reads that overlap it in time are repeated.
@@ -291,7 +297,7 @@ impl LogicalUnit {
         }
         self.set_write_through(!state.config.write_cache);
         drop(state);
-        self.moved();
+        self.advance_epoch();
     }
 
     /// Whether sense data are in the descriptor format.

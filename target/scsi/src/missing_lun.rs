@@ -1,7 +1,7 @@
 //! Commands to a LUN that has no logical unit (SPC-4 6.6.2, SAM-5 5.11).
 
 use crate::cdb::{be16, u8_at};
-use crate::inquiry::nothing_there;
+use crate::inquiry::no_device_inquiry_data;
 use crate::primary::luns_reply;
 use crate::sense::{Asc, CommandError, Sense};
 use crate::{Command, DataIn, LunInventory, ScsiReply, Status};
@@ -12,7 +12,9 @@ pub fn no_such_lun(command: &Command, inventory: &dyn LunInventory) -> ScsiReply
     let cdb = &command.cdb[..];
     let not_supported = Sense::illegal(Asc::LOGICAL_UNIT_NOT_SUPPORTED);
     let result: Result<(Vec<u8>, u32), Sense> = match u8_at(cdb, 0) {
-        0x12 if u8_at(cdb, 1) == 0 && u8_at(cdb, 2) == 0 => Ok((nothing_there(), u32::from(be16(cdb, 3)))),
+        0x12 if u8_at(cdb, 1) == 0 && u8_at(cdb, 2) == 0 => {
+            Ok((no_device_inquiry_data(), u32::from(be16(cdb, 3))))
+        }
         0x12 => Err(Sense::field(1)),
         0xa0 => luns_reply(cdb, &inventory.luns()),
         0x03 => Ok((not_supported.to_bytes(u8_at(cdb, 1) & 1 != 0), u32::from(u8_at(cdb, 4)))),

@@ -272,7 +272,7 @@ impl CommandJob for ModeSelectJob {
             }
             _ => {
                 call.unit().select(&self.change, call.at.nexus.id);
-                call.let_go();
+                call.release_range();
                 // A clustered LUN persists the change, because to initiators a failover is not a power loss.
                 Ok(if call.unit().tie.get().is_some() {
                     TaskStep::Persist

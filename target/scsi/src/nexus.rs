@@ -24,7 +24,7 @@ pub(crate) struct AttachedNexus {
     /// The LUN epochs at which reads and writes of this nexus last passed every check. 0 means never.
     clear: [AtomicU64; 2],
     /// The flush failures that were reported to the nexus.
-    pub(crate) told: Arc<ReportedFlushErrors>,
+    pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
     /// The disk's [`NexusCount`] after this nexus attached, if there was no other.
     alone: Option<u64>,
@@ -43,7 +43,7 @@ impl AttachedNexus {
         let count =
             unit.nexus_count().0.fetch_add(NexusCount::ONE, Ordering::SeqCst).wrapping_add(NexusCount::ONE);
         let alone = (count as u32 == 1).then_some(count);
-        AttachedNexus { unit, nexus, clear, told: reported, host, alone }
+        AttachedNexus { unit, nexus, clear, reported_failures: reported, host, alone }
     }
 
     #[inline]

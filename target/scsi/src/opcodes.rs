@@ -104,7 +104,7 @@ impl CommandEntry {
 
     /// Whether the command changes the LUN for other nexuses without changing its data: mode parameters, registrations, port
     /// states, or loading and ejecting.
-    pub(crate) fn steers(&self, cdb: &[u8]) -> bool {
+    pub(crate) fn changes_shared_settings(&self, cdb: &[u8]) -> bool {
         match self.opcode {
             0x15 | 0x55 | 0x5f | 0xa4 => true,
             // LOEJ

@@ -115,7 +115,7 @@ impl LogicalUnit {
         }
         state.ejected = true;
         drop(state);
-        self.moved();
+        self.advance_epoch();
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl LogicalUnit {
             state.raise(Asc::MEDIUM_MAY_HAVE_CHANGED, Some(by));
         }
         drop(state);
-        self.moved();
+        self.advance_epoch();
     }
 }
 

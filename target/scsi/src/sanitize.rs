@@ -196,7 +196,7 @@ fn exit_failure_mode(unit: &LogicalUnit) -> Result<HandlerOutcome, CommandError>
         other => other.refusal()?,
     }
     drop(activity);
-    disk.moved();
+    disk.advance_epoch();
     Ok(HandlerOutcome::Job(Box::new(ClearFailureJob)))
 }
 
@@ -291,7 +291,7 @@ fn begin(
     // Refuse other commands before the initiator is confirmed, so that no takeover fits between the check and the start.
     *activity = SanitizeState::Starting { kind, before: activity.interrupted() };
     drop(activity);
-    disk.moved();
+    disk.advance_epoch();
     let size = unit.blocks() << unit.shift;
     let total = passes.len() as u64;
     let work = SanitizeJob {
@@ -332,7 +332,7 @@ enum SanitizeStage {
     /// Waiting to confirm that the initiator is running. It may have been fenced while the command was queued.
     Confirm,
     /// Persisting the start of the operation.
-    Note,
+    PersistStart,
     /// Waiting for the range lock.
     Hold,
     Map,
@@ -358,8 +358,8 @@ struct SanitizeGuard {
 impl SanitizeGuard {
     fn set(&self, activity: SanitizeState) {
         self.tell(activity);
-        self.disk.moved();
-        self.unit.moved();
+        self.disk.advance_epoch();
+        self.unit.advance_epoch();
     }
 
     /// Sets the activity without advancing the epoch, for updates that do not change which commands are allowed.
@@ -382,7 +382,7 @@ impl Drop for SanitizeGuard {
                     *activity = before.map_or(SanitizeState::Idle, SanitizeState::from);
                 }
                 drop(activity);
-                disk.moved();
+                disk.advance_epoch();
             }
         } else if !self.ended {
             self.set(SanitizeState::Failed { kind: self.kind, may_exit: self.may_exit });
@@ -424,14 +424,14 @@ impl CommandJob for SanitizeJob {
                 let (kind, may_exit) = (self.guard.kind, self.guard.may_exit);
                 self.guard.is_started = true;
                 self.guard.set(SanitizeState::Running { kind, fraction: 0, may_exit });
-                self.stage = SanitizeStage::Note;
+                self.stage = SanitizeStage::PersistStart;
                 Ok(TaskStep::Persist)
             }
-            (SanitizeStage::Note, TaskInput::Persisted(Ok(()))) => {
+            (SanitizeStage::PersistStart, TaskInput::Persisted(Ok(()))) => {
                 self.stage = SanitizeStage::Hold;
                 if self.immediate { Ok(TaskStep::Reply(call.good())) } else { Ok(self.hold(call)) }
             }
-            (SanitizeStage::Note, TaskInput::Persisted(Err(_))) => Err(failed.into()),
+            (SanitizeStage::PersistStart, TaskInput::Persisted(Err(_))) => Err(failed.into()),
             (SanitizeStage::Hold, TaskInput::Replied) => Ok(self.hold(call)),
             (SanitizeStage::Hold, _) if !call.holds() => Ok(TaskStep::Wait),
             (SanitizeStage::Hold, _) => Ok(self.next(call, Bufs::new())),

@@ -68,7 +68,7 @@ impl CommandContext<'_> {
     /// Requests a lock on the byte `range`. Returns true if it is granted immediately. Otherwise the caller must return
     /// [`TaskStep::Wait`].
     pub(crate) fn hold(&mut self, range: ByteRange, access: RangeAccess) -> bool {
-        self.let_go();
+        self.release_range();
         let (ticket, held) = self.at.unit.ranges.acquire(range, access, self.cx.waker);
         *self.held = Some(ticket);
         held
@@ -94,7 +94,7 @@ impl CommandContext<'_> {
     }
 
     /// Releases the range lock.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn release_range(&mut self) {
         if let Some(ticket) = self.held.take() {
             self.at.unit.ranges.release(ticket);
         }
@@ -179,7 +179,7 @@ enum TaskStage {
     Start,
     Transfer(ReadWriteTransfer),
     Job(Box<dyn CommandJob>),
-    Over,
+    Ended,
 }
 
 /// One command in execution. The engine stores it by value in a slab.
@@ -192,7 +192,7 @@ pub struct Task {
     replied: bool,
     /// What the running operation forces to stable storage.
     durable_operation: Option<DurableOperation>,
-    tether: Option<Box<ClusterWait>>,
+    cluster_wait: Option<Box<ClusterWait>>,
     /// When the task first reached a shared LUN.
     arrived: Option<Mono>,
     transfer_len: Option<u64>,
@@ -229,7 +229,7 @@ impl Task {
             stage: TaskStage::Start,
             replied: false,
             durable_operation: None,
-            tether: None,
+            cluster_wait: None,
             arrived: None,
             transfer_len: None,
         }
@@ -239,11 +239,11 @@ impl Task {
     pub fn step(&mut self, cx: &StepContext<'_>, input: TaskInput) -> TaskStep {
         let input = match self.durable_operation.take() {
             None => input,
-            Some(durable_operation) => durable_operation.judge(&self.at, input),
+            Some(durable_operation) => durable_operation.account_result(&self.at, input),
         };
         let input = match self.at.unit.tie.get() {
             None => input,
-            Some(link) => match ClusterWait::before(&mut self.tether, link, cx, input) {
+            Some(link) => match ClusterWait::before(&mut self.cluster_wait, link, cx, input) {
                 Ok(input) => input,
                 Err(wait_step) => return wait_step,
             },
@@ -266,7 +266,7 @@ impl Task {
         self.transfer_len = call.transfer_len;
         let step = self.settle(result);
         if let (TaskStep::Persist, Some(link)) = (&step, self.at.unit.tie.get()) {
-            return ClusterWait::keep(&mut self.tether, link, cx);
+            return ClusterWait::keep(&mut self.cluster_wait, link, cx);
         }
         self.durable_operation = DurableOperation::of(&self.at, &step);
         step
@@ -334,7 +334,7 @@ impl Task {
         match step {
             TaskStep::Reply(_) => self.replied = true,
             TaskStep::Done(_) | TaskStep::Finished => {
-                self.stage = TaskStage::Over;
+                self.stage = TaskStage::Ended;
                 if let Some(ticket) = self.held.take() {
                     self.at.unit.ranges.release(ticket);
                 }
@@ -371,7 +371,7 @@ fn continued(
     match stage {
         TaskStage::Transfer(transfer) => transfer.step(call, input),
         TaskStage::Job(job) => job.step(call, input),
-        TaskStage::Start | TaskStage::Over => Ok(TaskStep::Finished),
+        TaskStage::Start | TaskStage::Ended => Ok(TaskStep::Finished),
     }
 }
 
@@ -425,7 +425,9 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
     if !needs.during_sanitize {
         state.reservations.activity().refusal()?;
     }
-    if needs.writable || (entry.steers(call.cdb()) && state.only_reads(call.at.nexus.id)) {
+    if needs.writable
+        || (entry.changes_shared_settings(call.cdb()) && state.is_write_protected(call.at.nexus.id))
+    {
         state.writable(call.at.nexus.id)?;
     }
     if needs.writable {

@@ -131,7 +131,7 @@ enum CompareMode {
 enum WriteState {
     No,
     Due { data: Bufs, compare: bool },
-    UnderWay { compare: bool },
+    InFlight { compare: bool },
 }
 
 /// Writes the data with FUA if there is any, and then reads and compares the range piece by piece.
@@ -152,7 +152,7 @@ impl CommandJob for VerifyJob {
             }
             TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
             TaskInput::Io { result, bufs, .. } => {
-                if let WriteState::UnderWay { compare } = self.write {
+                if let WriteState::InFlight { compare } = self.write {
                     result.map_err(|e| Sense::from_io(&e, true, shift))?;
                     self.write = WriteState::No;
                     if compare {
@@ -174,7 +174,7 @@ impl VerifyJob {
     fn begin(&mut self) -> TaskStep {
         match std::mem::replace(&mut self.write, WriteState::No) {
             WriteState::Due { data, compare } => {
-                self.write = WriteState::UnderWay { compare };
+                self.write = WriteState::InFlight { compare };
                 TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs: data, fua: true } }
             }
             _ => self.read(),

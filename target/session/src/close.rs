@@ -338,7 +338,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
         let ttt = conn.next_ping_tag();
         let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::placeholder_numbers(), data_len: 0 };
-        self.tell(id, &ResponsePdu::NopIn(pdu), Payload::None);
+        self.send_unnumbered(id, &ResponsePdu::NopIn(pdu), Payload::None);
     }
 
     /// Handles a session's expired deadlines.

@@ -178,9 +178,9 @@ impl SessionMachine {
             if fits_session && self.room.is_free(all, &self.config) {
                 task.write.granted = len;
                 (task.budget, task.room) = (all, all);
-                self.room.promise(s, all);
+                self.room.reserve_bytes(s, all);
             } else {
-                task.budget = task.write.unasked() as usize;
+                task.budget = task.write.unsolicited_len() as usize;
                 task.waits_for_buffer = true;
                 s.waiting.push_back(id);
             }
@@ -351,7 +351,7 @@ impl SessionMachine {
                 shape: TxItemKind::Data(plan),
                 payload,
                 stat_sn,
-                keep: conn.keeps,
+                keep: conn.retains_responses,
                 plain: false,
             });
         }
@@ -460,7 +460,7 @@ impl SessionMachine {
         if s.order.leave(&task) {
             self.arm_dormant_timer(cx.now, task.session);
         }
-        if waits || (task.room > 0 && self.room.is_wanted()) {
+        if waits || (task.room > 0 && self.room.has_waiters()) {
             self.request_buffer_credit(cx, task.session);
         }
         self.on_task_ended(cx, task.session, id);
@@ -547,7 +547,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
         },
         write,
         owes_status: false,
-        bars: false,
+        blocks_later_tasks: false,
         waits_for_buffer: false,
         budget: 0,
         room: 0,

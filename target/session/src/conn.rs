@@ -57,7 +57,7 @@ pub(crate) struct Conn {
     pub unacked: VecDeque<TxItem>,
     pub unacked_bytes: usize,
     /// Whether responses are retained until they are acknowledged.
-    pub keeps: bool,
+    pub retains_responses: bool,
     pub login: Option<Box<LoginState>>,
     pub text: Option<Box<TextExchange>>,
     pub last_rx: Mono,
@@ -96,7 +96,7 @@ impl Conn {
             acked: Serial(1),
             unacked: VecDeque::new(),
             unacked_bytes: 0,
-            keeps: false,
+            retains_responses: false,
             login: None,
             text: None,
             last_rx: now,

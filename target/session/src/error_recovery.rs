@@ -62,7 +62,7 @@ impl SessionMachine {
     pub(crate) fn snack(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &Snack) {
         let Some(conn) = self.conns.get(id) else { return };
         let bhs = *conn.rx.bhs();
-        if !conn.keeps {
+        if !conn.retains_responses {
             self.protocol_error(cx, id, RejectReason::CommandNotSupported, "SNACK at error recovery level 0");
             return;
         }
@@ -104,7 +104,7 @@ impl SessionMachine {
             if let TxItemKind::Data(plan) = &mut out.shape {
                 // Only the last Data-In carries the status.
                 let n = segments_of(plan.total, format);
-                aim(plan, n - 1, 1, format);
+                set_resend_range(plan, n - 1, 1, format);
             }
             conn.tx.push(out);
         }
@@ -124,7 +124,7 @@ impl SessionMachine {
         let run = if pdu.run_len == 0 { count.saturating_sub(pdu.begin.0) } else { pdu.run_len };
         let valid = run > 0 && u64::from(pdu.begin.0) + u64::from(run) <= u64::from(count);
         if valid {
-            aim(plan, pdu.begin.0, run, format);
+            set_resend_range(plan, pdu.begin.0, run, format);
             conn.unacked_bytes -= out.payload.len();
             conn.tx.push(out);
             self.announce(id);
@@ -152,7 +152,7 @@ impl SessionMachine {
             .map(|(ttt, range)| r2t(task.lun, task.itt, ttt, range))
             .collect();
         for r2t in &resend {
-            self.tell(id, r2t, Payload::None);
+            self.send_unnumbered(id, r2t, Payload::None);
         }
         !resend.is_empty()
     }
@@ -225,7 +225,7 @@ impl SessionMachine {
                     let count = segments_of(plan.total, format);
                     // Always send the last PDU, because it carries the status.
                     let from = exp_data_sn.0.min(count - 1);
-                    aim(plan, from, count - from, format);
+                    set_resend_range(plan, from, count - from, format);
                     plan.status.is_some()
                 }
             };
@@ -252,7 +252,7 @@ impl SessionMachine {
 }
 
 /// Adjusts a plan to send `run` Data-In PDUs, starting with number `begin`.
-fn aim(plan: &mut DataInPlan, begin: u32, run: u32, format: PduFormat) {
+fn set_resend_range(plan: &mut DataInPlan, begin: u32, run: u32, format: PduFormat) {
     let start = u32::try_from(segment_start(begin, format)).unwrap_or(plan.total).min(plan.total);
     let mut end = start;
     for _ in 0..run {

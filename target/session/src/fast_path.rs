@@ -104,7 +104,7 @@ fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
         && !conn.rx.hold
-        && !conn.keeps
+        && !conn.retains_responses
         && session.conns.len() == 1
         && session.held.is_empty()
         && session.order.is_free()

@@ -73,7 +73,7 @@ impl SessionMachine {
         };
         let login = match cx.directory.login(&identity, target) {
             Ok(login) => login,
-            Err(refusal) => return self.not_there(cx, id, refusal),
+            Err(refusal) => return self.handle_login_refusal(cx, id, refusal),
         };
         let key = SessionKey {
             initiator: identity.initiator.clone(),
@@ -101,7 +101,7 @@ impl SessionMachine {
         Ok(())
     }
 
-    fn not_there(
+    fn handle_login_refusal(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -217,7 +217,7 @@ impl SessionMachine {
             None => cx.directory.discovery_auth() == login.policy,
             Some(original) => match cx.directory.login(identity, &original.name) {
                 Ok(current) => (current.tid, &current.auth) == (original.tid, &login.policy),
-                Err(refusal) => return self.not_there(cx, id, refusal),
+                Err(refusal) => return self.handle_login_refusal(cx, id, refusal),
             },
         };
         let reason = "the accounts or the target changed during the login";
@@ -376,7 +376,7 @@ impl SessionMachine {
             max_burst: s.info.params.max_burst_len,
         };
         conn.max_recv_segment = params.max_recv_len;
-        conn.keeps = s.recovery_level() > 0;
+        conn.retains_responses = s.recovery_level() > 0;
         conn.login_by = base::Mono::NEVER;
         conn.last_rx = cx.now;
         s.conns.push(id);

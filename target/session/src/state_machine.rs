@@ -42,7 +42,7 @@ pub(crate) enum TimerKind {
     Conn(ConnId),
     Session(SessionId),
     Order(SessionId),
-    Room,
+    BufferStallCheck,
 }
 
 /// All connections and sessions of one thread.
@@ -54,7 +54,7 @@ pub struct SessionMachine {
     pub(crate) tasks: SlotTable<TaskId, Task>,
     pub(crate) jobs: SlotTable<TmfId, TmfJob>,
     pub(crate) by_key: HashMap<Arc<SessionKey>, SessionId>,
-    pub(crate) strangers: UnauthenticatedConns,
+    pub(crate) unauthenticated_conns: UnauthenticatedConns,
     pub(crate) room: WriteBufferBudget,
     timers: BinaryHeap<Reverse<(Mono, TimerKind)>>,
     spare: Vec<TxBatch>,
@@ -71,7 +71,7 @@ impl SessionMachine {
             tasks: SlotTable::new(),
             jobs: SlotTable::new(),
             by_key: HashMap::new(),
-            strangers: UnauthenticatedConns::default(),
+            unauthenticated_conns: UnauthenticatedConns::default(),
             room: WriteBufferBudget::default(),
             timers: BinaryHeap::new(),
             spare: Vec::new(),
@@ -97,13 +97,15 @@ impl SessionMachine {
         let origin = PeerOrigin::of(peer.peer.ip());
         let full = if self.conns.len() >= self.config.connections_max {
             Some(ConnectionRefusal::TooManyConnections(self.config.connections_max))
-        } else if self.strangers.len() >= self.config.unauthenticated_max {
+        } else if self.unauthenticated_conns.len() >= self.config.unauthenticated_max {
             Some(ConnectionRefusal::TooManyUnauthenticated(self.config.unauthenticated_max))
         } else {
             None
         };
         if let Some(refused) = full {
-            let Some(other) = self.strangers.gives_way(origin, cx.now) else { return Err(refused) };
+            let Some(other) = self.unauthenticated_conns.eviction_candidate(origin, cx.now) else {
+                return Err(refused);
+            };
             self.end_conn(
                 cx,
                 other,
@@ -111,7 +113,7 @@ impl SessionMachine {
             );
         }
         let id = self.conns.insert_with(|_| Conn::new(peer, cx.now, login_by));
-        let key = self.strangers.add(origin, id, cx.now);
+        let key = self.unauthenticated_conns.add(origin, id, cx.now);
         if let Some(conn) = self.conns.get_mut(id) {
             conn.stranger = Some(key);
         }
@@ -160,7 +162,7 @@ impl SessionMachine {
     /// Stops counting a connection as unauthenticated, because it has logged in or ended.
     pub(crate) fn untrack_unauthenticated(&mut self, id: ConnId) {
         if let Some(key) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
-            self.strangers.remove(key);
+            self.unauthenticated_conns.remove(key);
         }
     }
 
@@ -247,13 +249,13 @@ impl SessionMachine {
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
         let mut out = TxItem::whole(bhs, payload, conn.next_stat_sn());
-        out.keep = conn.keeps;
+        out.keep = conn.retains_responses;
         conn.tx.push(out);
         self.announce(id);
     }
 
     /// Queues a PDU that carries the next StatSN without consuming it.
-    pub(crate) fn tell(&mut self, id: ConnId, pdu: &ResponsePdu, payload: Payload) {
+    pub(crate) fn send_unnumbered(&mut self, id: ConnId, pdu: &ResponsePdu, payload: Payload) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
@@ -346,8 +348,8 @@ impl SessionMachine {
                     self.arm_session(id);
                 }
                 TimerKind::Order(id) => self.enable_dormant_tasks(cx, id),
-                TimerKind::Room if self.room.look_at == at => self.on_stall_check_timer(cx),
-                TimerKind::Room => {}
+                TimerKind::BufferStallCheck if self.room.look_at == at => self.on_stall_check_timer(cx),
+                TimerKind::BufferStallCheck => {}
             }
         }
     }

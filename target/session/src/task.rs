@@ -46,7 +46,7 @@ pub(crate) struct Task {
     /// Another nexus is aborting the task, so its initiator still expects a status.
     pub owes_status: bool,
     /// Whether later commands wait for this one.
-    pub bars: bool,
+    pub blocks_later_tasks: bool,
     pub command: scsi::Command,
     pub write: WriteData,
     /// Whether the task is in the session's queue for buffer space.

@@ -34,8 +34,9 @@ impl TaskOrder {
     /// Adds a command whose CmdSN is due. Returns whether it starts immediately.
     #[inline]
     pub fn enter(&mut self, task: &mut Task) -> bool {
-        task.bars = matches!(task.command.attribute, Attribute::Ordered | Attribute::HeadOfQueue);
-        self.blocking_command_count += u32::from(task.bars);
+        task.blocks_later_tasks =
+            matches!(task.command.attribute, Attribute::Ordered | Attribute::HeadOfQueue);
+        self.blocking_command_count += u32::from(task.blocks_later_tasks);
         if self.is_free() || task.command.attribute == Attribute::HeadOfQueue {
             return true;
         }
@@ -47,7 +48,7 @@ impl TaskOrder {
     /// Removes a command that has ended. Returns whether any commands are dormant.
     #[inline]
     pub fn leave(&mut self, task: &Task) -> bool {
-        self.blocking_command_count -= u32::from(task.bars);
+        self.blocking_command_count -= u32::from(task.blocks_later_tasks);
         if task.state == TaskState::Dormant {
             self.dormant.retain(|id| *id != task.id);
         }
@@ -123,10 +124,10 @@ impl LunBarriers {
     /// Adds a task. Returns whether it must wait for the tasks added before it.
     fn add(&mut self, task: &Task) -> bool {
         let Some((_, barred)) = self.0.iter_mut().find(|(lun, _)| iscsi::lun::same(*lun, task.lun)) else {
-            self.0.push((task.lun, task.bars));
+            self.0.push((task.lun, task.blocks_later_tasks));
             return false;
         };
-        *barred |= task.bars;
+        *barred |= task.blocks_later_tasks;
         *barred
     }
 }

@@ -117,7 +117,7 @@ pub(crate) struct PduFormat {
 #[derive(Clone, Copy, Debug)]
 struct LentBuffer {
     batch: u32,
-    /// The owner's index in `kept`, or `None` for the front of the queue.
+    /// The owner's index in `retained`, or `None` for the front of the queue.
     owner: Option<u32>,
     slot: u32,
 }
@@ -132,7 +132,7 @@ pub(crate) struct Tx {
     /// Since when data has been waiting without any progress.
     pub since: Option<Mono>,
     lent: Vec<LentBuffer>,
-    kept: Vec<TxItem>,
+    retained: Vec<TxItem>,
     /// The number of PDUs serialized.
     pub pdus: u64,
     /// The bytes of Data-In serialized.
@@ -208,7 +208,7 @@ impl Tx {
             }
             self.queued_bytes -= before;
             if entry.keep {
-                self.kept.extend(queue.pop_front());
+                self.retained.extend(queue.pop_front());
             } else {
                 queue.pop_front();
             }
@@ -279,7 +279,7 @@ impl Tx {
         if is_complete && !entry.keep {
             self.lent.truncate(first_lent);
         } else if is_complete {
-            let owner = Some(self.kept.len() as u32);
+            let owner = Some(self.retained.len() as u32);
             self.lent[first_lent..].iter_mut().for_each(|l| l.owner = owner);
         }
         is_complete
@@ -297,7 +297,7 @@ impl Tx {
         for l in self.lent.drain(..) {
             let owner = match l.owner {
                 None => self.queue.front_mut(),
-                Some(k) => self.kept.get_mut(k as usize),
+                Some(k) => self.retained.get_mut(k as usize),
             };
             let Some(TxItem { payload: Payload::Bufs(bufs), .. }) = owner else { continue };
             if let (Some(slot), Some(buf)) =
@@ -306,7 +306,7 @@ impl Tx {
                 *slot = std::mem::replace(buf, Buf::zeroed(0));
             }
         }
-        self.kept.drain(..).for_each(keep);
+        self.retained.drain(..).for_each(keep);
         batch.reset();
         Some(batch)
     }

@@ -60,7 +60,7 @@ impl UnauthenticatedConns {
     }
 
     /// The connection to evict for a new one from `origin`, if any.
-    pub fn gives_way(&self, origin: PeerOrigin, now: Mono) -> Option<ConnId> {
+    pub fn eviction_candidate(&self, origin: PeerOrigin, now: Mono) -> Option<ConnId> {
         let own = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
         // Among origins with equally many, pick the one with the oldest connection.
         let most = self
@@ -94,16 +94,16 @@ mod tests {
         let keys: Vec<UnauthenticatedKey> =
             (0..5).map(|n| s.add(from("10.0.0.1"), ConnId(n), at(n))).collect();
         s.add(from("10.0.0.2"), ConnId(7), at(0));
-        assert_eq!(s.gives_way(from("10.0.0.3"), at(5)), Some(ConnId(0)));
-        assert_eq!(s.gives_way(from("10.0.0.2"), at(5)), Some(ConnId(0)));
+        assert_eq!(s.eviction_candidate(from("10.0.0.3"), at(5)), Some(ConnId(0)));
+        assert_eq!(s.eviction_candidate(from("10.0.0.2"), at(5)), Some(ConnId(0)));
         assert_eq!(
-            s.gives_way(from("10.0.0.1"), at(5)),
+            s.eviction_candidate(from("10.0.0.1"), at(5)),
             None,
             "this origin already has the most connections"
         );
         s.remove(keys[0]);
         s.remove(keys[0]);
-        assert_eq!((s.len(), s.gives_way(from("::ffff:10.0.0.3"), at(5))), (5, Some(ConnId(1))));
+        assert_eq!((s.len(), s.eviction_candidate(from("::ffff:10.0.0.3"), at(5))), (5, Some(ConnId(1))));
     }
 
     #[test]
@@ -112,9 +112,9 @@ mod tests {
         for n in 0..3 {
             s.add(from(&format!("10.0.0.{n}")), ConnId(n), at(n));
         }
-        assert_eq!(s.gives_way(from("10.0.0.9"), at(1000)), None);
-        assert_eq!(s.gives_way(from("10.0.0.9"), at(2000)), Some(ConnId(0)));
-        assert_eq!(UnauthenticatedConns::default().gives_way(from("10.0.0.9"), at(0)), None);
+        assert_eq!(s.eviction_candidate(from("10.0.0.9"), at(1000)), None);
+        assert_eq!(s.eviction_candidate(from("10.0.0.9"), at(2000)), Some(ConnId(0)));
+        assert_eq!(UnauthenticatedConns::default().eviction_candidate(from("10.0.0.9"), at(0)), None);
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl WriteBufferBudget {
 
     /// Whether any session is waiting.
     #[inline]
-    pub fn is_wanted(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -58,7 +58,7 @@ impl WriteBufferBudget {
 
     /// Reserves `len` bytes for a command of `session`.
     #[inline]
-    pub fn promise(&mut self, session: &mut Session, len: usize) {
+    pub fn reserve_bytes(&mut self, session: &mut Session, len: usize) {
         session.room += len;
         self.taken += len;
     }
@@ -73,7 +73,7 @@ impl WriteBufferBudget {
 
 /// The result of trying to reserve space for a session's next command.
 enum ReserveOutcome {
-    Promised(TaskId),
+    Reserved(TaskId),
     /// Other sessions must release space first.
     Waits,
     /// No command is waiting, or the session itself must release space first.
@@ -97,7 +97,7 @@ impl SessionMachine {
             let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.room);
             let Some(least) = self.room.waiting.iter().copied().min_by_key(held) else { break };
             match self.reserve_for_next_task(cx.now, least) {
-                ReserveOutcome::Promised(task) => self.progress(cx, task),
+                ReserveOutcome::Reserved(task) => self.progress(cx, task),
                 ReserveOutcome::None => self.room.waiting.retain(|id| *id != least),
                 ReserveOutcome::Waits => {
                     self.arm_stall_check(cx.now);
@@ -128,19 +128,19 @@ impl SessionMachine {
         }
         s.waiting.pop_front();
         s.write_bytes += more;
-        self.room.promise(s, len as usize);
+        self.room.reserve_bytes(s, len as usize);
         task.budget += more;
         task.room = len as usize;
         task.since = now;
         task.waits_for_buffer = false;
         task.write.granted = len;
-        ReserveOutcome::Promised(id)
+        ReserveOutcome::Reserved(id)
     }
 
     fn arm_stall_check(&mut self, now: Mono) {
         if self.room.look_at == Mono::NEVER {
             self.room.look_at = now + STALL_CHECK_INTERVAL;
-            self.add_timer(self.room.look_at, TimerKind::Room);
+            self.add_timer(self.room.look_at, TimerKind::BufferStallCheck);
         }
     }
 

@@ -124,7 +124,7 @@ impl WriteData {
     }
 
     /// The maximum number of bytes held before any R2T is sent.
-    pub fn unasked(&self) -> u32 {
+    pub fn unsolicited_len(&self) -> u32 {
         self.unsolicited.map_or(self.received, |s| s.end)
     }
 

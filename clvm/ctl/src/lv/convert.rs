@@ -27,7 +27,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         return merge(session);
     }
     if given.has("repair") {
-        return repaired(session);
+        return repair_raid(session);
     }
     let requested = match (given.value("type"), given.value("mirrors").and_then(number)) {
         (Some("linear"), None | Some((ValueSign::To, 0))) => Some((ValueSign::To, 0)),
@@ -95,7 +95,7 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     } else {
         prompt
     };
-    if !session.is_sure(&prompt) {
+    if !session.confirm(&prompt) {
         return Err(CommandError::failed(format!("Logical volume {path} NOT converted.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
@@ -179,7 +179,7 @@ fn without_images(
 }
 
 /// Implements `--repair`.
-fn repaired(session: &mut CommandSession<'_, '_>) -> CommandResult {
+fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
     let (_locks, inventory) = session.begin(&[&group])?;
@@ -192,7 +192,7 @@ fn repaired(session: &mut CommandSession<'_, '_>) -> CommandResult {
             session.warn(&format!("Use 'lvconvert --repair {path}' to replace failed device."));
             return Ok(());
         }
-    } else if !session.is_sure(prompt) {
+    } else if !session.confirm(prompt) {
         return Err(CommandError::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();

@@ -99,7 +99,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             || is_autoactivated(session, &next, &name));
     let can_be_zeroed = matches!(request.kind, VolumeKind::Linear | VolumeKind::Raid1);
     let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { WipeOptions::default() };
-    let has_device = is_active && !matches!(inventory.states.daemon, DaemonState::Unasked);
+    let has_device = is_active && !matches!(inventory.states.daemon, DaemonState::NotQueried);
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs
         .iter()

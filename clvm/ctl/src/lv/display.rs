@@ -77,7 +77,7 @@ pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         }
         _ => {}
     }
-    if !matches!(row.world.states.daemon, crate::daemon::DaemonState::Unasked) {
+    if !matches!(row.world.states.daemon, crate::daemon::DaemonState::NotQueried) {
         let is_active = row.world.states.is_active(view.group, lv);
         lines.push(format!(
             "LV Status              {}",

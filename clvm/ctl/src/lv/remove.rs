@@ -27,7 +27,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let mut done = Ok(());
         let mut confirmed = Vec::new();
         for lv in lvs {
-            match is_sure(session, &inventory, group, lv) {
+            match confirm(session, &inventory, group, lv) {
                 Ok(()) => confirmed.push(lv.clone()),
                 Err(error) => done = Err(session.print_failure(error)),
             }
@@ -51,7 +51,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Refuses an LV that is in use. Asks for confirmation if the LV is active or has dependent volumes.
-fn is_sure(
+fn confirm(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -82,7 +82,7 @@ fn is_sure(
         let prompt = format!(
             "Do you really want to remove logical volume origin {path} with {snapshots} snapshot(s)? [y/n]: "
         );
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
@@ -90,13 +90,13 @@ fn is_sure(
     if is_pool && dependents > 0 && !is_forced {
         let prompt =
             format!("Removing pool {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }
     if inventory.states.active(lv).is_some() && !is_forced {
         let prompt = format!("Do you really want to remove active logical volume {path}? [y/n]: ");
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Logical volume {path} not removed.")));
         }
     }

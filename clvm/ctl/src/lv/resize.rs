@@ -238,7 +238,7 @@ fn check_reduction(
     session.warn(&format!(
         "WARNING: Reducing active logical volume to {size}.\nTHIS MAY DESTROY YOUR DATA (filesystem etc.)"
     ));
-    if session.is_sure(&format!("Do you really want to reduce {path}? [y/n]: ")) {
+    if session.confirm(&format!("Do you really want to reduce {path}? [y/n]: ")) {
         return Ok(());
     }
     Err(CommandError::failed(format!("Logical volume {path} NOT reduced.")))

@@ -41,7 +41,7 @@ pub fn run(
         )));
     }
     if !session
-        .is_sure(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))
+        .confirm(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))
     {
         return Err(CommandError::failed(format!("Logical volume {path} not resynced.")));
     }

@@ -53,7 +53,7 @@ pub fn wipe(
         for signature in &found {
             let detected =
                 format!("{} signature detected on {path} at offset {}", signature.name, signature.offset);
-            if !session.is_sure(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
+            if !session.confirm(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
                 let message = format!("Aborted wiping of {}.", signature.name);
                 return Err(CommandError {
                     code: 5,

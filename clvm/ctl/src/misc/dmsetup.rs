@@ -56,7 +56,7 @@ fn question(args: &[String]) -> Option<InfoQuery<'_>> {
 
 /// Parses `deps -o blkdevname NAME` into VG and LV names. Only names can be listed, because the daemon's disks have no device
 /// numbers.
-fn dependent(args: &[String]) -> Option<(String, String)> {
+fn parse_deps_query(args: &[String]) -> Option<(String, String)> {
     let (mut remaining, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
     while let Some(arg) = remaining.next() {
         match arg {
@@ -101,7 +101,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    match dependent(&args[1..]).map_or(Ok(None), |volume| dependencies(&volume, t)) {
+    match parse_deps_query(&args[1..]).map_or(Ok(None), |volume| dependencies(&volume, t)) {
         Ok(None) => {}
         Ok(Some(line)) => {
             t.print(&line);
@@ -188,10 +188,10 @@ mod tests {
         for line in
             ["deps;-o;blkdevname;a--b-c", "deps;/dev/mapper/a--b-c;-odevname", "deps;-o;devname;/dev/a-b/c"]
         {
-            assert_eq!(dependent(&args(line)), Some(("a-b".into(), "c".into())), "{line}");
+            assert_eq!(parse_deps_query(&args(line)), Some(("a-b".into(), "c".into())), "{line}");
         }
         for other in ["deps;a-b", "deps;-o;devno;a-b", "deps;-o;blkdevname", "deps;-o;blkdevname;-v;a-b"] {
-            assert_eq!(dependent(&args(other)), None, "{other}");
+            assert_eq!(parse_deps_query(&args(other)), None, "{other}");
         }
     }
 }

@@ -126,7 +126,7 @@ fn check(
         check_inactive(inventory, at)?;
         let prompt =
             format!("Really INITIALIZE physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return refused(None);
         }
         session.warn(&format!(
@@ -137,7 +137,7 @@ fn check(
     if let Some(bytes) = options.bytes.filter(|bytes| *bytes != real) {
         let long = |bytes: u64| Units::usual().long(bytes / 512);
         let sizes = format!("device size {} does not match requested size {}", long(real), long(bytes));
-        if !session.is_sure(&format!("WARNING: {name}: {sizes}. Proceed? [y/n]: ")) {
+        if !session.confirm(&format!("WARNING: {name}: {sizes}. Proceed? [y/n]: ")) {
             return refused(None);
         }
         session.warn(&format!("WARNING: Faking size of PV {name}. Don't write outside real device."));
@@ -248,7 +248,7 @@ pub fn plan(
                 format!("{} signature detected on {name} at offset {}", signature.name, signature.offset);
             // lvm2 does not accept a partitioned disk, even with --force.
             let is_forced = session.given.has("force") && !["dos", "gpt"].contains(&signature.name);
-            if !is_forced && !session.is_sure(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
+            if !is_forced && !session.confirm(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
                 let lines = [
                     format!("Aborted wiping of {}.", signature.name),
                     "1 existing signature left on the device.".to_owned(),
@@ -349,7 +349,7 @@ fn remove_one(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name:
         session.warn(&format!("WARNING: PV {name} is used by VG {owner}."));
         let prompt =
             format!("Really WIPE LABELS from physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(last));
         }
         session

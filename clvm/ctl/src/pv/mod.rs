@@ -79,7 +79,7 @@ fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandRes
             long(bytes),
             long(real)
         );
-        if !session.is_sure(&prompt) {
+        if !session.confirm(&prompt) {
             return Err(CommandError::failed(format!("Physical Volume {name} not resized.")));
         }
         session.warn(&format!(

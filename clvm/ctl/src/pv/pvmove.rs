@@ -31,7 +31,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     drop(inventory);
     let (_locks, inventory) = session.begin(&[&owner])?;
     let group = session.group(&inventory, &owner)?;
-    if matches!(inventory.states.daemon, DaemonState::Unasked) {
+    if matches!(inventory.states.daemon, DaemonState::NotQueried) {
         return Err(CommandError::failed(
             "Cannot move extents without knowing which volumes are active. Omit --driverloaded n.",
         ));
@@ -50,7 +50,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     for lv in next.lvs.iter().filter(|lv| is_newly_locked(group, lv)) {
         clvm_volume::unsupported::check(group, &lv.name, "move")?;
     }
-    let users = above(&next, &name);
+    let users = visible_lvs_above(&next, &name);
     if users.is_empty() {
         // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
         return alone(session, &inventory, group, &operands);
@@ -82,7 +82,7 @@ fn is_newly_locked(before: &VolumeGroup, lv: &LogicalVolume) -> bool {
 }
 
 /// Returns the visible volumes that are stacked on an LV.
-fn above(group: &VolumeGroup, name: &str) -> Vec<String> {
+fn visible_lvs_above(group: &VolumeGroup, name: &str) -> Vec<String> {
     let mut all = vec![name];
     let mut seen = 0;
     while let Some(&below) = all.get(seen) {

@@ -116,7 +116,7 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let is_complete =
             !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) && !group.flags.has(&Flags::EXPORTED);
         if is_selected && is_complete {
-            session.meant = Some(group.uuid);
+            session.target_vg_uuid = Some(group.uuid);
             if let Err(error) = activate_group(session, &group.name, wanted) {
                 done = Err(session.print_failure(error));
             }

@@ -62,7 +62,7 @@ pub fn rows<'v>(
 fn warn_of_corruption(session: &mut CommandSession<'_, '_>, inventory: &Inventory, view: &VgView<'_>) {
     let name = &view.group.name;
     for finding in inventory.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
-        if matches!(finding.what, AreaFault::Damaged(_) | AreaFault::Senseless(_)) {
+        if matches!(finding.what, AreaFault::Damaged(_) | AreaFault::InvalidText(_)) {
             let device = inventory.looked.devices[finding.at.device].name();
             session.warn(&format!(
                 "WARNING: The metadata of VG {name} on {device} is corrupt: {}. To repair it, run: vgck --updatemetadata {name}",

@@ -114,7 +114,7 @@ fn table(
         is_aligned: given.has("aligned"),
         has_prefixes: is_on("nameprefixes", "report/prefixes"),
         is_quoted: !given.has("unquoted") && session.conf.is_on("report/quoted"),
-        is_turned: is_on("rows", "report/columns_as_rows"),
+        is_transposed: is_on("rows", "report/columns_as_rows"),
         is_buffered,
         prefix: &session.prefix,
     };

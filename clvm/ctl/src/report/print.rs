@@ -38,7 +38,7 @@ pub struct ReportPrinter<'p> {
     /// `--unquoted` was not given.
     pub is_quoted: bool,
     /// `--rows`
-    pub is_turned: bool,
+    pub is_transposed: bool,
     /// `--unbuffered` was not given. With that option, the first row determines the column widths.
     pub is_buffered: bool,
     /// The prefix of each line.
@@ -61,7 +61,7 @@ impl ReportPrinter<'_> {
         if self.has_headings {
             cells.insert(0, self.fields.iter().map(|field| field.heading.to_owned()).collect());
         }
-        if self.is_turned {
+        if self.is_transposed {
             let transposed = (0..self.fields.len())
                 .map(|at| cells.iter().map(|line| line[at].clone()).collect::<Vec<_>>());
             return transposed.map(|line| self.joined(&line)).collect();

@@ -24,8 +24,8 @@ use crate::session::{CommandError, CommandResult};
 /// The maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;
 const OPERATORS: [(&str, Operator); 12] = [
-    ("=~", Operator::Fits(true)),
-    ("!~", Operator::Fits(false)),
+    ("=~", Operator::MatchesRegex(true)),
+    ("!~", Operator::MatchesRegex(false)),
     ("!=", Operator::Is(false)),
     (">=", Operator::AtLeast),
     ("<=", Operator::AtMost),
@@ -41,7 +41,7 @@ const OPERATORS: [(&str, Operator); 12] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operator {
     Is(bool),
-    Fits(bool),
+    MatchesRegex(bool),
     More,
     Less,
     AtLeast,
@@ -228,7 +228,7 @@ impl<'t> SelectParser<'t> {
             return self.wrong(format!("Unrecognised comparison operator: {rest}"));
         };
         self.rest = rest[sign.len()..].trim_start();
-        let wanted = if let Operator::Fits(_) = operator {
+        let wanted = if let Operator::MatchesRegex(_) = operator {
             let text = self.pattern(field)?;
             if text.is_empty() {
                 return self
@@ -413,7 +413,7 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
                 FieldValue::List(words, _) => words.iter().any(|word| regex.is_match(word)),
                 _ => regex.is_match(&value.key()),
             };
-            return is_regex_match == (operator == Operator::Fits(true));
+            return is_regex_match == (operator == Operator::MatchesRegex(true));
         }
         SelectOperand::List(words, requires_all, may_have_others) => {
             let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
@@ -437,7 +437,7 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
             Operator::Less => number < *wanted.start(),
             Operator::AtLeast => number >= *wanted.start(),
             Operator::AtMost => number <= *wanted.end(),
-            Operator::Fits(_) => false,
+            Operator::MatchesRegex(_) => false,
         };
     }
     let is_equal = match value {

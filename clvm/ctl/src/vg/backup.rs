@@ -22,7 +22,7 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
         ));
     }
     for (name, uuid) in names {
-        session.meant = Some(uuid);
+        session.target_vg_uuid = Some(uuid);
         let group = session.group(&inventory, &name)?;
         let creation = session.made();
         let line = session.line.clone();
@@ -89,7 +89,7 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 "WARNING: Found 1 or more active volumes in volume group \"{name}\": {}.",
                 lv.name
             ));
-            if !session.is_sure("Restoring VG with active LVs, may cause mismatch with its metadata. Do you really want to proceed? [y/n]: ") {
+            if !session.confirm("Restoring VG with active LVs, may cause mismatch with its metadata. Do you really want to proceed? [y/n]: ") {
                 return Err(CommandError::failed("Restore aborted."));
             }
         }

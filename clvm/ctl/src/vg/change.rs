@@ -246,7 +246,7 @@ fn change_system_id(
             "WARNING: Volume group {} might become inaccessible from this machine.",
             group.name
         ));
-        if !session.is_sure(&format!("Set foreign system ID {id} on volume group {}? [y/n]: ", group.name)) {
+        if !session.confirm(&format!("Set foreign system ID {id} on volume group {}? [y/n]: ", group.name)) {
             return Err(CommandError::failed(format!("Volume group {} system ID not changed.", group.name)));
         }
     }

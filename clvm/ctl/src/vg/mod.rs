@@ -57,7 +57,7 @@ pub fn each(
     let (names, mut done) = names(session, &inventory)?;
     drop(inventory);
     for (name, uuid) in names {
-        session.meant = Some(uuid);
+        session.target_vg_uuid = Some(uuid);
         session.selected = Some(SelectedObjects::Group(name.clone()));
         if let Err(error) = change(session, &name) {
             done = Err(session.print_failure(error));
@@ -74,7 +74,7 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let old = match old.parse::<Uuid>() {
         Ok(uuid) => {
             let inventory = session.look()?;
-            session.meant = Some(uuid);
+            session.target_vg_uuid = Some(uuid);
             inventory.looked.group(uuid).map_or(old, |found| found.group.name.clone())
         }
         Err(_) if old == new => {

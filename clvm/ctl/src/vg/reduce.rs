@@ -169,7 +169,7 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 "Do you really want to remove volume group \"{name}\" containing {} logical volumes? [y/n]: ",
                 visible.len()
             );
-            if !session.is_sure(&prompt) {
+            if !session.confirm(&prompt) {
                 return Err(CommandError::failed(format!("Volume group \"{name}\" not removed")));
             }
         }

@@ -316,10 +316,10 @@ impl SharedVolumesDriver {
                     }
                 }
                 // The requesting node has already done its own part.
-                BroadcastAction::Do(Some(requester), _) if requester.node == *me => {
+                BroadcastAction::RunTask(Some(requester), _) if requester.node == *me => {
                     actions.extend(broadcaster.done(requester, Ok(())));
                 }
-                BroadcastAction::Do(requester, task) => actions.extend(self.dispatch(requester, task)),
+                BroadcastAction::RunTask(requester, task) => actions.extend(self.dispatch(requester, task)),
                 BroadcastAction::Answered(number, errors) => {
                     if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
                         // The requester may have stopped waiting.

@@ -68,8 +68,8 @@ impl VolumeClusterLink {
         lock(&self.handover_guard).get_or_insert(handover_guard);
         let held = self.acquire_lock_with_retry(name, (None, timeout), |manager, timeout| {
             let (lockspace, name) = name.clone();
-            let (patience_ms, pid) = (timeout.as_millis() as u64, std::process::id());
-            manager.lock(&TakeLockRequest { lockspace, name, mode, patience_ms, pid })
+            let (timeout_ms, pid) = (timeout.as_millis() as u64, std::process::id());
+            manager.lock(&TakeLockRequest { lockspace, name, mode, timeout_ms, pid })
         })?;
         let lock = (name.0.clone(), held.lock);
         self.check().inspect_err(|_| self.unlock(lock.clone())).map(|()| lock)

@@ -96,7 +96,7 @@ impl<'a> BackupCoordinator<'a> {
         let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
         // Allow for the records, which take a sixteenth of the store.
         let each = (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
-        let store = self.make_room(store_bytes, each.saturating_mul(nodes.len() as u64))?;
+        let store = self.create_store(store_bytes, each.saturating_mul(nodes.len() as u64))?;
         let step = |may_be_mounted| BackupStep::Prepare {
             id: self.id,
             room: store.clone(),
@@ -120,7 +120,7 @@ impl<'a> BackupCoordinator<'a> {
     }
 
     /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
-    fn make_room(
+    fn create_store(
         &self,
         requested_bytes: Option<u64>,
         default_bytes: u64,

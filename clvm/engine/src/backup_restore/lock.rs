@@ -9,7 +9,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::VgChangeError;
 
 use crate::api::{ActivateRequest, ClusterActivation};
-use crate::clustered::{PeerNodes, here, is_clustered};
+use crate::clustered::{PeerNodes, is_clustered, local_activation_request};
 use crate::error::VolumeError;
 use crate::volumes::VolumeEngine;
 
@@ -42,7 +42,8 @@ impl VolumeEngine {
     /// Reads a VG's metadata from its disks.
     pub(super) fn read_vg_by_name(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
-        let scan = known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.look_at(known)))?;
+        let scan =
+            known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.scan_active_vg(known)))?;
         if scan.named(group).next().is_none() {
             return Err(VolumeError::new(format!(
                 "Volume group \"{group}\" not found; run `vgs` to list the volume groups"
@@ -115,7 +116,7 @@ impl<'a> CopyLock<'a> {
             None if is_clustered(vg) => volumes.activate(&ActivateRequest {
                 volumes: vec![name.to_owned()],
                 share: mode,
-                ..here(&volumes.scan_all_devices()?, vg)?
+                ..local_activation_request(&volumes.scan_all_devices()?, vg)?
             }),
             // Use lvchange, because it checks the VG's ownership.
             None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", vg.name)]),

@@ -11,7 +11,7 @@ use clvm_snapshot::clustered::SnapshotLayout;
 
 use super::snapshot::{BackupSnapshot, NodeArea};
 use crate::api::{ActivateRequest, DeactivateRequest};
-use crate::clustered::{here, is_clustered};
+use crate::clustered::{is_clustered, local_activation_request};
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::persisted::PersistedGroup;
@@ -50,7 +50,7 @@ impl BackupTable {
     /// Registers a snapshot. Only one node copies a volume at a time, so any earlier snapshot of it was abandoned.
     fn add(&self, lv: Uuid, snapshot: &Arc<BackupSnapshot>) -> Result<(), VolumeError> {
         let mut snapshots = lock(&self.snapshots);
-        snapshots.remove(&lv).inspect(|earlier| earlier.spoil("another backup has started"));
+        snapshots.remove(&lv).inspect(|earlier| earlier.invalidate_snapshot("another backup has started"));
         if snapshots.len() == SNAPSHOTS_MAX {
             snapshots.retain(|_, other| other.check(0).is_ok());
         }
@@ -65,7 +65,7 @@ impl BackupTable {
         self.all()
             .values()
             .filter(|one| one.is_clustered || !only_clustered)
-            .for_each(|one| one.spoil(reason));
+            .for_each(|one| one.invalidate_snapshot(reason));
     }
 
     /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
@@ -74,7 +74,7 @@ impl BackupTable {
         for snapshot in self.all().values() {
             let Some((store, _)) = snapshot.share().and_then(|node_area| node_area.room) else { continue };
             if group.wanted.contains_key(&store) && (volumes.is_empty() || volumes.contains(&store)) {
-                snapshot.spoil("the snapshot store was moved or changed");
+                snapshot.invalidate_snapshot("the snapshot store was moved or changed");
             }
         }
     }
@@ -94,7 +94,7 @@ impl BackupTable {
                 !desired.wanted.contains_key(&store)
                     || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
             };
-            snapshot.spoil(match (was, is) {
+            snapshot.invalidate_snapshot(match (was, is) {
                 (false, true) => "the volume was activated",
                 (true, false) if group.device_name(lv).is_some_and(|name| is_unused(&name)) => {
                     "the volume was deactivated"
@@ -145,7 +145,10 @@ impl VolumeEngine {
             BackupStep::Begin(id) => self.copies.get(lv, *id)?.begin(),
             BackupStep::Check { id, done } => self.copies.get(lv, *id)?.check(*done),
             BackupStep::End(id) => {
-                self.copies.get(lv, *id).iter().for_each(|snapshot| snapshot.spoil("the backup has ended"));
+                self.copies
+                    .get(lv, *id)
+                    .iter()
+                    .for_each(|snapshot| snapshot.invalidate_snapshot("the backup has ended"));
                 lock(&self.copies.snapshots).retain(|_, snapshot| snapshot.id != *id);
                 Ok(())
             }
@@ -156,7 +159,7 @@ impl VolumeEngine {
                 let used = |user| Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
                 self.users(&name).first().map_or(Ok(()), used)
             }
-            BackupStep::Lend => {
+            BackupStep::TakeOffline => {
                 let Some(request) = self.reactivation_request(lv) else { return Ok(()) };
                 self.deactivate_locally(&request.group, &request.volumes[0])?;
                 lock(&self.copies.lent).insert(lv, request);
@@ -210,7 +213,7 @@ impl VolumeEngine {
         if let Some(store) = store {
             self.activate(&ActivateRequest {
                 volumes: vec![store.to_owned()],
-                ..here(&self.look_at(&group), &group.text)?
+                ..local_activation_request(&self.scan_active_vg(&group), &group.text)?
             })?;
         }
         let gone = || VolumeError::new("the volume was deactivated");

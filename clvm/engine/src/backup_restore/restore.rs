@@ -64,7 +64,7 @@ impl<'a> RestoreCoordinator<'a> {
     /// The volume has been opened in the meantime.
     pub fn borrow(&mut self, lvm: &RunLvmFn<'_>) -> Result<Arc<dyn BlockDevice>, VolumeError> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
-        self.turn.there(BackupStep::Lend).map_err(|e| VolumeError::busy(e.words))?;
+        self.turn.there(BackupStep::TakeOffline).map_err(|e| VolumeError::busy(e.words))?;
         self.turn.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
         let _guard = volumes.changes.lock();
         let (name, gone) = (self.turn.device_name()?, || VolumeError::new("the volume was deactivated"));

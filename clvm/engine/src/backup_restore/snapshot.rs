@@ -39,15 +39,15 @@ impl SnapshotHandles {
     }
 
     pub fn volume(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
-        carry_out(&self.volume, request)
+        perform_io(&self.volume, request)
     }
 
     pub fn room(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
-        carry_out(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, request)
+        perform_io(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, request)
     }
 }
 
-fn carry_out(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+fn perform_io(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf, IoError> {
     match request {
         StoreRequest::Read(at, len) => device.read(at, len),
         // Use FUA, so that a target that loses its cache cannot lose a record.
@@ -77,7 +77,7 @@ struct SnapshotState {
     callers: Vec<ChannelNotifier>,
     busy_since: Option<Instant>,
     fill: u32,
-    /// Stops when [`BackupSnapshot::spoil`] replaces this state.
+    /// Stops when [`BackupSnapshot::invalidate_snapshot`] replaces this state.
     _stall_watchdog: Option<Worker>,
 }
 
@@ -115,7 +115,7 @@ impl BackupSnapshot {
         state.needed = 0..node_area.layout.size_bytes.div_ceil(CHUNK_BYTES);
         state.share = Some(node_area.clone());
         let me = Arc::clone(self);
-        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.spoil(&e.words));
+        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.invalidate_snapshot(&e.words));
         let me = Arc::clone(self);
         let check = move || {
             me.spoil_if_stalled();
@@ -132,7 +132,7 @@ impl BackupSnapshot {
     /// on the same disk.
     fn spoil_if_stalled(&self) {
         if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
-            self.spoil(&format!(
+            self.invalidate_snapshot(&format!(
                 "a disk did not respond for {} s while writes were waiting for it",
                 COPY_STALL_TIMEOUT.as_secs()
             ));
@@ -155,7 +155,7 @@ impl BackupSnapshot {
     }
 
     /// Invalidates the snapshot: stops saving chunks and releases the waiting writes. Only the first reason is kept.
-    pub fn spoil(&self, reason: &str) {
+    pub fn invalidate_snapshot(&self, reason: &str) {
         let mut state = lock(&self.state);
         if state.spoiled.is_some() {
             return;

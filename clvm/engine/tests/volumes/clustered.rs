@@ -345,11 +345,11 @@ fn backing_disk_of_pending_replicated_device_is_not_activated() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let volumes = &pair.nodes[1].1;
-    for (promised, active) in
+    for (configured_backing_disks, active) in
         [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
     {
-        let is_known = promised.is_ok();
-        *pair.around[1].promised.lock().unwrap() = Some(promised);
+        let is_known = configured_backing_disks.is_ok();
+        *pair.around[1].configured_backing_disks.lock().unwrap() = Some(configured_backing_disks);
         volumes.run_boot_activation(&mut BootActivation::default());
         assert_eq!(volumes.list().len(), active);
         assert_eq!(volumes.activate_for_peer("vg", &["one".to_owned()]).is_ok(), is_known);
@@ -555,7 +555,7 @@ fn activation_mode_determines_nodes_where_volume_is_active() {
     let there = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
     let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
     for (share, is_there) in [
-        (ClusterActivation::Usual, [true; 2]),
+        (ClusterActivation::Automatic, [true; 2]),
         (ClusterActivation::Shared, [true; 2]),
         (ClusterActivation::Exclusive, [true, false]),
         (ClusterActivation::Local, [true, false]),

@@ -31,7 +31,7 @@ pub struct MockVolumeHost {
     pub users: Mutex<Vec<(String, String)>>,
     pub heard: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<ReplicatedDevice>>,
-    pub promised: Mutex<Option<Result<Vec<String>, String>>>,
+    pub configured_backing_disks: Mutex<Option<Result<Vec<String>, String>>>,
     /// The locks that this node holds. Another node holds every lock whose name contains `taken`.
     pub rights: Mutex<BTreeSet<String>>,
     pub taken: Mutex<Option<String>>,
@@ -54,8 +54,13 @@ impl VolumeHost for MockVolumeHost {
         self.stacked.lock().unwrap().clone()
     }
 
-    fn promised(&self) -> Result<Vec<String>, HostError> {
-        self.promised.lock().unwrap().clone().unwrap_or(Ok(Vec::new())).map_err(HostError::from)
+    fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
+        self.configured_backing_disks
+            .lock()
+            .unwrap()
+            .clone()
+            .unwrap_or(Ok(Vec::new()))
+            .map_err(HostError::from)
     }
 
     fn meet(&self, patience: Duration) -> Result<bool, JoinError> {

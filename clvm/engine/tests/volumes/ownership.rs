@@ -190,7 +190,7 @@ fn thin_pool_autoextends_before_it_is_full() {
     (0..14).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     let extents = |node: &TestNode| node.group("vgx").lv("pool").unwrap().extents();
     node.until("the pool has grown", |node| extents(node) == 6);
-    assert!(node.active("pool").outlook.unwrap().contains("grows by 50% when it is 70% full"));
+    assert!(node.active("pool").autoextend_summary.unwrap().contains("grows by 50% when it is 70% full"));
     // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
     node.activate("vgx", &["thin"]).unwrap();
     write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());

@@ -25,7 +25,7 @@ struct Inner {
     /// Requests that may not start yet.
     waiting: RefCell<VecDeque<Request>>,
     /// Finished requests that complete only once the given version of the log is on disk.
-    unanswered: RefCell<Vec<(u64, Request)>>,
+    awaiting_log: RefCell<Vec<(u64, Request)>>,
 }
 
 struct MirrorChannel(Rc<Inner>);
@@ -38,7 +38,7 @@ pub(super) fn open(shared: &Arc<SharedMirror>, context: &ChannelContext) -> Resu
         context: context.clone(),
         channels: shared.images.iter().map(|_| OnceCell::new()).collect(),
         waiting: RefCell::default(),
-        unanswered: RefCell::default(),
+        awaiting_log: RefCell::default(),
     });
     let called = Rc::downgrade(&inner);
     inner.id.set(shared.enter(context, called));
@@ -49,8 +49,8 @@ impl Drop for MirrorChannel {
     fn drop(&mut self) {
         let inner = &self.0;
         inner.shared.leave(inner.id.get());
-        let unanswered = inner.unanswered.take().into_iter().map(|(_, request)| request);
-        for request in inner.waiting.take().into_iter().chain(unanswered) {
+        let awaiting_log = inner.awaiting_log.take().into_iter().map(|(_, request)| request);
+        for request in inner.waiting.take().into_iter().chain(awaiting_log) {
             inner.context.completions.push(request, Err(IoErrorKind::Gone.into()));
         }
     }
@@ -60,7 +60,7 @@ impl Channel for MirrorChannel {
     fn submit(&self, request: Request) {
         let inner = &self.0;
         let completions = &inner.context.completions;
-        inner.shared.use_it();
+        inner.shared.record_user_io();
         if let Err(e) = check(&request, &inner.shared.geometry, Features::default()) {
             return completions.push(request, Err(e));
         }
@@ -120,8 +120,8 @@ impl Inner {
             (begin, begin == IoAdmission::Mark)
         });
         match begin {
-            IoAdmission::Go(readable) if is_read => self.read_from_any_image(request, readable),
-            IoAdmission::Go(live) => self.write(request, range, live),
+            IoAdmission::Admit(readable) if is_read => self.read_from_any_image(request, readable),
+            IoAdmission::Admit(live) => self.write(request, range, live),
             IoAdmission::Refused(error) => self.context.completions.push(request, Err(error)),
             IoAdmission::Mark | IoAdmission::Wait => {
                 let mut waiting = self.waiting.borrow_mut();
@@ -205,12 +205,12 @@ impl Notifiable for Inner {
     fn called(self: Rc<Self>) {
         let (logged_version, broken) = {
             let state = lock(&self.shared.state);
-            (state.noted, state.broken)
+            (state.logged_version, state.broken)
         };
-        let unanswered = self.unanswered.take();
+        let awaiting_log = self.awaiting_log.take();
         let is_due = |(version, _): &(u64, Request)| *version <= logged_version || broken.is_some();
-        let (due, rest) = unanswered.into_iter().partition(is_due);
-        *self.unanswered.borrow_mut() = rest;
+        let (due, rest) = awaiting_log.into_iter().partition(is_due);
+        *self.awaiting_log.borrow_mut() = rest;
         let due: Vec<(u64, Request)> = due;
         for (version, request) in due {
             let result = broken.filter(|_| version > logged_version).map_or(Ok(()), Err);
@@ -242,8 +242,10 @@ impl FanOut {
             (end, failed != 0 || state.has_write_waiter())
         });
         match end {
-            WriteCompletion::Told(result) => self.inner.context.completions.push(whole, result),
-            WriteCompletion::Later(version) => self.inner.unanswered.borrow_mut().push((version, whole)),
+            WriteCompletion::Immediate(result) => self.inner.context.completions.push(whole, result),
+            WriteCompletion::AfterLogWrite(version) => {
+                self.inner.awaiting_log.borrow_mut().push((version, whole))
+            }
         }
     }
 }

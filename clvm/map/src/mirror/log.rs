@@ -179,10 +179,10 @@ pub(crate) fn begin(
         let image_state = |(found, is_new): (&Option<Vec<u8>>, &bool)| match (found, is_new) {
             (None, _) => ImageState::Missing,
             (Some(_), true) => ImageState::Recovering,
-            (Some(_), false) => ImageState::Counts,
+            (Some(_), false) => ImageState::InSync,
         };
         let image_states: Vec<ImageState> = found.iter().zip(are_new).map(image_state).collect();
-        if !image_states.contains(&ImageState::Counts) {
+        if !image_states.contains(&ImageState::InSync) {
             return Err(RaidError::Outdated);
         }
         let stale = RegionBitmap::new(regions, !parameters.is_synced);
@@ -209,7 +209,7 @@ pub(crate) fn begin(
         let is_incomplete = best.marks_image_failed(one.number())
             || one.marks_image_failed(one.number())
             || one.is_recovering();
-        if is_behind || is_incomplete { ImageState::Recovering } else { ImageState::Counts }
+        if is_behind || is_incomplete { ImageState::Recovering } else { ImageState::InSync }
     };
     let image_states = found.iter().enumerate().map(image_state).collect();
     let mut stale = RegionBitmap::new(regions, is_all_stale);
@@ -295,11 +295,11 @@ impl RaidLog {
     pub fn next(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
         let marks: Vec<u32> = state.asked.iter().collect();
         marks.iter().for_each(|region| self.mark(*region, true));
-        if state.noted == 0 {
+        if state.logged_version == 0 {
             state.marked.iter().for_each(|region| self.mark(region, true));
         }
         let is_clean = marks.is_empty() && state.marked.count() == 0;
-        let is_new = state.version > state.noted || is_clean != self.is_clean;
+        let is_new = state.version > state.logged_version || is_clean != self.is_clean;
         if !is_new && self.changed.is_empty() {
             return None;
         }
@@ -332,13 +332,13 @@ impl RaidLog {
             block.resize(BITMAP_AT, 0);
             block
         };
-        state.standings.iter().enumerate().map(one).collect()
+        state.image_states.iter().enumerate().map(one).collect()
     }
 
     /// Records that an update is on disk, except on the images in `failed`.
     pub fn done(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
         state.marking = RegionBitmap::new(state.regions, false);
-        let in_sync = state.with(ImageState::Counts);
+        let in_sync = state.with(ImageState::InSync);
         if in_sync & !failed == 0 {
             state.broken = Some(block::IoErrorKind::Medium.into());
             return;
@@ -346,7 +346,7 @@ impl RaidLog {
         images(failed).for_each(|image| state.fail(image));
         update.marks.iter().for_each(|region| _ = state.marked.set(*region, true));
         if !update.superblocks.is_empty() {
-            state.noted = update.version;
+            state.logged_version = update.version;
         }
     }
 }

@@ -72,7 +72,7 @@ pub struct MirrorStatus {
 impl MirrorStatus {
     /// Whether all images are present and in sync.
     pub fn is_done(&self) -> bool {
-        self.stale == 0 && self.images.iter().all(|state| *state == ImageState::Counts)
+        self.stale == 0 && self.images.iter().all(|state| *state == ImageState::InSync)
     }
 
     /// Returns the sync progress in hundredths of a percent.
@@ -128,7 +128,7 @@ impl MirrorDevice {
         let regions =
             regions.filter(|regions| *regions < REGIONS_MAX).ok_or(RaidError::Regions(region_bytes))?;
         let regions = regions as u32 + u32::from(!size.is_multiple_of(region_bytes));
-        let image_states = vec![ImageState::Counts, ImageState::Recovering];
+        let image_states = vec![ImageState::InSync, ImageState::Recovering];
         let state = MirrorState::new(image_states, RegionBitmap::new(regions, true), regions, false);
         let images = [from, to].map(|data| Some(ImageDevices { data, metadata: None }));
         Ok(MirrorDevice::new(images.into(), size, region_bytes, state, None))
@@ -202,8 +202,8 @@ impl MirrorDevice {
             stale: state.stale.count(),
             marked: state.marked.count(),
             unreadable: state.unreadable.count(),
-            images: state.standings.clone(),
-            is_noted: state.noted == state.version,
+            images: state.image_states.clone(),
+            is_noted: state.logged_version == state.version,
             is_broken: state.broken.is_some(),
         }
     }
@@ -238,7 +238,7 @@ impl SharedMirror {
     }
 
     /// Records user I/O, which slows down the resync.
-    fn use_it(&self) {
+    fn record_user_io(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
         }

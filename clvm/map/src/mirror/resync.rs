@@ -29,7 +29,7 @@ pub struct ResyncWorker {
     /// When the next region may start, if no other event will wake the worker.
     due: Cell<Option<Mono>>,
     /// The channels to each image's data and metadata.
-    ways: Vec<Option<ImageChannels>>,
+    image_channels: Vec<Option<ImageChannels>>,
     is_writing_log: Cell<bool>,
     /// Regions whose copy is waiting for in-flight writes to finish.
     copies: RefCell<Vec<u32>>,
@@ -38,7 +38,7 @@ pub struct ResyncWorker {
     is_stuck: Cell<bool>,
     /// The number of requests in flight.
     out: Cell<usize>,
-    halts: Cell<bool>,
+    is_paused: Cell<bool>,
 }
 
 /// The part of an image that a request goes to.
@@ -52,7 +52,7 @@ type Continuation = Box<dyn FnOnce(&Rc<ResyncWorker>, Vec<(usize, Request)>)>;
 
 /// Parallel requests to several images, and the continuation that runs when all have finished.
 struct RequestBatch {
-    keeper: Rc<ResyncWorker>,
+    resync_worker: Rc<ResyncWorker>,
     left: Cell<usize>,
     done: RefCell<Vec<(usize, Request)>>,
     then: RefCell<Option<Continuation>>,
@@ -62,11 +62,11 @@ impl CompletionHandler for RequestBatch {
     fn complete(&self, image: u64, request: Request) {
         self.done.borrow_mut().push((image as usize, request));
         self.left.set(self.left.get() - 1);
-        self.keeper.out.set(self.keeper.out.get() - 1);
+        self.resync_worker.out.set(self.resync_worker.out.get() - 1);
         if self.left.get() == 0
             && let Some(then) = self.then.take()
         {
-            then(&self.keeper, self.done.take());
+            then(&self.resync_worker, self.done.take());
         }
     }
 }
@@ -93,13 +93,13 @@ impl ResyncWorker {
             clock,
             pace: Cell::default(),
             due: Cell::default(),
-            ways: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
+            image_channels: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
             is_writing_log: Cell::default(),
             copies: RefCell::default(),
             is_flushing: Cell::default(),
             is_stuck: Cell::default(),
             out: Cell::default(),
-            halts: Cell::default(),
+            is_paused: Cell::default(),
         });
         let called = Rc::downgrade(&worker);
         worker.id.set(shared.enter(context, called));
@@ -110,7 +110,7 @@ impl ResyncWorker {
     /// Pauses the worker. It then only writes the dirty marks that users are waiting for. Once [`ResyncWorker::is_idle`] is true, it
     /// has no I/O in flight.
     pub fn halt(&self) {
-        self.halts.set(true);
+        self.is_paused.set(true);
         // Release the writes that wait for regions which will not be copied now.
         let copies = self.copies.take();
         self.shared.change(|state| {
@@ -121,7 +121,7 @@ impl ResyncWorker {
 
     /// Resumes the worker after [`ResyncWorker::halt`].
     pub fn go_on(self: &Rc<Self>) {
-        self.halts.set(false);
+        self.is_paused.set(false);
         self.step();
     }
 
@@ -191,7 +191,7 @@ impl ResyncWorker {
     ) {
         let left = Cell::new(mask.count_ones() as usize);
         let batch = Rc::new(RequestBatch {
-            keeper: Rc::clone(self),
+            resync_worker: Rc::clone(self),
             left,
             done: RefCell::default(),
             then: RefCell::new(Some(then)),
@@ -206,7 +206,7 @@ impl ResyncWorker {
             let mut request = request(image);
             request.push_frame(Rc::clone(&batch) as Rc<dyn CompletionHandler>, image as u64);
             self.out.set(self.out.get() + 1);
-            let channels = self.ways[image].as_ref();
+            let channels = self.image_channels[image].as_ref();
             match channels.and_then(
                 |(data, metadata)| if of == ImageArea::Data { Some(data) } else { metadata.as_ref() },
             ) {
@@ -240,7 +240,7 @@ impl ResyncWorker {
     /// Starts all work that is due.
     fn step(self: &Rc<Self>) {
         self.write_log();
-        if self.halts.get() {
+        if self.is_paused.get() {
             return;
         }
         while let Some(region) = self.next() {
@@ -273,7 +273,7 @@ impl ResyncWorker {
         let start = u64::from(region) * self.shared.region_bytes;
         let end = (start + self.shared.region_bytes).min(self.shared.geometry.size_bytes);
         let offset = start + at;
-        if self.halts.get() {
+        if self.is_paused.get() {
             return self.shared.change(|state| (state.leave(region), true));
         }
         if offset >= end {
@@ -350,12 +350,17 @@ impl ResyncWorker {
         }
         let next = Rc::clone(update);
         let then: Continuation =
-            Box::new(move |worker, done| worker.noted(&next, live, failed_before | failed(&done)));
+            Box::new(move |worker, done| worker.logged_version(&next, live, failed_before | failed(&done)));
         let superblocks = if update.superblocks.is_empty() { 0 } else { live };
         self.each(superblocks, ImageArea::Metadata, |image| fua_write(0, &update.superblocks[image]), then);
     }
 
-    fn noted(self: &Rc<Self>, update: &super::log::LogUpdate, targets: ImageMask, failed: ImageMask) {
+    fn logged_version(
+        self: &Rc<Self>,
+        update: &super::log::LogUpdate,
+        targets: ImageMask,
+        failed: ImageMask,
+    ) {
         let excluded = {
             let (mut log, mut state) = (lock(&self.shared.log), lock(&self.shared.state));
             if let Some(log) = &mut *log {

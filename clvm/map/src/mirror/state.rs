@@ -20,7 +20,7 @@ const UNFLUSHED_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageState {
     /// The image is in sync: it has all completed writes.
-    Counts,
+    InSync,
     /// The image is being resynced.
     Recovering,
     /// The image has missed data, and receives no more writes.
@@ -47,7 +47,7 @@ pub(crate) struct WriteRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IoAdmission {
     /// Start it on these images.
-    Go(ImageMask),
+    Admit(ImageMask),
     /// Wait, and notify the worker, because the request needs a mark or a copy that has not been requested yet.
     Mark,
     Wait,
@@ -57,15 +57,15 @@ pub(crate) enum IoAdmission {
 /// How a finished write is completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteCompletion {
-    Told(Result<(), IoError>),
+    Immediate(Result<(), IoError>),
     /// An image missed the write. Complete it once this version of the log is on disk.
-    Later(u64),
+    AfterLogWrite(u64),
 }
 
 /// The state that all threads of a mirrored device share.
 #[derive(Debug)]
 pub(crate) struct MirrorState {
-    pub standings: Vec<ImageState>,
+    pub image_states: Vec<ImageState>,
     pub regions: u32,
     pub stale: RegionBitmap,
     /// The regions that the log marks or is about to mark, if the device has a log.
@@ -76,7 +76,7 @@ pub(crate) struct MirrorState {
     pub marking: RegionBitmap,
     /// The regions written since the last check for idle marks.
     pub touched: RegionBitmap,
-    under_way: Vec<WriteRange>,
+    writes_in_flight: Vec<WriteRange>,
     /// A write is waiting for another write to finish.
     is_awaited: bool,
     pub regions_being_copied: Vec<u32>,
@@ -86,10 +86,10 @@ pub(crate) struct MirrorState {
     pub urgent: RegionBitmap,
     /// The regions that could not be read from any up-to-date image.
     pub unreadable: RegionBitmap,
-    /// The current version of the log. `noted` is the version on disk, and `failed` is the version that records the last image
+    /// The current version of the log. `logged_version` is the version on disk, and `failed` is the version that records the last image
     /// failure.
     pub version: u64,
-    pub noted: u64,
+    pub logged_version: u64,
     failed: u64,
     /// The log cannot be written.
     pub broken: Option<IoError>,
@@ -103,7 +103,7 @@ impl MirrorState {
         has_log: bool,
     ) -> MirrorState {
         MirrorState {
-            standings: image_states,
+            image_states,
             regions,
             marked: if has_log { stale.clone() } else { RegionBitmap::new(regions, false) },
             stale,
@@ -111,37 +111,37 @@ impl MirrorState {
             asked: RegionBitmap::new(regions, false),
             marking: RegionBitmap::new(regions, false),
             touched: RegionBitmap::new(regions, false),
-            under_way: Vec::new(),
+            writes_in_flight: Vec::new(),
             is_awaited: false,
             regions_being_copied: Vec::new(),
             unflushed: Vec::new(),
             urgent: RegionBitmap::new(regions, false),
             unreadable: RegionBitmap::new(regions, false),
             version: u64::from(has_log),
-            noted: 0,
+            logged_version: 0,
             failed: 0,
             broken: None,
         }
     }
 
     pub fn with(&self, image_state: ImageState) -> ImageMask {
-        let all = self.standings.iter().enumerate().filter(|(_, s)| **s == image_state);
+        let all = self.image_states.iter().enumerate().filter(|(_, s)| **s == image_state);
         all.fold(0, |mask, (image, _)| mask | 1 << image)
     }
 
     /// Returns the images that receive writes.
     pub fn live(&self) -> ImageMask {
-        self.with(ImageState::Counts) | self.with(ImageState::Recovering)
+        self.with(ImageState::InSync) | self.with(ImageState::Recovering)
     }
 
     /// Returns the images that have the latest data of these regions, best first.
     pub fn readable(&self, regions: Range<u32>) -> ImageMask {
-        if self.stale.any(regions) { self.with(ImageState::Counts) } else { self.live() }
+        if self.stale.any(regions) { self.with(ImageState::InSync) } else { self.live() }
     }
 
     /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
     pub fn readable_everywhere(&self) -> ImageMask {
-        let in_sync = self.with(ImageState::Counts);
+        let in_sync = self.with(ImageState::InSync);
         match in_sync.count_ones() {
             _ if self.stale.count() == 0 => self.live(),
             1 => in_sync,
@@ -152,8 +152,8 @@ impl MirrorState {
     /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
     /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
     pub fn begin_read(&mut self, range: &WriteRange) -> IoAdmission {
-        if self.with(ImageState::Counts).count_ones() < 2 {
-            return IoAdmission::Go(self.readable(range.regions.clone()));
+        if self.with(ImageState::InSync).count_ones() < 2 {
+            return IoAdmission::Admit(self.readable(range.regions.clone()));
         }
         let (mut waits, mut is_new) = (false, false);
         for region in range.regions.clone().filter(|region| self.stale.get(*region)) {
@@ -163,7 +163,7 @@ impl MirrorState {
             }
         }
         match (waits, is_new) {
-            (false, _) => IoAdmission::Go(self.readable(range.regions.clone())),
+            (false, _) => IoAdmission::Admit(self.readable(range.regions.clone())),
             (_, true) => IoAdmission::Mark,
             (_, false) => IoAdmission::Wait,
         }
@@ -177,14 +177,14 @@ impl MirrorState {
         // Serialize overlapping writes, because the images could otherwise apply them in different orders.
         let overlaps = |other: &WriteRange| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
         if self.regions_being_copied.iter().any(|region| regions.contains(region))
-            || self.under_way.iter().any(overlaps)
+            || self.writes_in_flight.iter().any(overlaps)
         {
             self.is_awaited = true;
             return IoAdmission::Wait;
         }
         if self.has_log {
             // Missing images must also be recorded in the log before the first write.
-            let (mut is_marked, mut is_new) = (self.noted > 0, false);
+            let (mut is_marked, mut is_new) = (self.logged_version > 0, false);
             for region in regions.clone().filter(|region| !self.marked.get(*region)) {
                 is_marked = false;
                 is_new |= !self.marking.get(region) && self.asked.set(region, true);
@@ -194,8 +194,8 @@ impl MirrorState {
             }
         }
         regions.clone().for_each(|region| _ = self.touched.set(region, true));
-        self.under_way.push(range.clone());
-        IoAdmission::Go(self.live())
+        self.writes_in_flight.push(range.clone());
+        IoAdmission::Admit(self.live())
     }
 
     /// Records that a write or flush has finished, and failed on the images in `failed`.
@@ -207,26 +207,26 @@ impl MirrorState {
         error: Option<IoError>,
     ) -> WriteCompletion {
         let regions = &range.regions;
-        if let Some(at) = self.under_way.iter().position(|other| other == range) {
-            self.under_way.swap_remove(at);
+        if let Some(at) = self.writes_in_flight.iter().position(|other| other == range) {
+            self.writes_in_flight.swap_remove(at);
         }
         for region in regions.clone() {
             self.touched.set(region, true);
             self.unreadable.set(region, false);
         }
-        if self.with(ImageState::Counts) & targets & !failed == 0 {
+        if self.with(ImageState::InSync) & targets & !failed == 0 {
             // It is unknown which images have the write, so the regions must be resynced.
             regions.clone().for_each(|region| _ = self.stale.set(region, true));
             self.unflushed.retain(|region| !regions.contains(region));
-            return WriteCompletion::Told(Err(error.unwrap_or_else(|| block::IoErrorKind::Gone.into())));
+            return WriteCompletion::Immediate(Err(error.unwrap_or_else(|| block::IoErrorKind::Gone.into())));
         }
         images(failed).for_each(|image| self.fail(image));
         if let Some(error) = self.broken {
-            WriteCompletion::Told(Err(error))
-        } else if self.noted < self.failed {
-            WriteCompletion::Later(self.failed)
+            WriteCompletion::Immediate(Err(error))
+        } else if self.logged_version < self.failed {
+            WriteCompletion::AfterLogWrite(self.failed)
         } else {
-            WriteCompletion::Told(Ok(()))
+            WriteCompletion::Immediate(Ok(()))
         }
     }
 
@@ -237,11 +237,11 @@ impl MirrorState {
 
     /// Marks an image as failed, unless it is the last one in sync.
     pub fn fail(&mut self, image: usize) {
-        let (in_sync, one) = (self.with(ImageState::Counts), 1 << image);
+        let (in_sync, one) = (self.with(ImageState::InSync), 1 << image);
         if self.live() & one == 0 || in_sync == one {
             return;
         }
-        self.standings[image] = ImageState::Failed;
+        self.image_states[image] = ImageState::Failed;
         if self.has_log {
             self.version += 1;
             self.failed = self.version;
@@ -268,7 +268,7 @@ impl MirrorState {
 
     /// Whether a region has no writes in flight.
     pub fn is_quiet(&self, region: u32) -> bool {
-        !self.under_way.iter().any(|range| range.regions.contains(&region))
+        !self.writes_in_flight.iter().any(|range| range.regions.contains(&region))
     }
 
     /// Records that a region has been copied to all images, or could not be read.
@@ -311,7 +311,7 @@ impl MirrorState {
         if self.stale.count() > 0 || recovering == 0 {
             return false;
         }
-        images(recovering).for_each(|image| self.standings[image] = ImageState::Counts);
+        images(recovering).for_each(|image| self.image_states[image] = ImageState::InSync);
         self.version += u64::from(self.has_log);
         true
     }
@@ -319,7 +319,7 @@ impl MirrorState {
     /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
     /// because the marks record what an absent image has missed.
     pub fn idle(&mut self) -> Vec<u32> {
-        let all_in_sync = self.standings.iter().all(|image_state| *image_state == ImageState::Counts);
+        let all_in_sync = self.image_states.iter().all(|image_state| *image_state == ImageState::InSync);
         let is_idle =
             |region: &u32| !self.stale.get(*region) && !self.touched.get(*region) && self.is_quiet(*region);
         let idle = if all_in_sync { self.marked.iter().filter(is_idle).collect() } else { Vec::new() };

@@ -98,12 +98,12 @@ pub fn bytes(request: &Request) -> Vec<u8> {
 #[derive(Debug)]
 pub struct SimDisk {
     pub fault: FaultDevice,
-    losses: Arc<WriteLossTracker>,
+    unmap_generation: Arc<WriteLossTracker>,
 }
 
 impl SimDisk {
     pub fn new(fault: FaultDevice) -> Arc<SimDisk> {
-        Arc::new(SimDisk { fault, losses: Arc::default() })
+        Arc::new(SimDisk { fault, unmap_generation: Arc::default() })
     }
 }
 
@@ -119,7 +119,7 @@ impl BlockDevice for SimDisk {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let news = self.fault.clone();
         let below = self.fault.open(context)?;
-        Ok(self.losses.guard(below, true, Some(Box::new(move || news.news()))))
+        Ok(self.unmap_generation.guard(below, true, Some(Box::new(move || news.news()))))
     }
 
     fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {

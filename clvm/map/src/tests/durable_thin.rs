@@ -13,9 +13,9 @@ use crate::DurableThin;
 #[test]
 fn first_write_to_chunk_waits_for_flush() {
     let disk = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, 512) });
-    let losses: Arc<AtomicU64> = Arc::default();
+    let unmap_generation: Arc<AtomicU64> = Arc::default();
     let device: Arc<dyn BlockDevice> =
-        Arc::new(DurableThin::new(Arc::new(disk.clone()), 65536, Arc::clone(&losses)));
+        Arc::new(DurableThin::new(Arc::new(disk.clone()), 65536, Arc::clone(&unmap_generation)));
     let user = TestClient::of(&device);
     let write = |offset, len: usize| user.submit(Request::write(offset, bufs(&vec![1; len], &[]), false));
     // Returns the number of disk requests that the request needed.
@@ -32,7 +32,7 @@ fn first_write_to_chunk_waits_for_flush() {
     let (both, one) = (2, 1);
     assert_eq!((run(write(0, 512)), run(write(4096, 512)), run(write(0, 65536))), (both, one, one));
     assert_eq!((run(write(65024, 1024)), run(write(65536, 512))), (both, one), "a chunk more");
-    losses.fetch_add(1, Ordering::SeqCst);
+    unmap_generation.fetch_add(1, Ordering::SeqCst);
     assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one));
     assert_eq!(run(user.submit(Request::new(Op::Discard, 0, 512))), one);
     assert_eq!(run(write(0, 512)), both);

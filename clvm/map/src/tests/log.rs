@@ -51,10 +51,10 @@ fn begin(images: &[MirrorImage], there: &[usize]) -> Result<MirrorDevice, RaidEr
 }
 
 /// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
-fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
+fn record_user_io(copies: &MirrorDevice, offset: u64, is_end: bool) {
     let is_marked = copies.progress().stale == copies.progress().regions;
     let context = ChannelContext::in_memory_only();
-    let keeper = copies.keep(&context, || Mono::ZERO).unwrap();
+    let resync_worker = copies.keep(&context, || Mono::ZERO).unwrap();
     let turn = || {
         for _ in 0..10 {
             context.calls.answer();
@@ -74,7 +74,7 @@ fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
     assert_eq!(early.or_else(|| user.done(number)).unwrap().result, Ok(()));
     if is_end {
         (0..3).for_each(|_| {
-            keeper.tidy();
+            resync_worker.tidy();
             turn();
         });
     }
@@ -83,7 +83,7 @@ fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
 #[test]
 fn superblock_and_bitmap_match_kernel_format() {
     let images = [image(), image()];
-    use_it(&begin(&images, &[0, 1]).unwrap(), 65536 * 9, false);
+    record_user_io(&begin(&images, &[0, 1]).unwrap(), 65536 * 9, false);
     for (number, image) in images.iter().enumerate() {
         let said = said(image);
         assert_eq!(said[..512], superblock(number as u8, 2, 0, false));
@@ -92,7 +92,7 @@ fn superblock_and_bitmap_match_kernel_format() {
     // After an unclean shutdown, the marked region is resynced. The array is then clean.
     let copies = begin(&images, &[0, 1]).unwrap();
     assert_eq!((copies.progress().stale, copies.progress().regions), (1, 128));
-    use_it(&copies, 0, true);
+    record_user_io(&copies, 0, true);
     assert!(copies.progress().is_done());
     let clean = said(&images[1]);
     assert_eq!(clean[..512], superblock(1, clean[16], 0, true));
@@ -102,17 +102,17 @@ fn superblock_and_bitmap_match_kernel_format() {
 #[test]
 fn returning_image_resyncs_only_stale_regions() {
     let images = [image(), image()];
-    use_it(&begin(&images, &[0, 1]).unwrap(), 0, true);
+    record_user_io(&begin(&images, &[0, 1]).unwrap(), 0, true);
     let degraded = begin(&images, &[1]).unwrap();
-    assert_eq!(degraded.progress().images, [ImageState::Missing, ImageState::Counts]);
-    use_it(&degraded, 65536 * 3, true);
+    assert_eq!(degraded.progress().images, [ImageState::Missing, ImageState::InSync]);
+    record_user_io(&degraded, 65536 * 3, true);
     let left = said(&images[1]);
     assert_eq!(left[..512], superblock(1, left[16], 1, false));
     assert_eq!(left[4096 + 256], 1 << 3, "the mark stays");
     let copies = begin(&images, &[0, 1]).unwrap();
-    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::Counts]);
+    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::InSync]);
     assert_eq!(copies.progress().stale, 1);
-    use_it(&copies, 0, true);
+    record_user_io(&copies, 0, true);
     assert!(copies.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 3, 512).unwrap(), [7; 512]);
 }
@@ -125,19 +125,19 @@ fn new_image_is_synced_from_existing_image() {
     let said = [Some(vec![0; 65536]), Some(vec![0; 65536])];
     let about = RaidParameters { is_synced: false, ..RAID_PARAMETERS };
     let copies = MirrorDevice::raid1(images.clone().map(Some).into(), &said, about).unwrap();
-    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::Counts]);
-    use_it(&copies, 0, false);
+    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::InSync]);
+    record_user_io(&copies, 0, false);
     assert!(copies.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
     // The image's own superblock now says that it is in sync, which overrides the group's metadata.
-    assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [ImageState::Counts; 2]);
+    assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [ImageState::InSync; 2]);
 }
 
 #[test]
 fn invalid_raid_metadata_is_rejected() {
     let images = [image(), image()];
     assert_eq!(begin(&images, &[]).map(drop), Err(RaidError::Outdated));
-    use_it(&begin(&images, &[0]).unwrap(), 0, true);
+    record_user_io(&begin(&images, &[0]).unwrap(), 0, true);
     let mut other = said(&images[0]);
     // The image's own superblock marks it as failed.
     other[24] = 1;

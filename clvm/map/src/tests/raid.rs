@@ -41,9 +41,9 @@ struct RaidSimulation {
     /// The array as assembled since the last crash.
     copies: MirrorDevice,
     users: Vec<TestClient>,
-    under_way: Vec<(usize, u64, PendingIo)>,
+    writes_in_flight: Vec<(usize, u64, PendingIo)>,
     context: ChannelContext,
-    keeper: Rc<ResyncWorker>,
+    resync_worker: Rc<ResyncWorker>,
     /// Assembles the array from the disks, leaving out the missing ones.
     make: MirrorFactory,
 }
@@ -99,10 +99,10 @@ impl RaidSimulation {
         let disks: Vec<Arc<SimDisk>> = (0..2 + dice.below(2)).map(disk).collect();
         let copies = make(&disks, &[]).unwrap();
         let context = ChannelContext::in_memory_only();
-        let keeper = copies.keep(&context, clock).unwrap();
+        let resync_worker = copies.keep(&context, clock).unwrap();
         let device = Arc::new(copies.clone()) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
-        let (oracle, under_way) = (Oracle::new(BLOCK as usize), Vec::new());
+        let (oracle, writes_in_flight) = (Oracle::new(BLOCK as usize), Vec::new());
         RaidSimulation {
             dice,
             now: Mono::ZERO,
@@ -110,9 +110,9 @@ impl RaidSimulation {
             oracle,
             copies,
             users,
-            under_way,
+            writes_in_flight,
             context,
-            keeper,
+            resync_worker,
             make,
         }
     }
@@ -120,8 +120,8 @@ impl RaidSimulation {
     fn turn(&mut self) {
         self.now = self.now + Duration::from_micros(self.dice.below(3000));
         NOW.set(self.now);
-        if self.keeper.due().is_some_and(|due| due <= self.now) {
-            self.keeper.turn();
+        if self.resync_worker.due().is_some_and(|due| due <= self.now) {
+            self.resync_worker.turn();
         }
         for disk in &self.disks {
             disk.fault.advance(self.now);
@@ -130,7 +130,7 @@ impl RaidSimulation {
         self.context.completions.run();
         self.users.iter().for_each(TestClient::turn);
         let (users, oracle) = (&self.users, &mut self.oracle);
-        self.under_way.retain(|(user, number, asked)| {
+        self.writes_in_flight.retain(|(user, number, asked)| {
             let Some(done) = users[*user].done(*number) else { return true };
             let is_good = done.result.is_ok();
             match asked {
@@ -166,18 +166,18 @@ impl RaidSimulation {
         };
         let user = self.dice.below(2) as usize;
         let number = self.users[user].submit(request);
-        self.under_way.push((user, number, asked));
+        self.writes_in_flight.push((user, number, asked));
     }
 
     fn settle(&mut self) {
         let mut turns = 0;
-        while !self.under_way.is_empty() {
+        while !self.writes_in_flight.is_empty() {
             self.turn();
             turns += 1;
             assert!(
                 turns < 100_000,
                 "{} requests wait for ever; {:?}",
-                self.under_way.len(),
+                self.writes_in_flight.len(),
                 self.copies.progress()
             );
         }
@@ -218,11 +218,11 @@ impl RaidSimulation {
         let contexts = self.users.iter().map(|user| user.context.clone()).chain([self.context.clone()]);
         let contexts: Vec<ChannelContext> = contexts.collect();
         self.users.clear();
-        self.under_way.clear();
+        self.writes_in_flight.clear();
         self.copies = (self.make)(&self.disks, away).unwrap();
         let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
         self.context = ChannelContext::in_memory_only();
-        self.keeper = self.copies.keep(&self.context, clock).unwrap();
+        self.resync_worker = self.copies.keep(&self.context, clock).unwrap();
         // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());
         self.users = (0..2).map(|_| TestClient::of(&device)).collect();
@@ -265,7 +265,7 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
                         world.crash(&[]);
                     }
                 }
-                2..=5 => world.keeper.tidy(),
+                2..=5 => world.resync_worker.tidy(),
                 6..=100 => world.request(),
                 _ => world.turn(),
             }
@@ -312,7 +312,7 @@ fn move_keeps_source_and_destination_consistent() {
         world.settle();
         let flush = world.users[0].submit(Request::flush());
         let token = world.oracle.flush();
-        world.under_way.push((0, flush, PendingIo::Flush(token)));
+        world.writes_in_flight.push((0, flush, PendingIo::Flush(token)));
         world.settle();
         assert!(world.copies.progress().is_done());
         // From now on, the destination alone must hold the data, whatever happens to the source.
@@ -343,7 +343,7 @@ fn move_to_failing_disk_does_not_disrupt_io() {
         }
         world.settle();
         let progress = world.copies.progress();
-        assert!(progress.images == [ImageState::Counts, ImageState::Failed] && !progress.is_done());
+        assert!(progress.images == [ImageState::InSync, ImageState::Failed] && !progress.is_done());
         world.check();
     });
 }
@@ -353,8 +353,8 @@ fn halted_resync_worker_issues_no_io() {
     each_seed(30, |seed| {
         let mut world = RaidSimulation::new(seed, moving);
         (0..seed).for_each(|_| world.turn());
-        world.keeper.halt();
-        while !world.keeper.is_idle() {
+        world.resync_worker.halt();
+        while !world.resync_worker.is_idle() {
             world.turn();
         }
         let held =
@@ -368,7 +368,7 @@ fn halted_resync_worker_issues_no_io() {
         (0..20).for_each(|_| world.request());
         world.settle();
         assert_eq!(world.copies.progress().stale, stale);
-        world.keeper.go_on();
+        world.resync_worker.go_on();
         world.recover();
     });
 }

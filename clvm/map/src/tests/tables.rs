@@ -86,7 +86,7 @@ struct TableSimulation {
     volume: Arc<MappedVolume>,
     users: Vec<TestClient>,
     memory: Vec<u8>,
-    under_way: Vec<PendingIo>,
+    writes_in_flight: Vec<PendingIo>,
 }
 
 impl TableSimulation {
@@ -98,7 +98,7 @@ impl TableSimulation {
         let device = Arc::clone(&volume) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let memory = vec![0; size as usize];
-        TableSimulation { dice, now: Mono::ZERO, disks, volume, users, memory, under_way: Vec::new() }
+        TableSimulation { dice, now: Mono::ZERO, disks, volume, users, memory, writes_in_flight: Vec::new() }
     }
 
     /// Advances time, and checks the completed requests.
@@ -106,7 +106,7 @@ impl TableSimulation {
         self.now = self.now + Duration::from_micros(self.dice.below(3000));
         self.disks.advance(self.now);
         self.users.iter().for_each(TestClient::turn);
-        self.under_way.retain(|one| {
+        self.writes_in_flight.retain(|one| {
             let Some(done) = self.users[one.user].done(one.number) else { return true };
             assert_eq!(done.result, Ok(()));
             assert_eq!((done.offset, done.end()), (one.from, Some(one.to)), "{done:?}");
@@ -122,7 +122,7 @@ impl TableSimulation {
         let from = self.dice.below(blocks);
         let to = (from + 1 + self.dice.below(80)).min(blocks);
         let (from, to) = (from * BLOCK, to * BLOCK);
-        if self.under_way.iter().any(|one| one.from < to && from < one.to) {
+        if self.writes_in_flight.iter().any(|one| one.from < to && from < one.to) {
             return;
         }
         let range = from as usize..to as usize;
@@ -145,17 +145,17 @@ impl TableSimulation {
         }
         let user = self.dice.below(2) as usize;
         let number = self.users[user].submit(request);
-        self.under_way.push(PendingIo { user, number, from, to, expected });
+        self.writes_in_flight.push(PendingIo { user, number, from, to, expected });
     }
 
     fn flush(&mut self) {
         let user = self.dice.below(2) as usize;
         let number = self.users[user].submit(Request::flush());
-        self.under_way.push(PendingIo { user, number, from: 0, to: 0, expected: None });
+        self.writes_in_flight.push(PendingIo { user, number, from: 0, to: 0, expected: None });
     }
 
     fn settle(&mut self) {
-        while !self.under_way.is_empty() {
+        while !self.writes_in_flight.is_empty() {
             self.turn();
         }
     }
@@ -179,22 +179,22 @@ impl TableSimulation {
         let settled: Arc<AtomicBool> = Arc::default();
         let told = Arc::clone(&settled);
         self.volume.suspend(move || told.store(true, Ordering::Relaxed));
-        let before = self.under_way.len();
+        let before = self.writes_in_flight.len();
         (0..5).for_each(|_| self.request());
-        let late = self.under_way.len() - before;
+        let late = self.writes_in_flight.len() - before;
         while !settled.load(Ordering::Relaxed) {
             self.turn();
         }
         (0..20).for_each(|_| self.turn());
         assert_eq!(
-            self.under_way.len(),
+            self.writes_in_flight.len(),
             late,
             "those who came before are done, and those who came later wait"
         );
 
         let old = self.volume.table();
         let size = old.size_bytes();
-        let last = self.under_way.iter().map(|one| one.to).max().unwrap_or(BLOCK);
+        let last = self.writes_in_flight.iter().map(|one| one.to).max().unwrap_or(BLOCK);
         let next_size = if self.dice.one_in(2) { size } else { last + self.dice.below(300) * BLOCK };
         let stays = size.min(next_size);
         let reader = TestClient::of(&(MappedVolume::new((*old).clone()) as Arc<dyn BlockDevice>));
@@ -250,7 +250,7 @@ fn invalid_mapping_table_is_rejected() {
         table(1 << 20, linear(&disk, 512)),
         Err(TableError::Short { needed: (1 << 20) + 512, there: 1 << 20 })
     );
-    let uneven = |bytes| Err(TableError::Uneven { start: 0, bytes });
+    let uneven = |bytes| Err(TableError::Misaligned { start: 0, bytes });
     assert_eq!(table(0, SegmentTarget::Zero), uneven(0));
     assert_eq!(table(1000, SegmentTarget::Error), uneven(1000));
     assert_eq!(table(512, linear(&disk, 100)), uneven(512));

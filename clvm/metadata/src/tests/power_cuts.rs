@@ -377,9 +377,9 @@ fn removed_pv_with_stale_metadata_is_reported_and_wiped() {
     let group = AssembledGroups::of(&found).groups.remove(0);
     assert_eq!(
         (&group.group, group.findings.len(), &group.findings[0].what),
-        (&next, 1, &AreaFault::Outcast)
+        (&next, 1, &AreaFault::RemovedPv)
     );
-    apply(&mut world.disks, &sectors(&wipe(&group.outcasts(&found))));
+    apply(&mut world.disks, &sectors(&wipe(&group.removed_pv_areas(&found))));
     let again = AssembledGroups::of(&scan_all(&world.disks)).groups.remove(0);
     assert_eq!((again.group, again.findings), (next, Vec::new()));
 }

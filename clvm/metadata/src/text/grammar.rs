@@ -55,14 +55,14 @@ pub(super) enum EntryHead<'t> {
 pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
     let (after, key) = key(text)?;
     let is_compact_syntax = after.starts_with('=');
-    let (after, ()) = blanks(after)?;
+    let (after, ()) = skip_whitespace(after)?;
     if let Some(inside) = after.strip_prefix('{') {
         return Ok((inside, EntryHead::Section(key)));
     }
     let Some(after) = after.strip_prefix('=') else {
         return wrong(format!("expected = or {{ after {}", shown(&key)));
     };
-    let (after, item) = preceded(blanks, alt((list, value.map(Item::Value)))).parse(after)?;
+    let (after, item) = preceded(skip_whitespace, alt((list, value.map(Item::Value)))).parse(after)?;
     Ok((after, EntryHead::Field(key, item, is_compact_syntax)))
 }
 
@@ -88,7 +88,7 @@ fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error
 }
 
 /// Skips whitespace, line breaks and comments.
-pub(super) fn blanks(text: &str) -> ParseResult<'_, ()> {
+pub(super) fn skip_whitespace(text: &str) -> ParseResult<'_, ()> {
     let mut rest = text.trim_ascii_start();
     while rest.starts_with('#') {
         rest = comment(rest)?.0.trim_ascii_start();
@@ -182,7 +182,7 @@ fn list(text: &str) -> ParseResult<'_, Item<'_>> {
     let is_multiline = rest.trim_start_matches([' ', '\t']).starts_with('\n');
     let (mut values, mut per_line) = (Vec::new(), 0);
     loop {
-        let (after, ()) = blanks(rest)?;
+        let (after, ()) = skip_whitespace(rest)?;
         if let Some(after) = after.strip_prefix(']') {
             return Ok((after, Item::List { values, per_line }));
         }

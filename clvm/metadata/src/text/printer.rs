@@ -54,7 +54,7 @@ fn push_pairs(out: &mut String, separator: char, numbers: &[i64]) {
 }
 
 impl LocalTime {
-    fn moment(self, seconds: u64) -> CalendarTime {
+    fn to_calendar_time(self, seconds: u64) -> CalendarTime {
         // Clamp to the end of the year 9999.
         let local = seconds.min(253_402_300_799).cast_signed() + i64::from(self.offset_seconds);
         let (days, second) = (local.div_euclid(86400), local.rem_euclid(86400));
@@ -76,7 +76,7 @@ impl LocalTime {
 
     /// Formats a time like `date`: `Mon Dec 21 14:37:35 2026`.
     pub fn long(self, seconds: u64) -> String {
-        let (calendar, mut time) = (self.moment(seconds), String::new());
+        let (calendar, mut time) = (self.to_calendar_time(seconds), String::new());
         calendar.push_time(&mut time);
         let CalendarTime { year, month, day, weekday, .. } = calendar;
         format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
@@ -84,7 +84,7 @@ impl LocalTime {
 
     /// Formats a time with its UTC offset: `2026-12-21 14:37:35 +0000`.
     pub fn short(self, seconds: u64) -> String {
-        let (calendar, mut out) = (self.moment(seconds), String::with_capacity(32));
+        let (calendar, mut out) = (self.to_calendar_time(seconds), String::with_capacity(32));
         let minutes = i64::from(self.offset_seconds.unsigned_abs() / 60);
         let written = write!(out, "{}-", calendar.year);
         debug_assert!(written.is_ok(), "writing to a String cannot fail");

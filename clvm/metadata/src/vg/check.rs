@@ -27,7 +27,7 @@ pub enum VgInconsistency {
     Size(String),
     /// A name or UUID is duplicated.
     #[error("duplicate name or UUID {0}")]
-    Twice(String),
+    Duplicate(String),
     /// Segments leave a gap, overlap, or have no extents.
     #[error(
         "invalid segment in {lv}: {count} extents starting at {start}, expected a non-empty segment starting at {expected}"
@@ -112,14 +112,14 @@ impl VolumeGroup {
                 return Err(VgInconsistency::Size(pv.uuid.to_string()));
             }
             if uuids.insert(pv.uuid, ()).is_some() {
-                return Err(VgInconsistency::Twice(pv.uuid.to_string()));
+                return Err(VgInconsistency::Duplicate(pv.uuid.to_string()));
             }
         }
         let mut names = HashMap::with_capacity(self.lvs.len());
         for (at, lv) in self.lvs.iter().enumerate() {
             check_name(&lv.name)?;
             if names.insert(lv.name.as_str(), at).is_some() {
-                return Err(VgInconsistency::Twice(lv.name.clone()));
+                return Err(VgInconsistency::Duplicate(lv.name.clone()));
             }
         }
         let mut extents = Vec::with_capacity(self.lvs.len());

@@ -80,7 +80,7 @@ pub enum InvalidationCause {
     Volume(IoError),
     /// I/O to the store failed.
     #[error("I/O to the snapshot store failed: {0}")]
-    Room(IoError),
+    Store(IoError),
     /// The saved chunk for this offset of the volume is corrupt.
     #[error("the saved data for offset {0} is corrupt: something else has written to the snapshot store")]
     Damaged(u64),
@@ -111,7 +111,7 @@ impl SavedChunkIndex {
             'area: while *number < layout.slots() {
                 let len = RECORDS_AHEAD.min(layout.slots() - *number) as usize * RECORD_BYTES;
                 let blocks = store(StoreRequest::Read(layout.record_at(area, *number), len))
-                    .map_err(InvalidationCause::Room)?;
+                    .map_err(InvalidationCause::Store)?;
                 for block in blocks.chunks(RECORD_BYTES) {
                     let id = RecordId { snapshot: layout.snapshot, area, number: *number };
                     let Some(entries) = record::decode(id, block) else { break 'area };
@@ -170,11 +170,11 @@ impl SavedChunkIndex {
         }
         if !content.is_empty() {
             store(StoreRequest::Write(layout.slot_at(area, self.slots), &content))
-                .map_err(InvalidationCause::Room)?;
+                .map_err(InvalidationCause::Store)?;
         }
         let block = record::encode(RecordId { snapshot: layout.snapshot, area, number }, &entries);
         store(StoreRequest::Write(layout.record_at(area, number), &block))
-            .map_err(InvalidationCause::Room)?;
+            .map_err(InvalidationCause::Store)?;
         (self.records[area as usize], self.slots) = (number + 1, next);
         self.chunks.extend(entries.into_iter().map(|entry| (entry.chunk, (area, entry))));
         Ok(())
@@ -204,7 +204,7 @@ impl SavedChunkIndex {
                 Some(slot) => {
                     let old =
                         store(StoreRequest::Read(self.layout.slot_at(area, slot), CHUNK_BYTES as usize));
-                    bytes.copy_from_slice(&old.map_err(InvalidationCause::Room)?[..bytes.len()]);
+                    bytes.copy_from_slice(&old.map_err(InvalidationCause::Store)?[..bytes.len()]);
                 }
                 None => bytes.fill(0),
             }

@@ -35,8 +35,8 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
             let below = Arc::new(OriginDevice::new(machine.disk(0), vec![Arc::clone(&stores[1])]));
             let merging = MergingOrigin::new(below, Arc::clone(&stores[0])).unwrap();
             let (told, user) = (Rc::new(Cell::new(None)), merging.open(&machine.context).unwrap());
-            let tell = Rc::clone(&told);
-            let merger = merging.start(&machine.context, move |result| tell.set(Some(result))).unwrap();
+            let on_done = Rc::clone(&told);
+            let merger = merging.start(&machine.context, move |result| on_done.set(Some(result))).unwrap();
             let cut = random.next_u64() % 400;
             for step in 0.. {
                 if told.get().is_some() || (step > cut && !random.next_u64().is_multiple_of(4)) {

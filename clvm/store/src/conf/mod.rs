@@ -200,8 +200,7 @@ impl LvmConf {
 
     /// Returns the known settings that were changed but have no effect in Plinth.
     pub fn idle(&self) -> Vec<&str> {
-        let changed =
-            self.changed().filter(|name| matches!(support(name), Some(SettingSupport::Harmless(_))));
+        let changed = self.changed().filter(|name| matches!(support(name), Some(SettingSupport::Ignored(_))));
         changed.collect()
     }
 

@@ -7,7 +7,7 @@
 pub(super) enum SettingSupport {
     Implemented,
     /// Ignored, with the reason why that is safe.
-    Harmless(&'static str),
+    Ignored(&'static str),
     /// Only the default is implemented. See [`UNSUPPORTED`].
     DefaultOnly,
 }
@@ -37,7 +37,7 @@ const READ_BY_PATTERN: &str = "
     tags: <tag>/host_list";
 
 /// The settings that are ignored. Each list is preceded by the reason why that is safe.
-const HARMLESS: &[(&str, &str)] = &[
+const IGNORED_SETTINGS: &[(&str, &str)] = &[
     (
         "it only tunes how lvm2 finds or caches devices; every command reads the devices that scan and the filters admit",
         "devices: obtain_device_list_from_udev external_device_info_source hints search_for_devnames cache cache_dir cache_file_prefix
@@ -147,10 +147,10 @@ fn entries(name: &str) -> impl Iterator<Item = SettingSupport> {
         .into_iter()
         .filter(move |list| contains(list, name))
         .map(|_| SettingSupport::Implemented);
-    let harmless = HARMLESS
+    let harmless = IGNORED_SETTINGS
         .iter()
         .filter(move |(_, list)| contains(list, name))
-        .map(|(reason, _)| SettingSupport::Harmless(reason));
+        .map(|(reason, _)| SettingSupport::Ignored(reason));
     let unsupported =
         UNSUPPORTED.iter().filter(move |(listed, ..)| *listed == name).map(|_| SettingSupport::DefaultOnly);
     read.chain(harmless).chain(unsupported)

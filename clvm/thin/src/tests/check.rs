@@ -47,13 +47,13 @@ impl MetadataImage<'_> {
 
 /// Checks a whole metadata device, and returns its superblock and the number of mappings.
 pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
-    let top = Superblock::decode(bytes[..BLOCK_BYTES].try_into().unwrap()).unwrap().unwrap();
+    let superblock = Superblock::decode(bytes[..BLOCK_BYTES].try_into().unwrap()).unwrap().unwrap();
     let mut image = MetadataImage { bytes, metadata: BTreeMap::from([(0, 1)]), data: BTreeMap::new() };
     let mut mapped = 0;
-    let mut roots = vec![(top.mappings, top.details)];
-    if top.held_root != 0 {
-        let held = image.block(top.held_root, BlockKind::Superblock);
-        *image.metadata.entry(top.held_root).or_default() += 1;
+    let mut roots = vec![(superblock.mappings, superblock.details)];
+    if superblock.held_root != 0 {
+        let held = image.block(superblock.held_root, BlockKind::Superblock);
+        *image.metadata.entry(superblock.held_root).or_default() += 1;
         roots.push((u64_at(&held, 320), u64_at(&held, 328)));
     }
     for (mappings, details) in roots {
@@ -65,13 +65,14 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         });
         image.tree(details, 24, true, &mut |_, _, _| {});
     }
-    image.tree(top.data.counts, 4, true, &mut |_, _, _| {});
-    image.tree(top.metadata.counts, 4, true, &mut |_, _, _| {});
-    image.tree(top.data.bitmaps, 16, true, &mut |image, _, entry| {
+    image.tree(superblock.data.counts, 4, true, &mut |_, _, _| {});
+    image.tree(superblock.metadata.counts, 4, true, &mut |_, _, _| {});
+    image.tree(superblock.data.bitmaps, 16, true, &mut |image, _, entry| {
         *image.metadata.entry(u64_at(entry, 0)).or_default() += 1;
     });
-    *image.metadata.entry(top.metadata.bitmaps).or_default() += 1;
-    let mut blocks = BlockManager::new(top.clone(), vec![1; top.metadata.blocks as usize], Vec::new());
+    *image.metadata.entry(superblock.metadata.bitmaps).or_default() += 1;
+    let mut blocks =
+        BlockManager::new(superblock.clone(), vec![1; superblock.metadata.blocks as usize], Vec::new());
     let load = |blocks: &mut BlockManager, stop: MetadataError| {
         let MetadataError::Missing(missing) = stop else { panic!("{stop:?}") };
         for (at, kind) in missing {
@@ -79,7 +80,7 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         }
     };
     let (counts, bitmaps) = loop {
-        match load_counts(&blocks, &top) {
+        match load_counts(&blocks, &superblock) {
             Ok(found) => break found,
             Err(stop) => load(&mut blocks, stop),
         }
@@ -90,11 +91,11 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         assert_eq!(*count, expected + of_bitmap, "metadata block {at}");
     }
     let used = counts.iter().filter(|count| **count > 0).count() as u64;
-    assert_eq!(used, top.metadata.used, "metadata blocks in use");
+    assert_eq!(used, superblock.metadata.used, "metadata blocks in use");
     let mut used = 0;
-    for at in 0..top.data.blocks {
+    for at in 0..superblock.data.blocks {
         let count = loop {
-            match data_space_map::count(&blocks, &top.data, at) {
+            match data_space_map::count(&blocks, &superblock.data, at) {
                 Ok(count) => break count,
                 Err(stop) => load(&mut blocks, stop),
             }
@@ -102,7 +103,7 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         used += u64::from(count > 0);
         assert_eq!(count, image.data.get(&at).copied().unwrap_or(0), "data block {at}");
     }
-    assert_eq!(used, top.data.used, "data blocks in use");
+    assert_eq!(used, superblock.data.used, "data blocks in use");
     assert!(blocks.block(0, BlockKind::Superblock).is_err());
-    (top, mapped)
+    (superblock, mapped)
 }

@@ -101,11 +101,11 @@ fn hold(pool: &Pool, io: &mut PoolIoFn<'_>) {
     pool.commit(io).unwrap();
     let done = pool.until_done(io, |pool| {
         pool.write().change(|change| {
-            let block = change.make(BlockKind::Superblock, Arc::from(change.top.encode()))?;
-            change.top.held_root = block;
-            let top = change.top.clone();
-            change.add(top.mappings)?;
-            change.add(top.details)
+            let block = change.make(BlockKind::Superblock, Arc::from(change.superblock.encode()))?;
+            change.superblock.held_root = block;
+            let superblock = change.superblock.clone();
+            change.add(superblock.mappings)?;
+            change.add(superblock.details)
         })
     });
     done.unwrap();
@@ -210,11 +210,11 @@ fn pool_with_full_metadata_resumes_after_extension() {
     let devices = (Arc::new(metadata.clone()), Arc::new(MemoryDevice::new(BLOCKS << 16, 512)));
     let pool = Pool::open(devices.0, devices.1, PoolOptions::default(), &mut io(&log)).unwrap();
     pool.tell(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
-    let flights = pool.join(1);
+    let in_flight_counts = pool.join(1);
     let map = |block: u64| {
-        let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &flights))?;
+        let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &in_flight_counts))?;
         let (place, phase) = place.unwrap();
-        pool.complete_in_flight(&flights, phase);
+        pool.complete_in_flight(&in_flight_counts, phase);
         pool.until_done(&mut io(&log), |pool| pool.write().map(&place))
     };
     let mut block = 0;

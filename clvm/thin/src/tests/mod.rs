@@ -66,11 +66,11 @@ fn open(log: &RefCell<LoggingDevice>, data_blocks: u64) -> Arc<Pool> {
 fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
     let volumes = pool.volumes(io).unwrap();
     let mut out = String::new();
-    let top = pool.read().blocks.top.clone();
+    let superblock = pool.read().blocks.superblock.clone();
     let _ = writeln!(
         out,
         r#"<superblock uuid="" time="{}" transaction="{}" version="2" data_block_size="{}" nr_data_blocks="{}">"#,
-        top.time, top.transaction_id, top.chunk_sectors, top.data.blocks
+        superblock.time, superblock.transaction_id, superblock.chunk_sectors, superblock.data.blocks
     );
     for (volume, details) in volumes {
         let _ = writeln!(

@@ -400,7 +400,7 @@ fn metadata_read_error_fails_request_and_corruption_stops_writes() {
     let [channel, _] = machine.open(&pool, 1);
     machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
     machine.ask(&*channel, Request::flush()).result.unwrap();
-    let mappings = pool.read().blocks.top.mappings;
+    let mappings = pool.read().blocks.superblock.mappings;
     drop((channel, pool));
     machine.crash();
     let pool = machine.pool(PoolOptions::default());

@@ -40,9 +40,9 @@ const ABORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for kernel operations that do not wait for a device.
 const KERNEL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the FUSE server on the reactor `home`.
-pub fn start(home: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
-    home.install(REACTOR_JOB_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))
+/// Starts the FUSE server on the reactor `reactor`.
+pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
+    reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(FuseServer::new(context, token_range)))
 }
 
 /// A device that is attached as a loop device.
@@ -50,7 +50,7 @@ pub fn start(home: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
 pub struct LoopDevice {
     record: AttachmentRecord,
     mounted: DetachedMount,
-    tools: BackendResources,
+    resources: BackendResources,
     /// `None` while the attachment is waiting for its device.
     serving: Option<FuseSession>,
 }
@@ -77,21 +77,21 @@ impl FuseSession {
 impl LoopDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        tools: &BackendResources,
+        resources: &BackendResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Fuse;
-        record.save(&tools.dir).map_err(|e| AttachError::system("write the attachment record", e))?;
+        record.save(&resources.dir).map_err(|e| AttachError::system("write the attachment record", e))?;
         // The file is the root of the file system.
         let mounted = match fuse::mount(&tag(&record.id), libc::S_IFREG, &[]) {
             Ok(mounted) => mounted,
             Err(e) => {
-                record.remove(&tools.dir);
+                record.remove(&resources.dir);
                 return Err(AttachError::system(e.what, e.source));
             }
         };
-        let mut attached = LoopDevice { record, mounted, tools: tools.clone(), serving: None };
+        let mut attached = LoopDevice { record, mounted, resources: resources.clone(), serving: None };
         let result = attached.bring_up(device);
         if result.is_err() {
             attached.end();
@@ -102,7 +102,7 @@ impl LoopDevice {
     fn bring_up(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
         let deadline = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
-        let stored = self.tools.keeper.keep(&self.record.id, fds);
+        let stored = self.resources.holder.keep(&self.record.id, fds);
         stored.map_err(|e| {
             AttachError::system("start the helper process that holds devices across a restart", e)
         })?;
@@ -126,7 +126,7 @@ impl LoopDevice {
             self.serving = Some(self.serve(device, self.clone_private_fd()?, false)?);
         }
         self.loop_device(deadline)?;
-        let resizes = Some(self.follow(device));
+        let resizes = Some(self.follow_resizes(device));
         if let Some(serving) = &mut self.serving {
             serving.resizes = resizes;
         }
@@ -142,14 +142,14 @@ impl LoopDevice {
         let mut job = HelperJob::start(&args, Some(&self.mounted.root)).map_err(setup)?;
         self.record.path = Some(PathBuf::from(job.answer(remaining()).map_err(setup)?));
         // The record tells the next daemon about the loop device. Only after it is saved may the job keep the device.
-        self.record.save(&self.tools.dir).and_then(|()| job.accept()).map_err(setup)?;
+        self.record.save(&self.resources.dir).and_then(|()| job.accept()).map_err(setup)?;
         job.finish(remaining()).map_err(setup)
     }
 
     /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
     /// it and returns `None`.
     pub fn inherit(
-        tools: &BackendResources,
+        resources: &BackendResources,
         record: AttachmentRecord,
         fds: Option<Vec<Arc<OwnedFd>>>,
     ) -> Option<Self> {
@@ -158,13 +158,13 @@ impl LoopDevice {
             if let Err(e) = abandon(&record) {
                 tracing::error!(device = %record.name, error = %e, "cannot remove the loop device");
             }
-            record.remove(&tools.dir);
+            record.remove(&resources.dir);
             return None;
         };
         let mut device = LoopDevice {
             record,
             mounted: DetachedMount { fuse, root: file },
-            tools: tools.clone(),
+            resources: resources.clone(),
             serving: None,
         };
         let tag = device.tag();
@@ -200,7 +200,7 @@ impl LoopDevice {
         let (started, ended) = sync_channel(1);
         let (fd, device, read_only) =
             (Arc::clone(&fuse), crate::probe::watch(device, &self.record.name), self.record.read_only);
-        let added = self.tools.fuse.ask(REACTOR_JOB_TIMEOUT, move |server| {
+        let added = self.resources.fuse.ask(REACTOR_JOB_TIMEOUT, move |server| {
             server.add(fd, resend, |ring, connection| {
                 let file = DeviceFile::open(device, read_only, started, ring, connection);
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
@@ -213,10 +213,10 @@ impl LoopDevice {
     }
 
     /// Propagates later changes of the device's size to the loop device.
-    fn follow(&self, device: &Arc<dyn BlockDevice>) -> Arc<SizeWatcher> {
+    fn follow_resizes(&self, device: &Arc<dyn BlockDevice>) -> Arc<SizeWatcher> {
         let (path, tag, name) = (self.path().to_owned(), self.tag(), self.record.name.clone());
         let file = Arc::clone(&self.mounted.root);
-        self.tools.resizes.watch(device, move |_| {
+        self.resources.resizes.watch(device, move |_| {
             let args = ["loop-resize", path.to_str().unwrap_or_default(), &tag];
             if let Err(e) = job_runner::run(&args, Some(&file), KERNEL_CALL_TIMEOUT) {
                 tracing::error!(device = %name, path = %path.display(), error = %e, "cannot apply the new size to the loop device");
@@ -233,8 +233,8 @@ impl LoopDevice {
         if let Err(e) = self.mounted.abort() {
             tracing::error!(device = %self.record.name, error = %e, "cannot abort the FUSE file system");
         }
-        self.tools.keeper.forget(&self.record.id);
-        self.record.remove(&self.tools.dir);
+        self.resources.holder.forget(&self.record.id);
+        self.record.remove(&self.resources.dir);
         if let Some(serving) = self.serving.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
             serving.wait(Instant::now() + ABORT_DRAIN_TIMEOUT);
@@ -249,7 +249,7 @@ impl AttachedDevice for LoopDevice {
 
     fn rename(&mut self, name: &str) -> io::Result<()> {
         name.clone_into(&mut self.record.name);
-        self.record.save(&self.tools.dir)
+        self.record.save(&self.resources.dir)
     }
 
     fn is_waiting(&self) -> bool {
@@ -260,9 +260,9 @@ impl AttachedDevice for LoopDevice {
         let resends = self.record.resends;
         let fuse = if resends { Arc::clone(&self.mounted.fuse) } else { self.clone_private_fd()? };
         let mut serving = self.serve(device, fuse, resends)?;
-        let resizes = self.follow(device);
+        let resizes = self.follow_resizes(device);
         // The size may have changed while the attachment was waiting.
-        resizes.look();
+        resizes.queue_resize();
         serving.resizes = Some(resizes);
         self.serving = Some(serving);
         Ok(())
@@ -298,7 +298,7 @@ impl AttachedDevice for LoopDevice {
         let Some(serving) = self.serving.take() else { return };
         let fuse = Arc::clone(&serving.fuse);
         let timeout = deadline.saturating_duration_since(Instant::now());
-        if self.tools.fuse.ask(timeout, move |server| server.retire(&fuse)).is_err() {
+        if self.resources.fuse.ask(timeout, move |server| server.retire(&fuse)).is_err() {
             return;
         }
         serving.wait(deadline);
@@ -319,7 +319,7 @@ fn tag(id: &str) -> String {
 
 fn detach_loop(path: &Path, tag: &str, mode: &str, timeout: Duration) -> Result<(), AttachError> {
     let args = ["loop-detach", path.to_str().unwrap_or_default(), tag, mode];
-    job_runner::alone(&args, path, timeout)
+    job_runner::run_exclusive(&args, path, timeout)
 }
 
 fn reactor_call_error(error: &ReactorCallError) -> AttachError {

@@ -36,10 +36,10 @@ pub fn run(dir: &Path) -> i32 {
     // Terminal signals are meant for the daemon. This fails only if the process already leads its own group.
     let _ = rustix::process::setsid();
     let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
-    let mut kept: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
+    let mut held_fds: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
     let mut clients: Vec<OwnedFd> = Vec::new();
     let mut has_had_client = false;
-    while !has_had_client || !clients.is_empty() || !kept.is_empty() {
+    while !has_had_client || !clients.is_empty() || !held_fds.is_empty() {
         let mut poll_fds: Vec<PollFd<'_>> =
             std::iter::once(&listener).chain(&clients).map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
         if clients.len() >= CLIENTS_MAX {
@@ -47,7 +47,7 @@ pub fn run(dir: &Path) -> i32 {
             poll_fds.remove(0);
         }
         match poll(&mut poll_fds, (has_had_client && clients.is_empty()).then_some(&ORPHAN_CHECK_INTERVAL)) {
-            Ok(0) => crate::namespace::orphaned(dir).iter().for_each(|id| drop(kept.remove(id))),
+            Ok(0) => crate::namespace::orphaned(dir).iter().for_each(|id| drop(held_fds.remove(id))),
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(_) => return 1,
         }
@@ -57,7 +57,7 @@ pub fn run(dir: &Path) -> i32 {
         let mut index = offset;
         clients.retain(|client| {
             index += 1;
-            !ready[index - 1] || serve(client, &mut kept)
+            !ready[index - 1] || serve(client, &mut held_fds)
         });
         if offset == 1
             && ready[0]
@@ -71,25 +71,27 @@ pub fn run(dir: &Path) -> i32 {
 }
 
 /// Replies to one packet. Returns false if the client has disconnected or sent an invalid packet.
-fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
+fn serve(client: &OwnedFd, held_fds: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
     let Ok(Some(HolderPacket { text, fds })) = receive(client) else { return false };
     let none: &[OwnedFd] = &[];
     let sent = match text.split_once(' ') {
-        Some(("keep", key)) if !fds.is_empty() && (kept.len() < KEYS_MAX || kept.contains_key(key)) => {
-            kept.insert(key.to_owned(), fds);
+        Some(("keep", key))
+            if !fds.is_empty() && (held_fds.len() < KEYS_MAX || held_fds.contains_key(key)) =>
+        {
+            held_fds.insert(key.to_owned(), fds);
             send(client, "ok", none)
         }
-        Some(("give", key)) => match kept.get(key) {
+        Some(("give", key)) => match held_fds.get(key) {
             Some(fds) => send(client, "ok", fds),
             None => send(client, "none", none),
         },
         Some(("drop", key)) => {
-            drop(kept.remove(key));
+            drop(held_fds.remove(key));
             send(client, "ok", none)
         }
         None if text == "list" => {
             // The reply is never empty, because an empty packet looks like end of file.
-            send(client, &kept.keys().fold(String::from("\n"), |all, key| all + key + "\n"), none)
+            send(client, &held_fds.keys().fold(String::from("\n"), |all, key| all + key + "\n"), none)
         }
         _ => return false,
     };

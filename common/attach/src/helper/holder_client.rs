@@ -75,7 +75,7 @@ struct HolderClientShared {
 #[derive(Debug, Default)]
 struct HolderClientState {
     socket: Option<OwnedFd>,
-    kept: BTreeMap<String, Vec<Arc<OwnedFd>>>,
+    held_fds: BTreeMap<String, Vec<Arc<OwnedFd>>>,
 }
 
 impl HolderClient {
@@ -96,17 +96,17 @@ impl HolderClient {
         let list = state.ask("list", &[])?.text;
         for key in list.lines().filter(|k| !k.is_empty()) {
             let fds = state.ask(&format!("give {key}"), &[])?.fds;
-            state.kept.insert(key.to_owned(), fds.into_iter().map(Arc::new).collect());
+            state.held_fds.insert(key.to_owned(), fds.into_iter().map(Arc::new).collect());
         }
-        Ok(state.kept.clone())
+        Ok(state.held_fds.clone())
     }
 
     /// Stores `fds` under `key`.
     pub fn keep(&self, key: &str, fds: Vec<Arc<OwnedFd>>) -> io::Result<()> {
         let mut state = self.lock();
-        state.kept.insert(key.to_owned(), fds);
-        if let Err(e) = self.hand_over(&mut state, key) {
-            state.kept.remove(key);
+        state.held_fds.insert(key.to_owned(), fds);
+        if let Err(e) = self.send_to_holder(&mut state, key) {
+            state.held_fds.remove(key);
             return Err(e);
         }
         Ok(())
@@ -115,7 +115,7 @@ impl HolderClient {
     /// Releases the descriptors stored under `key`.
     pub fn forget(&self, key: &str) {
         let mut state = self.lock();
-        if state.kept.remove(key).is_some() && state.socket.is_some() {
+        if state.held_fds.remove(key).is_some() && state.socket.is_some() {
             // If the holder has exited, its descriptors are closed anyway.
             if let Err(e) = state.ask(&format!("drop {key}"), &[]) {
                 tracing::warn!(error = %e, "the helper process that holds attached devices did not answer");
@@ -129,8 +129,8 @@ impl HolderClient {
     }
 
     /// Sends the descriptors of `key` to the holder. If there is no holder, starts one and sends it all descriptors.
-    fn hand_over(&self, state: &mut HolderClientState, key: &str) -> io::Result<()> {
-        if state.socket.is_some() && state.give(key).is_ok() {
+    fn send_to_holder(&self, state: &mut HolderClientState, key: &str) -> io::Result<()> {
+        if state.socket.is_some() && state.send_fds(key).is_ok() {
             return Ok(());
         }
         state.socket = None;
@@ -142,8 +142,8 @@ impl HolderClient {
             Err(_) => self.start()?,
         };
         state.socket = Some(socket);
-        let all: Vec<String> = state.kept.keys().cloned().collect();
-        all.iter().try_for_each(|key| state.give(key))
+        let all: Vec<String> = state.held_fds.keys().cloned().collect();
+        all.iter().try_for_each(|key| state.send_fds(key))
     }
 
     fn address(&self) -> io::Result<SocketAddrUnix> {
@@ -191,13 +191,13 @@ impl HolderClient {
                 let _ = child.wait();
             }
             let Some(shared) = weak.upgrade() else { return };
-            let keeper = HolderClient(shared);
-            let mut state = keeper.lock();
-            let Some(first) = state.kept.keys().next().cloned() else { return };
+            let holder = HolderClient(shared);
+            let mut state = holder.lock();
+            let Some(first) = state.held_fds.keys().next().cloned() else { return };
             tracing::warn!(
                 "the helper process that holds attached devices across a restart has exited; starting a new one"
             );
-            if let Err(e) = keeper.hand_over(&mut state, &first) {
+            if let Err(e) = holder.send_to_holder(&mut state, &first) {
                 tracing::error!(error = %e, "cannot restart the helper process; attached devices will not survive a daemon restart");
             }
         };
@@ -214,8 +214,8 @@ impl HolderClientState {
         receive(socket)?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
-    fn give(&self, key: &str) -> io::Result<()> {
-        let fds = self.kept.get(key).map_or(&[][..], |fds| fds);
+    fn send_fds(&self, key: &str) -> io::Result<()> {
+        let fds = self.held_fds.get(key).map_or(&[][..], |fds| fds);
         match self.ask(&format!("keep {key}"), fds)?.text.as_str() {
             "ok" => Ok(()),
             other => Err(io::Error::other(format!("unexpected reply from the helper process: {other:?}"))),

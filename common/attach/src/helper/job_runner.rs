@@ -16,7 +16,7 @@ use crate::AttachError;
 #[derive(Debug)]
 pub struct HelperJob {
     child: Option<Child>,
-    talk: BufReader<UnixStream>,
+    socket: BufReader<UnixStream>,
 }
 
 impl HelperJob {
@@ -35,14 +35,14 @@ impl HelperJob {
             .stderr(Stdio::null())
             .current_dir("/")
             .spawn()?;
-        Ok(HelperJob { child: Some(child), talk: BufReader::new(daemon_end) })
+        Ok(HelperJob { child: Some(child), socket: BufReader::new(daemon_end) })
     }
 
     /// Waits up to `timeout` for the job's reply.
     pub fn answer(&mut self, timeout: Duration) -> io::Result<String> {
-        self.talk.get_ref().set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        self.socket.get_ref().set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         let mut line = String::new();
-        match self.talk.read_line(&mut line) {
+        match self.socket.read_line(&mut line) {
             Ok(_) => {}
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(io::ErrorKind::TimedOut.into()),
             Err(e) => return Err(e),
@@ -60,7 +60,7 @@ impl HelperJob {
 
     /// Acknowledges the job's result. Without the acknowledgment, the job undoes its work.
     pub fn accept(&mut self) -> io::Result<()> {
-        self.talk.get_mut().write_all(b"\n")
+        self.socket.get_mut().write_all(b"\n")
     }
 
     /// Waits up to `timeout` for the job to exit.
@@ -79,7 +79,7 @@ impl Drop for HelperJob {
     fn drop(&mut self) {
         let Some(child) = self.child.take() else { return };
         // The job notices the closed socket and undoes its work. It may block in the kernel for as long as a device hangs.
-        let _ = self.talk.get_ref().shutdown(std::net::Shutdown::Both);
+        let _ = self.socket.get_ref().shutdown(std::net::Shutdown::Both);
         leave(child);
     }
 }
@@ -95,7 +95,7 @@ pub fn run(args: &[&str], file: Option<&OwnedFd>, timeout: Duration) -> io::Resu
 }
 
 /// Runs a job that needs exclusive access to `path`.
-pub fn alone(args: &[&str], path: &Path, timeout: Duration) -> Result<(), AttachError> {
+pub fn run_exclusive(args: &[&str], path: &Path, timeout: Duration) -> Result<(), AttachError> {
     run(args, None, timeout).map(drop).map_err(|e| match e.raw_os_error() {
         Some(libc::EBUSY) => AttachError::Busy {
             name: String::new(),
@@ -109,5 +109,5 @@ pub fn alone(args: &[&str], path: &Path, timeout: Duration) -> Result<(), Attach
 /// Fails if the block device is in use. Otherwise flushes it, if `is_served` says that its requests are being served.
 pub fn flush(path: &Path, is_served: bool, timeout: Duration) -> Result<(), AttachError> {
     let mode = if is_served { "flush" } else { "idle" };
-    alone(&["flush", path.to_str().unwrap_or_default(), mode], path, timeout)
+    run_exclusive(&["flush", path.to_str().unwrap_or_default(), mode], path, timeout)
 }

@@ -31,8 +31,8 @@ pub fn run(args: &[&str]) -> bool {
         ["sync", path] => sync(path).map(|()| None),
         _ => return false,
     };
-    let Ok(talk) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
-    let acknowledged = tell(&talk, &result);
+    let Ok(socket) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
+    let acknowledged = send_result(&socket, &result);
     if let (Ok(Some((_, device))), false) = (result, acknowledged) {
         // The daemon has exited or abandoned the job. A loop device that no daemon knows about must not remain.
         let _ = clear_loop(device.as_fd());
@@ -42,13 +42,14 @@ pub fn run(args: &[&str]) -> bool {
 
 type JobOutput = Option<(String, OwnedFd)>;
 
-fn tell(mut talk: &UnixStream, result: &io::Result<JobOutput>) -> bool {
+fn send_result(mut socket: &UnixStream, result: &io::Result<JobOutput>) -> bool {
     let line = match result {
         Ok(output) => format!("ok {}\n", output.as_ref().map_or("", |(path, _)| path)),
         Err(e) => format!("errno {}\n", e.raw_os_error().unwrap_or(libc::EIO)),
     };
     let mut ack = String::new();
-    talk.write_all(line.as_bytes()).is_ok() && BufReader::new(talk).read_line(&mut ack).is_ok_and(|n| n > 0)
+    socket.write_all(line.as_bytes()).is_ok()
+        && BufReader::new(socket).read_line(&mut ack).is_ok_and(|n| n > 0)
 }
 
 fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<JobOutput> {
@@ -116,9 +117,9 @@ fn check(path: &str, tag: &str) -> io::Result<OwnedFd> {
 /// Whether the daemon has abandoned this job or exited.
 fn is_unwanted() -> io::Result<bool> {
     let output = std::io::stdout();
-    let mut talk = [PollFd::new(&output, PollFlags::empty())];
-    poll(&mut talk, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
-    Ok(talk[0].revents().intersects(PollFlags::HUP | PollFlags::ERR))
+    let mut socket = [PollFd::new(&output, PollFlags::empty())];
+    poll(&mut socket, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
+    Ok(socket[0].revents().intersects(PollFlags::HUP | PollFlags::ERR))
 }
 
 /// Detaches a loop device. It must be unused unless `mode` is `force`. If `mode` is `flush`, it is flushed first.

@@ -48,12 +48,12 @@ pub enum AttachmentError {
         path: PathBuf,
     },
     /// No device or file has this name.
-    #[error("{name}: {why}; use a name from `plinth devices`, or the path of a file")]
+    #[error("{name}: {reason}; use a name from `plinth devices`, or the path of a file")]
     NoDevice {
         /// The requested name.
         name: String,
         /// Why the name could not be resolved.
-        why: String,
+        reason: String,
     },
     /// Another device was registered under the file's name concurrently.
     #[error("{0}: another device was just registered under this name")]
@@ -265,9 +265,9 @@ impl AttachmentManager {
         {
             return Ok((name, device));
         }
-        let absent = |why: &dyn std::fmt::Display| AttachmentError::NoDevice {
+        let absent = |reason: &dyn std::fmt::Display| AttachmentError::NoDevice {
             name: name.to_owned(),
-            why: why.to_string(),
+            reason: reason.to_string(),
         };
         if remote::is_name(name) {
             return self.remote(name);

@@ -35,7 +35,7 @@ pub struct NbdDeviceConfig<'a> {
     /// Identifies the device's owner. The kernel shows it in the device's /sys directory.
     pub identifier: &'a str,
     /// How long requests wait for a connection before they fail.
-    pub patience: Duration,
+    pub dead_connection_timeout: Duration,
 }
 
 /// A netlink connection to the NBD driver.
@@ -54,7 +54,7 @@ impl NbdDriver {
             .u64(SIZE_BYTES, setup.size)
             .u64(BLOCK_SIZE_BYTES, setup.block.into())
             .u64(SERVER_FLAGS, setup.flags)
-            .u64(DEAD_CONN_TIMEOUT, setup.patience.as_secs())
+            .u64(DEAD_CONN_TIMEOUT, setup.dead_connection_timeout.as_secs())
             .text(BACKEND_IDENTIFIER, setup.identifier)
             .nested(SOCKETS, &sockets(socket));
         let replies = self.0.ask(CONNECT, &attributes)?;

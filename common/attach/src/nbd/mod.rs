@@ -41,13 +41,13 @@ const DISCONNECT_DETECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The socket buffer size, enough for a large request.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// Starts the NBD server on the reactor `home`.
-pub fn start(home: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
-    home.install(REACTOR_JOB_TIMEOUT, |context, lane| Ok(NbdServer::new(context, lane)))
+/// Starts the NBD server on the reactor `reactor`.
+pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
+    reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(NbdServer::new(context, token_range)))
 }
 
 /// Whether the NBD driver is available. Loads its module if necessary.
-pub fn is_there() -> bool {
+pub fn is_available() -> bool {
     // A missing module and a kernel without module support give the same result.
     let load = || std::process::Command::new("modprobe").args(["-q", "nbd"]).status();
     NbdDriver::open().is_ok() || (load().is_ok_and(|s| s.success()) && NbdDriver::open().is_ok())
@@ -58,7 +58,7 @@ pub fn is_there() -> bool {
 pub struct NbdDevice {
     record: AttachmentRecord,
     index: u32,
-    tools: BackendResources,
+    resources: BackendResources,
     /// `None` while the attachment is waiting for its device.
     serving: Option<NbdSession>,
 }
@@ -89,47 +89,47 @@ fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 impl NbdDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        tools: &BackendResources,
+        resources: &BackendResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Nbd;
         let driver = NbdDriver::open().map_err(failed("reach the NBD driver"))?;
         let (server_end, kernel_end) = pair().map_err(failed("create a socket pair"))?;
-        let (socket, ended) = serve(tools, &record, server_end, device)?;
+        let (socket, ended) = serve(resources, &record, server_end, device)?;
         let tag = tag(&record);
         let setup = NbdDeviceConfig {
             size: device.geometry().size_bytes,
             block: record.block,
             flags: flags(record.read_only, device.features()),
             identifier: &tag,
-            patience: DEAD_CONNECTION_TIMEOUT,
+            dead_connection_timeout: DEAD_CONNECTION_TIMEOUT,
         };
         let connected = driver.connect(kernel_end.as_fd(), &setup);
         let index = connected.map_err(failed("set up an NBD device"))?;
         record.path = Some(PathBuf::from(format!("/dev/nbd{index}")));
-        if let Err(e) = record.save(&tools.dir) {
+        if let Err(e) = record.save(&resources.dir) {
             if let Err(e) = driver.disconnect(index) {
                 tracing::warn!(index, error = %e, "cannot disconnect an NBD device that has no attachment record");
             }
             return Err(AttachError::system("write the attachment record", e));
         }
-        let resizes = follow(tools, &record, index, device);
+        let resizes = follow_resizes(resources, &record, index, device);
         let serving = Some(NbdSession { socket, ended, _resizes: resizes });
-        Ok(NbdDevice { record, index, tools: tools.clone(), serving })
+        Ok(NbdDevice { record, index, resources: resources.clone(), serving })
     }
 
     /// Takes over an earlier daemon's attachment, if its NBD device still exists.
-    pub fn inherit(tools: &BackendResources, record: AttachmentRecord) -> Option<Self> {
+    pub fn inherit(resources: &BackendResources, record: AttachmentRecord) -> Option<Self> {
         let path = record.path.clone().unwrap_or_default();
         let index = path.to_str().and_then(|p| p.strip_prefix("/dev/nbd")).and_then(|n| n.parse().ok());
         match index {
             Some(index) if is_ours(index, &record) => {
-                Some(NbdDevice { record, index, tools: tools.clone(), serving: None })
+                Some(NbdDevice { record, index, resources: resources.clone(), serving: None })
             }
             _ => {
                 tracing::error!(device = %record.name, path = %path.display(), "dropping the attachment: the NBD device no longer belongs to it");
-                record.remove(&tools.dir);
+                record.remove(&resources.dir);
                 None
             }
         }
@@ -171,7 +171,7 @@ fn flags(read_only: bool, features: Features) -> u64 {
 
 /// Starts serving the requests from the socket `server_end` with `device`.
 fn serve(
-    tools: &BackendResources,
+    resources: &BackendResources,
     record: &AttachmentRecord,
     server_end: OwnedFd,
     device: &Arc<dyn BlockDevice>,
@@ -184,7 +184,7 @@ fn serve(
         read_only: record.read_only,
         _open: open,
     };
-    let added = tools.nbd.ask(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
+    let added = resources.nbd.ask(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
     let opened = added
         .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
@@ -192,14 +192,14 @@ fn serve(
 }
 
 /// Propagates later changes of the device's size to the kernel.
-fn follow(
-    tools: &BackendResources,
+fn follow_resizes(
+    resources: &BackendResources,
     record: &AttachmentRecord,
     index: u32,
     device: &Arc<dyn BlockDevice>,
 ) -> Arc<SizeWatcher> {
     let (name, tag) = (record.name.clone(), tag(record));
-    tools.resizes.watch(device, move |geometry| {
+    resources.resizes.watch(device, move |geometry| {
         let resized = NbdDriver::open().and_then(|n| n.resize(index, &tag, geometry.size_bytes));
         if let Err(e) = resized {
             tracing::error!(device = %name, index, error = %e, "cannot apply the new size to the NBD device");
@@ -221,7 +221,7 @@ impl AttachedDevice for NbdDevice {
 
     fn rename(&mut self, name: &str) -> io::Result<()> {
         name.clone_into(&mut self.record.name);
-        self.record.save(&self.tools.dir)
+        self.record.save(&self.resources.dir)
     }
 
     fn is_waiting(&self) -> bool {
@@ -246,9 +246,9 @@ impl AttachedDevice for NbdDevice {
             }
             std::thread::sleep(Duration::from_millis(50));
         };
-        let (socket, ended) = serve(&self.tools, &self.record, server_end, device)?;
-        let resizes = follow(&self.tools, &self.record, self.index, device);
-        resizes.look();
+        let (socket, ended) = serve(&self.resources, &self.record, server_end, device)?;
+        let resizes = follow_resizes(&self.resources, &self.record, self.index, device);
+        resizes.queue_resize();
         self.serving = Some(NbdSession { socket, ended, _resizes: resizes });
         Ok(())
     }
@@ -265,7 +265,7 @@ impl AttachedDevice for NbdDevice {
             let disconnected = NbdDriver::open().and_then(|n| n.disconnect(self.index));
             disconnected.map_err(failed("disconnect the NBD device"))?;
         }
-        self.record.remove(&self.tools.dir);
+        self.record.remove(&self.resources.dir);
         if let Some(serving) = self.serving.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
             let _ = serving.ended.recv_timeout(Duration::from_secs(2));
@@ -277,7 +277,7 @@ impl AttachedDevice for NbdDevice {
         let Some(serving) = self.serving.take() else { return };
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let socket = Arc::clone(&serving.socket);
-        if self.tools.nbd.ask(remaining(), move |server| server.retire(&socket)).is_ok() {
+        if self.resources.nbd.ask(remaining(), move |server| server.retire(&socket)).is_ok() {
             let _ = serving.ended.recv_timeout(remaining());
         }
     }

@@ -45,7 +45,7 @@ pub struct ConnectionConfig {
 /// The handler that owns all NBD connections of a reactor.
 pub struct NbdServer {
     context: Rc<ReactorContext>,
-    lane: u8,
+    token_range: u8,
     connections: Slab<Rc<Connection>>,
     ready: ReadyConnections,
 }
@@ -91,10 +91,10 @@ struct SendState {
 
 impl NbdServer {
     /// Creates a server without connections.
-    pub fn new(context: &Rc<ReactorContext>, lane: u8) -> NbdServer {
+    pub fn new(context: &Rc<ReactorContext>, token_range: u8) -> NbdServer {
         NbdServer {
             context: Rc::clone(context),
-            lane,
+            token_range,
             connections: Slab::new(),
             ready: ReadyConnections::default(),
         }
@@ -200,7 +200,7 @@ impl NbdServer {
         };
         let Some(buf) = buf else { return };
         input.receiving = true;
-        let token = ReactorContext::token(self.lane, connection.key as u64);
+        let token = ReactorContext::token(self.token_range, connection.key as u64);
         self.context.ring().receive(&connection.handle, token, RxBatch { direct: None, staging: buf });
     }
 
@@ -224,7 +224,7 @@ impl NbdServer {
     }
 
     fn send(&self, connection: &Connection, batch: TxBatch) {
-        let token = ReactorContext::token(self.lane, connection.key as u64);
+        let token = ReactorContext::token(self.token_range, connection.key as u64);
         self.context.ring().send(&connection.handle, token, batch);
     }
 

@@ -336,7 +336,7 @@ fn without_its_keeper_it_is_given_up() {
         daemon.stop();
         return println!("nobody keeps an nbd device but the kernel");
     }
-    let first = daemon.keeper();
+    let first = daemon.holder();
     // If only the helper is killed, the daemon replaces it immediately, and nothing is lost.
     first.kill();
     wait_for("another keeper", || daemon.find_keeper().is_some_and(|k| k.pid != first.pid));
@@ -344,8 +344,8 @@ fn without_its_keeper_it_is_given_up() {
     daemon = Daemon::start(dir.path(), &image);
     let mut buf = Buf::zeroed(4096);
     direct(&daemon.device, false).read_exact_at(&mut buf, 0).unwrap();
-    let keeper = daemon.keeper();
-    daemon.kill_with(&keeper);
+    let holder = daemon.holder();
+    daemon.kill_with(&holder);
     let again = Daemon::start(dir.path(), &image);
     direct(&again.device, false).read_exact_at(&mut buf, 0).unwrap();
     again.stop();

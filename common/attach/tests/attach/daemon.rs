@@ -19,8 +19,8 @@ use crate::helpers::{Process, options, state, text};
 pub fn run(words: &[&str]) -> ExitCode {
     let [root, image] = words else { return ExitCode::from(2) };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let home = ReactorThread::start("home").expect("a home");
-    let attacher = Attacher::start(&home, &Root::new(*root)).expect("an attacher");
+    let reactor = ReactorThread::start("home").expect("a home");
+    let attacher = Attacher::start(&reactor, &Root::new(*root)).expect("an attacher");
     let device: Arc<dyn BlockDevice> = match *image {
         "memory" => Arc::new(MemoryDevice::new(1 << 30, 512)),
         image => Arc::new(open(Path::new(image))),
@@ -80,10 +80,10 @@ impl Daemon {
     }
 
     /// Kills the `hold` helper and the daemon, in a way that keeps the daemon from starting another helper.
-    pub fn kill_with(&mut self, keeper: &Process) {
+    pub fn kill_with(&mut self, holder: &Process) {
         let daemon = Process { pid: self.child.id() as i32 };
         daemon.stop();
-        keeper.kill();
+        holder.kill();
         self.kill();
     }
 
@@ -103,7 +103,7 @@ impl Daemon {
         Process::find(&[helper::COMMAND, "hold", text(&state(&self.root))])
     }
 
-    pub fn keeper(&self) -> Process {
+    pub fn holder(&self) -> Process {
         self.find_keeper().expect("a keeping process")
     }
 }

@@ -101,7 +101,7 @@ pub fn options() -> AttachOptions {
 
 /// An attacher with its own root directory. On drop, it forcibly detaches its devices.
 pub struct AttachFixture {
-    pub home: ReactorThread,
+    pub reactor: ReactorThread,
     pub attacher: Attacher,
     _root: TempDir,
 }
@@ -109,9 +109,9 @@ pub struct AttachFixture {
 impl AttachFixture {
     pub fn new() -> AttachFixture {
         let _root = tempfile::tempdir().unwrap();
-        let home = ReactorThread::start("home").unwrap();
-        let attacher = Attacher::start(&home, &Root::new(_root.path())).unwrap();
-        AttachFixture { home, attacher, _root }
+        let reactor = ReactorThread::start("home").unwrap();
+        let attacher = Attacher::start(&reactor, &Root::new(_root.path())).unwrap();
+        AttachFixture { reactor, attacher, _root }
     }
 
     pub fn attach(&self, name: &str, device: impl BlockDevice + 'static) -> Attachment {
@@ -125,7 +125,7 @@ impl Drop for AttachFixture {
             let _ = self.attacher.detach(&left.name, true);
         }
         self.attacher.stop(Duration::from_secs(5));
-        self.home.stop();
+        self.reactor.stop();
     }
 }
 

@@ -50,11 +50,11 @@ fn ends_namespace(kills_keeper: bool) {
     run("nsenter", &["--mount", "--target", &process.pid.to_string(), "mount", text(&device), text(&at)]);
     std::fs::write(format!("/proc/{}/root{}/dirty", process.pid, at.display()), "dirty").unwrap();
     if kills_keeper {
-        let keeper = daemon.keeper();
+        let holder = daemon.holder();
         process.stop();
-        keeper.kill();
+        holder.kill();
         wait_for("the keeper has left the namespace", || {
-            std::fs::read_link(format!("/proc/{}/ns/mnt", keeper.pid)).is_err()
+            std::fs::read_link(format!("/proc/{}/ns/mnt", holder.pid)).is_err()
         });
     }
     process.kill();

@@ -51,9 +51,9 @@ impl BlockDevice for GatedDevice {
             since: Cell::default(),
             before: Cell::default(),
             waiting: RefCell::default(),
-            resting: Cell::new(false),
+            is_idle: Cell::new(false),
         });
-        state.look();
+        state.sync_with_gate();
         let notifiable = Rc::downgrade(&state);
         context.calls.add(notifiable);
         Ok(Rc::new(GatedChannel(state)))
@@ -104,7 +104,7 @@ struct ChannelGateState {
     before: Cell<usize>,
     waiting: RefCell<VecDeque<Request>>,
     /// Whether the channel is idle, so that the gate does not wait for it.
-    resting: Cell<bool>,
+    is_idle: Cell<bool>,
 }
 
 struct GatedChannel(Rc<ChannelGateState>);
@@ -122,7 +122,7 @@ impl Channel for GatedChannel {
         if state.gate.word() == state.open.get() {
             return state.pass(request);
         }
-        state.judge(request);
+        state.submit_slow_path(request);
     }
 
     fn recall(&self, token: u64) {
@@ -145,28 +145,28 @@ impl Drop for GatedChannel {
 
 impl ChannelGateState {
     /// Catches up with the gate's transitions. Queued requests are handled before new ones.
-    fn look(self: &Rc<Self>) {
-        if self.resting.take() {
+    fn sync_with_gate(self: &Rc<Self>) {
+        if self.is_idle.take() {
             self.gate.resume(self.id);
         }
-        let (old, seen) = (self.seen.get(), self.gate.see());
+        let (old, seen) = (self.seen.get(), self.gate.snapshot());
         self.seen.set(seen);
-        if seen.moves != old.moves {
+        if seen.transitions != old.transitions {
             self.before.set(self.before.get() + self.since.take());
             if self.before.get() == 0 {
-                self.gate.settle(self.id, seen.moves);
+                self.gate.settle(self.id, seen.transitions);
             }
         }
-        if self.ruling() != GateDecision::Wait {
+        if self.decision() != GateDecision::Wait {
             // Take the queue, so that it is not borrowed while the device runs.
             for request in self.waiting.take() {
-                self.rule(request);
+                self.apply_decision(request);
             }
         }
-        self.open.set(if self.ruling() == GateDecision::Pass { seen.word } else { CLOSED });
+        self.open.set(if self.decision() == GateDecision::Pass { seen.word } else { CLOSED });
     }
 
-    fn ruling(&self) -> GateDecision {
+    fn decision(&self) -> GateDecision {
         let seen = self.seen.get();
         match seen.word & STATE_MASK {
             _ if seen.fences != self.opened.fences => GateDecision::Refuse,
@@ -178,16 +178,16 @@ impl ChannelGateState {
     }
 
     #[cold]
-    fn judge(self: &Rc<Self>, request: Request) {
-        if self.resting.get() || self.gate.word() != self.seen.get().word {
-            self.look();
+    fn submit_slow_path(self: &Rc<Self>, request: Request) {
+        if self.is_idle.get() || self.gate.word() != self.seen.get().word {
+            self.sync_with_gate();
         }
-        self.rule(request);
+        self.apply_decision(request);
     }
 
-    fn rule(self: &Rc<Self>, request: Request) {
+    fn apply_decision(self: &Rc<Self>, request: Request) {
         let reads = matches!(request.op, Op::Read | Op::Map) && self.gate.reads == FencedReads::Served;
-        let refused = match self.ruling() {
+        let refused = match self.decision() {
             GateDecision::Pass => return self.pass(request),
             GateDecision::Refuse if reads => return self.pass(request),
             GateDecision::Refuse => IoErrorKind::Fenced,
@@ -205,29 +205,29 @@ impl ChannelGateState {
     #[inline]
     fn pass(self: &Rc<Self>, mut request: Request) {
         self.since.set(self.since.get() + 1);
-        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.seen.get().moves);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.seen.get().transitions);
         self.below.submit(request);
     }
 }
 
 impl Notifiable for ChannelGateState {
     fn called(self: Rc<Self>) {
-        self.look();
+        self.sync_with_gate();
     }
 
     fn rests(&self) {
         if self.since.get() + self.before.get() == 0 && self.waiting.borrow().is_empty() {
             self.open.set(CLOSED);
-            self.resting.set(true);
+            self.is_idle.set(true);
             self.gate.settle(self.id, CHANNEL_IDLE);
         }
     }
 }
 
 impl CompletionHandler for ChannelGateState {
-    fn complete(&self, moves: u64, request: Request) {
-        let now = self.seen.get().moves;
-        if moves == now {
+    fn complete(&self, transitions: u64, request: Request) {
+        let now = self.seen.get().transitions;
+        if transitions == now {
             self.since.set(self.since.get() - 1);
         } else {
             self.before.set(self.before.get() - 1);

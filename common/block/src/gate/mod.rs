@@ -58,7 +58,7 @@ pub struct Gate {
     /// The state in the two low bits, the epoch above them.
     word: AtomicU64,
     reads: FencedReads,
-    moves: Mutex<GateTransitions>,
+    transitions: Mutex<GateTransitions>,
 }
 
 const OPEN: u64 = 0;
@@ -117,7 +117,7 @@ impl GateTransitions {
 #[derive(Clone, Copy, Debug)]
 struct GateSnapshot {
     word: u64,
-    moves: u64,
+    transitions: u64,
     fences: u64,
 }
 
@@ -153,7 +153,7 @@ impl Gate {
             GateState::Frozen { epoch } => (epoch, FROZEN),
             GateState::Fenced { epoch } => (epoch, FENCED),
         };
-        let mut moves = self.moves();
+        let mut transitions = self.transitions();
         let (old, word) = (self.word(), epoch << 2 | state);
         if word == old {
             return true;
@@ -162,11 +162,11 @@ impl Gate {
             return false;
         }
         self.word.store(word, Ordering::Release);
-        moves.count += 1;
-        moves.fences += u64::from(state == FENCED);
+        transitions.count += 1;
+        transitions.fences += u64::from(state == FENCED);
         let callers: Vec<ChannelNotifier> =
-            moves.registered_channels.iter().map(|p| p.caller.clone()).collect();
-        drop(moves);
+            transitions.registered_channels.iter().map(|p| p.caller.clone()).collect();
+        drop(transitions);
         callers.iter().for_each(ChannelNotifier::call);
         true
     }
@@ -174,13 +174,13 @@ impl Gate {
     /// Calls `done` once all requests that passed before the gate's last transition have completed. It runs either immediately,
     /// or on the thread that completes the last such request.
     pub fn when_drained(&self, done: impl FnOnce() + Send + 'static) {
-        let mut moves = self.moves();
-        let count = moves.count;
-        if moves.is_settled(count) {
-            drop(moves);
+        let mut transitions = self.transitions();
+        let count = transitions.count;
+        if transitions.is_settled(count) {
+            drop(transitions);
             return done();
         }
-        moves.waiting.push((count, Box::new(done)));
+        transitions.waiting.push((count, Box::new(done)));
     }
 
     #[inline]
@@ -188,50 +188,50 @@ impl Gate {
         self.word.load(Ordering::Acquire)
     }
 
-    fn moves(&self) -> MutexGuard<'_, GateTransitions> {
-        self.moves.lock().unwrap_or_else(PoisonError::into_inner)
+    fn transitions(&self) -> MutexGuard<'_, GateTransitions> {
+        self.transitions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn see(&self) -> GateSnapshot {
-        let moves = self.moves();
-        GateSnapshot { word: self.word(), moves: moves.count, fences: moves.fences }
+    fn snapshot(&self) -> GateSnapshot {
+        let transitions = self.transitions();
+        GateSnapshot { word: self.word(), transitions: transitions.count, fences: transitions.fences }
     }
 
     /// Registers a channel that `caller` notifies. Returns its ID and the gate's current state.
     fn enter(&self, caller: ChannelNotifier) -> (u64, GateSnapshot) {
-        let mut moves = self.moves();
-        moves.last_id += 1;
-        let (id, settled) = (moves.last_id, moves.count);
-        moves.registered_channels.push(RegisteredChannel { id, caller, settled });
-        (id, GateSnapshot { word: self.word(), moves: moves.count, fences: moves.fences })
+        let mut transitions = self.transitions();
+        transitions.last_id += 1;
+        let (id, settled) = (transitions.last_id, transitions.count);
+        transitions.registered_channels.push(RegisteredChannel { id, caller, settled });
+        (id, GateSnapshot { word: self.word(), transitions: transitions.count, fences: transitions.fences })
     }
 
     /// Records that channel `id` has no request in flight from before transition `count`.
     fn settle(&self, id: u64, count: u64) {
-        let mut moves = self.moves();
-        if let Some(channel) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
+        let mut transitions = self.transitions();
+        if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
             channel.settled = channel.settled.max(count);
         }
-        let due = moves.due();
-        drop(moves);
+        let due = transitions.due();
+        drop(transitions);
         due.into_iter().for_each(|done| done());
     }
 
     /// Marks channel `id` as active again. From now on, it obeys the gate's current state.
     fn resume(&self, id: u64) {
-        let mut moves = self.moves();
-        let count = moves.count;
-        if let Some(channel) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
+        let mut transitions = self.transitions();
+        let count = transitions.count;
+        if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
             channel.settled = count;
         }
     }
 
     /// Unregisters channel `id`, which has no requests left in flight.
     fn leave(&self, id: u64) {
-        let mut moves = self.moves();
-        moves.registered_channels.retain(|p| p.id != id);
-        let due = moves.due();
-        drop(moves);
+        let mut transitions = self.transitions();
+        transitions.registered_channels.retain(|p| p.id != id);
+        let due = transitions.due();
+        drop(transitions);
         due.into_iter().for_each(|done| done());
     }
 }

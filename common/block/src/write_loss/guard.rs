@@ -12,20 +12,20 @@ pub type WritebackErrorCheck = Box<dyn Fn() -> Option<IoError>>;
 
 impl WriteLossTracker {
     /// Wraps `below`, a channel of the device whose losses are tracked. If `volatile` is false, the device treats every write as
-    /// FUA. Without `news`, only the result of each request reveals a loss.
+    /// FUA. Without `writeback_error`, only the result of each request reveals a loss.
     pub fn guard(
         self: &Arc<Self>,
         below: Rc<dyn Channel>,
         volatile: bool,
-        news: Option<WritebackErrorCheck>,
+        writeback_error: Option<WritebackErrorCheck>,
     ) -> Rc<dyn Channel> {
         Rc::new_cyclic(|me| LossGuard {
             me: Weak::clone(me),
             below,
             losses: Arc::clone(self),
             volatile,
-            news,
-            turned: Cell::new(false),
+            writeback_error,
+            advanced_turn: Cell::new(false),
         })
     }
 }
@@ -35,9 +35,9 @@ struct LossGuard {
     below: Rc<dyn Channel>,
     losses: Arc<WriteLossTracker>,
     volatile: bool,
-    news: Option<WritebackErrorCheck>,
+    writeback_error: Option<WritebackErrorCheck>,
     /// Whether this channel's flush that advanced `WriteLossTracker::turn` is in flight.
-    turned: Cell<bool>,
+    advanced_turn: Cell<bool>,
 }
 
 impl Channel for LossGuard {
@@ -46,7 +46,7 @@ impl Channel for LossGuard {
             Op::Read | Op::Map => return self.below.submit(request),
             Op::Flush => {
                 let begun = self.losses.on_flush_submitted();
-                self.turned.set(self.turned.get() || begun.turned);
+                self.advanced_turn.set(self.advanced_turn.get() || begun.advanced_turn);
                 begun.token()
             }
             Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.losses.epoch(),
@@ -74,18 +74,18 @@ impl Channel for LossGuard {
 impl CompletionHandler for LossGuard {
     fn complete(&self, token: u64, request: Request) {
         let (offset, len, mut result) = (request.offset, request.len, request.result);
-        let news = || match &self.news {
-            Some(news) => news(),
+        let writeback_error = || match &self.writeback_error {
+            Some(writeback_error) => writeback_error(),
             None => result.err().filter(|e| e.kind != IoErrorKind::Unsupported),
         };
         match request.op {
             Op::Flush => {
                 let begun = FlushStart::of(token);
-                self.turned.set(self.turned.get() && !begun.turned);
-                result = self.losses.on_flush_completed(begun, result, news);
+                self.advanced_turn.set(self.advanced_turn.get() && !begun.advanced_turn);
+                result = self.losses.on_flush_completed(begun, result, writeback_error);
             }
             Op::Write { fua } if fua || !self.volatile => {
-                result = self.losses.forced(token, (offset, len), result, news);
+                result = self.losses.on_fua_completed(token, (offset, len), result, writeback_error);
             }
             Op::Write { .. } | Op::WriteZeroes { .. } if result.is_ok() => {
                 self.losses.written(token, offset, len);
@@ -99,7 +99,7 @@ impl CompletionHandler for LossGuard {
 
 impl Drop for LossGuard {
     fn drop(&mut self) {
-        if self.turned.get() {
+        if self.advanced_turn.get() {
             self.losses.on_flush_abandoned();
         }
     }

@@ -38,10 +38,10 @@ use unflushed::UnflushedLog;
 pub struct WriteLossTracker {
     /// The number of detected losses.
     epoch: AtomicU64,
-    /// Its parity selects the set in `soft` that records new writes. A flush increments it, and makes the other set's writes
+    /// Its parity selects the set in `unflushed` that records new writes. A flush increments it, and makes the other set's writes
     /// durable.
     turn: AtomicU64,
-    soft: [UnflushedLog; 2],
+    unflushed: [UnflushedLog; 2],
     /// Whether any data is lost. If so, each write checks whether it replaces lost data.
     any: AtomicBool,
     state: Mutex<LossState>,
@@ -50,7 +50,7 @@ pub struct WriteLossTracker {
 #[derive(Debug, Default)]
 struct LossState {
     lost: ByteRangeSet,
-    why: Option<IoError>,
+    error: Option<IoError>,
     /// Whether the flush that incremented `turn` is in flight.
     flushing: bool,
 }
@@ -62,16 +62,16 @@ struct FlushStart {
     /// Whether no data was lost.
     clean: bool,
     /// Whether this flush incremented `turn`.
-    turned: bool,
+    advanced_turn: bool,
 }
 
 impl FlushStart {
     fn token(self) -> u64 {
-        self.epoch << 2 | u64::from(self.clean) << 1 | u64::from(self.turned)
+        self.epoch << 2 | u64::from(self.clean) << 1 | u64::from(self.advanced_turn)
     }
 
     fn of(token: u64) -> Self {
-        FlushStart { epoch: token >> 2, clean: token & 2 != 0, turned: token & 1 != 0 }
+        FlushStart { epoch: token >> 2, clean: token & 2 != 0, advanced_turn: token & 1 != 0 }
     }
 }
 
@@ -79,7 +79,7 @@ impl WriteLossTracker {
     /// Returns the error with which flushes fail, if lost data has not been rewritten yet.
     pub fn pending(&self) -> Option<IoError> {
         let state = self.lock();
-        state.why.filter(|_| !state.lost.is_empty())
+        state.error.filter(|_| !state.lost.is_empty())
     }
 
     /// Acknowledges the loss and accepts the current data, so that flushes succeed again.
@@ -91,18 +91,18 @@ impl WriteLossTracker {
 
     /// Whether there has been no write without FUA since the last flush.
     pub fn is_flushed(&self) -> bool {
-        self.soft.iter().all(UnflushedLog::is_empty)
+        self.unflushed.iter().all(UnflushedLog::is_empty)
     }
 
-    /// Performs a flush that does not go through a channel. For `news`, see [`WriteLossTracker::guard`].
+    /// Performs a flush that does not go through a channel. For `writeback_error`, see [`WriteLossTracker::guard`].
     pub fn flush(
         &self,
         flush: impl FnOnce() -> Result<(), IoError>,
-        news: impl FnOnce() -> Option<IoError>,
+        writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
         let begun = self.on_flush_submitted();
         let result = flush();
-        self.on_flush_completed(begun, result, news)
+        self.on_flush_completed(begun, result, writeback_error)
     }
 
     fn lock(&self) -> MutexGuard<'_, LossState> {
@@ -115,7 +115,7 @@ impl WriteLossTracker {
 
     /// Records that a write that started at `epoch` has reached the device's cache.
     fn written(&self, epoch: u64, offset: u64, len: u64) {
-        self.soft[(self.turn.load(SeqCst) & 1) as usize].note(offset, len);
+        self.unflushed[(self.turn.load(SeqCst) & 1) as usize].note(offset, len);
         if self.epoch() != epoch || self.any.load(SeqCst) {
             self.replaced(epoch, offset, len, true);
         }
@@ -130,26 +130,26 @@ impl WriteLossTracker {
 
     /// Records that a range was overwritten or discarded. A write during which a loss was detected may itself be lost.
     #[cold]
-    fn replaced(&self, epoch: u64, offset: u64, len: u64, soft: bool) {
+    fn replaced(&self, epoch: u64, offset: u64, len: u64, unflushed: bool) {
         let mut state = self.lock();
         if self.epoch() == epoch {
             state.lost.remove(offset, len);
-        } else if soft {
+        } else if unflushed {
             state.lost.add(offset, len);
         }
         self.any.store(!state.lost.is_empty(), SeqCst);
     }
 
-    /// Handles the completion of a FUA write. `news` checks whether a writeback has failed.
-    fn forced(
+    /// Handles the completion of a FUA write. `writeback_error` checks whether a writeback has failed.
+    fn on_fua_completed(
         &self,
         epoch: u64,
         (offset, len): (u64, u64),
         result: Result<(), IoError>,
-        news: impl FnOnce() -> Option<IoError>,
+        writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
         let mut state = self.lock();
-        self.notice(&mut state, news());
+        self.record_writeback_error(&mut state, writeback_error());
         result?;
         if self.epoch() != epoch {
             return Err(state.reason());
@@ -161,30 +161,30 @@ impl WriteLossTracker {
 
     fn on_flush_submitted(&self) -> FlushStart {
         let mut state = self.lock();
-        let turned = !std::mem::replace(&mut state.flushing, true);
-        if turned {
+        let advanced_turn = !std::mem::replace(&mut state.flushing, true);
+        if advanced_turn {
             self.turn.fetch_add(1, SeqCst);
         }
-        FlushStart { epoch: self.epoch(), clean: state.lost.is_empty(), turned }
+        FlushStart { epoch: self.epoch(), clean: state.lost.is_empty(), advanced_turn }
     }
 
     fn on_flush_completed(
         &self,
         begun: FlushStart,
         result: Result<(), IoError>,
-        news: impl FnOnce() -> Option<IoError>,
+        writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
         let mut state = self.lock();
-        if begun.turned {
+        if begun.advanced_turn {
             state.flushing = false;
         }
-        self.notice(&mut state, news());
+        self.record_writeback_error(&mut state, writeback_error());
         result?;
         if self.epoch() != begun.epoch {
             return Err(state.reason());
         }
-        if begun.turned {
-            self.soft[(self.turn.load(SeqCst) & 1 ^ 1) as usize].clear();
+        if begun.advanced_turn {
+            self.unflushed[(self.turn.load(SeqCst) & 1 ^ 1) as usize].clear();
         }
         if begun.clean { Ok(()) } else { Err(state.reason()) }
     }
@@ -194,21 +194,21 @@ impl WriteLossTracker {
         self.lock().flushing = false;
     }
 
-    /// If `news` reports a writeback error, marks all unflushed writes as lost.
-    fn notice(&self, state: &mut LossState, news: Option<IoError>) {
-        let Some(error) = news else { return };
+    /// If `writeback_error` reports a writeback error, marks all unflushed writes as lost.
+    fn record_writeback_error(&self, state: &mut LossState, writeback_error: Option<IoError>) {
+        let Some(error) = writeback_error else { return };
         self.epoch.fetch_add(1, SeqCst);
-        for soft in &self.soft {
-            soft.each(|offset, len| state.lost.add(offset, len));
-            soft.clear();
+        for unflushed in &self.unflushed {
+            unflushed.each(|offset, len| state.lost.add(offset, len));
+            unflushed.clear();
         }
         self.any.store(!state.lost.is_empty(), SeqCst);
-        state.why = Some(IoError { offset: None, ..error });
+        state.error = Some(IoError { offset: None, ..error });
     }
 }
 
 impl LossState {
     fn reason(&self) -> IoError {
-        self.why.unwrap_or(IoError::new(IoErrorKind::Medium))
+        self.error.unwrap_or(IoError::new(IoErrorKind::Medium))
     }
 }

@@ -10,7 +10,7 @@ use crate::{Buf, Channel, ChannelContext, CompletionHandler, CompletionQueue, Op
 struct MockDevice {
     held: RefCell<Vec<Request>>,
     completions: CompletionQueue,
-    news: Cell<Option<IoError>>,
+    writeback_error: Cell<Option<IoError>>,
     ended: RefCell<Vec<Result<(), IoErrorKind>>>,
 }
 
@@ -40,8 +40,8 @@ impl Rig {
             ..MockDevice::default()
         });
         let asked = Rc::clone(&bench);
-        let news: WritebackErrorCheck = Box::new(move || asked.news.take());
-        Rig { channel: losses.guard(Rc::clone(&bench) as _, true, Some(news)), bench }
+        let writeback_error: WritebackErrorCheck = Box::new(move || asked.writeback_error.take());
+        Rig { channel: losses.guard(Rc::clone(&bench) as _, true, Some(writeback_error)), bench }
     }
 
     fn submit(&self, mut request: Request) {
@@ -72,7 +72,7 @@ impl Rig {
 
     /// Simulates a writeback failure.
     fn lose(&self) {
-        self.bench.news.set(Some(IoErrorKind::NoSpace.into()));
+        self.bench.writeback_error.set(Some(IoErrorKind::NoSpace.into()));
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) struct UnflushedLog {
     end: AtomicU64,
     /// The number of records. It exceeds [`WRITE_RECORDS_MAX`] if some did not fit.
     count: AtomicUsize,
-    notes: WriteRecords,
+    records: WriteRecords,
 }
 
 /// Storage for records, which grows without moving them.
@@ -45,7 +45,7 @@ impl Default for UnflushedLog {
             start: AtomicU64::new(u64::MAX),
             end: AtomicU64::new(0),
             count: AtomicUsize::new(0),
-            notes: WriteRecords::default(),
+            records: WriteRecords::default(),
         }
     }
 }
@@ -65,7 +65,7 @@ impl UnflushedLog {
         }
         let Some(note) = pack(offset, len) else { return self.count.store(WRITE_RECORDS_MAX + 1, SeqCst) };
         // A write that continues or repeats the previous write needs no record of its own.
-        if let Some(last) = count.checked_sub(1).and_then(|at| self.notes.get(at)) {
+        if let Some(last) = count.checked_sub(1).and_then(|at| self.records.get(at)) {
             let old = last.load(SeqCst);
             if let Some(joined) = join(old, note)
                 && (joined == old || last.compare_exchange(old, joined, SeqCst, SeqCst).is_ok())
@@ -73,7 +73,7 @@ impl UnflushedLog {
                 return;
             }
         }
-        if let Some(new) = self.notes.get(self.count.fetch_add(1, SeqCst)) {
+        if let Some(new) = self.records.get(self.count.fetch_add(1, SeqCst)) {
             new.store(note, SeqCst);
         }
     }
@@ -86,7 +86,7 @@ impl UnflushedLog {
         let (start, end) = (self.start.load(SeqCst), self.end.load(SeqCst));
         let count = self.count.load(SeqCst);
         if count <= WRITE_RECORDS_MAX {
-            for note in (0..count).filter_map(|at| self.notes.get(at)) {
+            for note in (0..count).filter_map(|at| self.records.get(at)) {
                 let (offset, len) = unpack(note.load(SeqCst));
                 visit(offset, len);
             }
@@ -126,52 +126,52 @@ fn join(last: u64, next: u64) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn of(soft: &UnflushedLog) -> Vec<(u64, u64)> {
+    fn of(unflushed: &UnflushedLog) -> Vec<(u64, u64)> {
         let mut all = Vec::new();
-        soft.each(|offset, len| all.push((offset / SECTOR, len / SECTOR)));
+        unflushed.each(|offset, len| all.push((offset / SECTOR, len / SECTOR)));
         all
     }
 
-    fn note(soft: &UnflushedLog, first: u64, count: u64) {
-        soft.note(first * SECTOR, count * SECTOR);
+    fn note(unflushed: &UnflushedLog, first: u64, count: u64) {
+        unflushed.note(first * SECTOR, count * SECTOR);
     }
 
     #[test]
     fn few_writes_are_tracked_individually() {
-        let soft = UnflushedLog::default();
-        assert!(of(&soft).is_empty() && soft.is_empty());
+        let unflushed = UnflushedLog::default();
+        assert!(of(&unflushed).is_empty() && unflushed.is_empty());
         for (first, count) in [(8, 8), (16, 8), (16, 4), (100, 1), (0, 1)] {
-            note(&soft, first, count);
+            note(&unflushed, first, count);
         }
-        assert_eq!(of(&soft), [(8, 16), (100, 1), (0, 1)]);
-        assert!(!soft.is_empty());
-        soft.clear();
-        assert_eq!(of(&soft), []);
-        note(&soft, 7, 1);
-        assert_eq!(of(&soft), [(7, 1)]);
+        assert_eq!(of(&unflushed), [(8, 16), (100, 1), (0, 1)]);
+        assert!(!unflushed.is_empty());
+        unflushed.clear();
+        assert_eq!(of(&unflushed), []);
+        note(&unflushed, 7, 1);
+        assert_eq!(of(&unflushed), [(7, 1)]);
     }
 
     #[test]
     fn record_storage_grows_to_its_limit() {
-        let soft = UnflushedLog::default();
+        let unflushed = UnflushedLog::default();
         let slots: Vec<*const AtomicU64> =
-            (0..WRITE_RECORDS_MAX).map(|at| std::ptr::from_ref(soft.notes.get(at).unwrap())).collect();
-        assert!(soft.notes.get(WRITE_RECORDS_MAX).is_none());
+            (0..WRITE_RECORDS_MAX).map(|at| std::ptr::from_ref(unflushed.records.get(at).unwrap())).collect();
+        assert!(unflushed.records.get(WRITE_RECORDS_MAX).is_none());
         let different: std::collections::HashSet<_> = slots.iter().collect();
         assert_eq!(different.len(), WRITE_RECORDS_MAX);
     }
 
     #[test]
     fn too_many_or_oversized_writes_collapse_to_bounding_range() {
-        let soft = UnflushedLog::default();
-        (0..WRITE_RECORDS_MAX as u64).for_each(|n| note(&soft, 10 + n * 2, 1));
-        assert_eq!(of(&soft).len(), WRITE_RECORDS_MAX);
-        note(&soft, 5, 1);
-        assert_eq!(of(&soft), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
-        soft.clear();
-        note(&soft, 1, 1 << COUNT_BITS);
-        assert_eq!(of(&soft), [(1, 1 << COUNT_BITS)]);
-        note(&soft, 0, 1);
-        assert_eq!(of(&soft), [(0, (1 << COUNT_BITS) + 1)]);
+        let unflushed = UnflushedLog::default();
+        (0..WRITE_RECORDS_MAX as u64).for_each(|n| note(&unflushed, 10 + n * 2, 1));
+        assert_eq!(of(&unflushed).len(), WRITE_RECORDS_MAX);
+        note(&unflushed, 5, 1);
+        assert_eq!(of(&unflushed), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
+        unflushed.clear();
+        note(&unflushed, 1, 1 << COUNT_BITS);
+        assert_eq!(of(&unflushed), [(1, 1 << COUNT_BITS)]);
+        note(&unflushed, 0, 1);
+        assert_eq!(of(&unflushed), [(0, (1 << COUNT_BITS) + 1)]);
     }
 }

@@ -234,9 +234,9 @@ impl Iterator for ForgetList<'_> {
 
 /// The error for a request that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed FUSE request of {got} bytes from the kernel (opcode {opcode:?})")]
+#[error("malformed FUSE request of {len} bytes from the kernel (opcode {opcode:?})")]
 pub struct MalformedRequest {
-    got: usize,
+    len: usize,
     opcode: Option<u32>,
 }
 
@@ -248,7 +248,7 @@ pub fn is_write(head: &[u8]) -> bool {
 /// Parses a request of `total` bytes. `bytes` must contain all of it, except that the first [`HEAD_BYTES`] are enough for a
 /// WRITE.
 pub fn parse(bytes: &[u8], total: usize) -> Result<Request<'_>, MalformedRequest> {
-    let malformed = |opcode| MalformedRequest { got: total, opcode };
+    let malformed = |opcode| MalformedRequest { len: total, opcode };
     let bytes = &bytes[..bytes.len().min(total)];
     let (header, rest) = InHeader::read_from_prefix(bytes).map_err(|_| malformed(None))?;
     let arguments = rest.get(..rest.len().saturating_sub(usize::from(header.total_extlen) * 8));

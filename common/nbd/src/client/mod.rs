@@ -88,7 +88,7 @@ pub struct NbdClient {
     unflushed: UnflushedWrites,
     flush_at: Mono,
     is_flushing: bool,
-    doubts: InDoubtWrites,
+    in_doubt_writes: InDoubtWrites,
     in_doubt_deadline: Mono,
     next_read_back_at: Mono,
     loss: Option<IoError>,
@@ -112,7 +112,7 @@ impl NbdClient {
             unflushed: UnflushedWrites::default(),
             flush_at: Mono::NEVER,
             is_flushing: false,
-            doubts: InDoubtWrites::default(),
+            in_doubt_writes: InDoubtWrites::default(),
             in_doubt_deadline: Mono::NEVER,
             next_read_back_at: Mono::NEVER,
             loss: None,
@@ -124,7 +124,7 @@ impl NbdClient {
         if let Err(e) = block::check(&request, &self.export.geometry(), self.export.features()) {
             return self.completions.push(request, Err(e));
         }
-        if self.has_given_up(now) || self.users.len() >= REQUESTS_MAX {
+        if self.has_timed_out(now) || self.users.len() >= REQUESTS_MAX {
             return self.completions.push(request, Err(IoErrorKind::TimedOut.into()));
         }
         let (has_cache, has_fua) = (self.export.has(Export::FLUSH), self.export.has(Export::FUA));
@@ -194,7 +194,7 @@ impl NbdClient {
                     _ => {}
                 }
                 if command.owner != CommandOrigin::Replay {
-                    self.doubts.begins(start, end);
+                    self.in_doubt_writes.on_change_sent(start, end);
                 }
             }
             self.sent.insert(self.cookie, (command, now));
@@ -242,7 +242,7 @@ impl NbdClient {
         self.incoming = PartialReply::default();
         for (command, _) in std::mem::take(&mut self.sent).into_values().rev() {
             if let CommandKind::Change { content, .. } = &command.what {
-                self.doubts.add(DataChange {
+                self.in_doubt_writes.add(DataChange {
                     start: command.start,
                     end: command.end,
                     content: content.clone(),
@@ -293,7 +293,9 @@ impl NbdClient {
 
     /// Reads the next range that a stale write may have overwritten.
     fn scrub_in_doubt_range(&mut self, now: Mono, from: u64) {
-        if let Some((start, end)) = self.doubts.next_monitored_range(from, u64::from(self.export.payload)) {
+        if let Some((start, end)) =
+            self.in_doubt_writes.next_monitored_range(from, u64::from(self.export.payload))
+        {
             return self.queue.push_back(Command {
                 owner: CommandOrigin::Own,
                 what: CommandKind::Read,
@@ -302,21 +304,22 @@ impl NbdClient {
             });
         }
         if now >= self.in_doubt_deadline {
-            self.doubts.end();
+            self.in_doubt_writes.end();
         }
-        self.next_read_back_at = if self.doubts.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
+        self.next_read_back_at =
+            if self.in_doubt_writes.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
     }
 
     /// Whether the server has been unreachable for so long that requests fail immediately.
-    pub fn has_given_up(&self, now: Mono) -> bool {
+    pub fn has_timed_out(&self, now: Mono) -> bool {
         !self.is_connected && self.broken.is_some_and(|since| now.since(since) >= self.timeout)
     }
 
     /// Fails the requests that have timed out while there is no connection.
     fn expire(&mut self, now: Mono) {
-        let (all, timeout) = (self.has_given_up(now), self.timeout);
+        let (all, timeout) = (self.has_timed_out(now), self.timeout);
         if all {
-            self.lose(IoErrorKind::TimedOut.into());
+            self.record_loss(IoErrorKind::TimedOut.into());
         }
         self.fail(IoErrorKind::TimedOut, |user| all || now.since(user.since) >= timeout);
     }
@@ -332,7 +335,7 @@ impl NbdClient {
     }
 
     /// Records that the unflushed writes may be permanently lost.
-    fn lose(&mut self, error: IoError) {
+    fn record_loss(&mut self, error: IoError) {
         if self.unflushed.all().next().is_some() {
             self.loss = Some(error);
         }
@@ -347,12 +350,12 @@ impl NbdClient {
 
     /// Returns the first byte that a stale write from an old connection has overwritten.
     pub fn overtaken(&self) -> Option<u64> {
-        self.doubts.overtaken()
+        self.in_doubt_writes.overtaken()
     }
 
     /// Accepts the current content of the sectors that stale writes have overwritten.
     pub fn accept_stale_overwrites(&mut self) {
-        self.doubts.accept();
+        self.in_doubt_writes.accept();
     }
 
     /// Schedules a flush of everything. Returns whether everything is flushed and no request is pending.
@@ -366,13 +369,13 @@ impl NbdClient {
         !(self.users.is_empty()
             && self.sent.is_empty()
             && self.unflushed.is_empty()
-            && self.doubts.is_empty())
+            && self.in_doubt_writes.is_empty())
     }
 
     /// Fails all requests. Nothing more is sent.
     pub fn end(&mut self, now: Mono) {
         self.on_connection_lost(now);
-        self.lose(IoErrorKind::Gone.into());
+        self.record_loss(IoErrorKind::Gone.into());
         self.fail(IoErrorKind::Gone, |_| true);
     }
 }

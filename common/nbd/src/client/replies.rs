@@ -73,10 +73,10 @@ impl NbdClient {
             (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
-                self.incoming.copy = self.doubts.watches(command.start, command.end).then(Vec::new);
+                self.incoming.copy = self.in_doubt_writes.watches(command.start, command.end).then(Vec::new);
             }
-            (0, _) => self.answered(now, cookie, Ok(())),
-            _ => self.answered(now, cookie, Err(error(number, command.start))),
+            (0, _) => self.on_reply(now, cookie, Ok(())),
+            _ => self.on_reply(now, cookie, Err(error(number, command.start))),
         }
         Ok(rest)
     }
@@ -98,9 +98,12 @@ impl NbdClient {
         self.incoming.data =
             Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
         if self.incoming.data.is_none() {
-            let overtaken =
-                self.incoming.copy.take().and_then(|copy| self.doubts.judge(start, &copy, cookie));
-            self.answered(
+            let overtaken = self
+                .incoming
+                .copy
+                .take()
+                .and_then(|copy| self.in_doubt_writes.check_read(start, &copy, cookie));
+            self.on_reply(
                 now,
                 cookie,
                 overtaken.map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
@@ -109,7 +112,7 @@ impl NbdClient {
         Ok(rest)
     }
 
-    fn answered(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
+    fn on_reply(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
         let Some((Command { owner, what, start, end }, _)) = self.sent.remove(&cookie) else { return };
         match (what, result) {
             (CommandKind::Read, _) if owner == CommandOrigin::Own => self.scrub_in_doubt_range(now, end),
@@ -117,7 +120,7 @@ impl NbdClient {
             (CommandKind::Flush(mark), _) => {
                 self.is_flushing &= owner != CommandOrigin::Own;
                 if let Err(e) = result {
-                    self.lose(e);
+                    self.record_loss(e);
                 }
                 self.unflushed.forget(mark);
                 if self.unflushed.is_empty() {
@@ -129,12 +132,12 @@ impl NbdClient {
             // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
             // report them again.
             (CommandKind::Change { fua, .. }, Err(e)) if fua || owner == CommandOrigin::Replay => {
-                self.lose(e);
+                self.record_loss(e);
             }
             (CommandKind::Change { .. }, Err(_)) => {}
             (CommandKind::Change { .. }, Ok(())) if owner == CommandOrigin::Replay => {}
             (CommandKind::Change { content, fua }, Ok(())) => {
-                self.made(now, DataChange { start, end, content }, fua);
+                self.on_change_completed(now, DataChange { start, end, content }, fua);
             }
         }
         match owner {
@@ -147,8 +150,8 @@ impl NbdClient {
         }
     }
 
-    fn made(&mut self, now: Mono, change: DataChange, fua: bool) {
-        self.doubts.made(&change, self.cookie);
+    fn on_change_completed(&mut self, now: Mono, change: DataChange, fua: bool) {
+        self.in_doubt_writes.on_change_completed(&change, self.cookie);
         // A trimmed range may keep its old content, so its unflushed writes are retained.
         if self.export.has(Export::FLUSH) && !matches!(change.content, ChangeContent::Trim) {
             self.unflushed.note(change, fua);

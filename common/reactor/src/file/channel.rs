@@ -63,20 +63,20 @@ impl Channel for FileChannel {
             request.extents = vec![Extent { offset, len, state: ExtentState::Mapped }];
             return ring.completions().push(request, Ok(()));
         }
-        match shared.way(request.op) {
+        match shared.io_path(request.op) {
             IoPath::Ring => {
                 let (vectors, bounce, file) = (Vec::new(), None, Rc::clone(&self.file));
                 start(&ring, Box::new(FileOp { request, done: 0, vectors, bounce, file }));
             }
-            IoPath::Here if matches!(request.op, Op::Write { .. }) => {
+            IoPath::Inline if matches!(request.op, Op::Write { .. }) => {
                 ring.queue(job(&ring, shared, request, 0));
             }
-            IoPath::Here => {
+            IoPath::Inline => {
                 let done = job(&ring, shared, request, 0).run();
-                ring.take_back(done);
+                ring.complete_parked(done);
             }
             IoPath::Writer => ring.queue(job(&ring, shared, request, 0)),
-            IoPath::Workers => workers::hand(job(&ring, shared, request, 0), ring.offloaded()),
+            IoPath::Workers => workers::submit_job(job(&ring, shared, request, 0), ring.offloaded()),
         }
     }
 
@@ -178,8 +178,8 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
         n if n == -libc::EINTR => ring.submit_file(prepared(op)),
         n if n == -libc::EAGAIN || n == -libc::EOPNOTSUPP => {
             let FileOp { mut request, done, bounce, .. } = *op;
-            give_back(&mut request, bounce.as_ref(), done as usize);
-            workers::hand(job(ring, shared, request, done), ring.offloaded());
+            copy_from_bounce(&mut request, bounce.as_ref(), done as usize);
+            workers::submit_job(job(ring, shared, request, done), ring.offloaded());
         }
         n if n < 0 => {
             let error = failure(-n, Some(at));
@@ -198,14 +198,14 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
                 return ring.submit_file(prepared(op));
             }
             let FileOp { mut request, done, bounce, .. } = *op;
-            give_back(&mut request, bounce.as_ref(), done as usize);
+            copy_from_bounce(&mut request, bounce.as_ref(), done as usize);
             ring.completions().push(request, Ok(()));
         }
     }
 }
 
 /// Copies the first `done` bytes of a read from the bounce buffer to the request's buffers.
-fn give_back(request: &mut Request, bounce: Option<&Buf>, done: usize) {
+fn copy_from_bounce(request: &mut Request, bounce: Option<&Buf>, done: usize) {
     let (Some(bounce), Op::Read) = (bounce, request.op) else { return };
     let mut left = &bounce[..done];
     for b in &mut request.bufs {

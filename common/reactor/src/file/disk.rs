@@ -26,7 +26,7 @@ pub(super) enum DiskId {
     File {
         device: u64,
         inode: u64,
-        born: Option<SystemTime>,
+        created_at: Option<SystemTime>,
     },
     /// A block device. `count` is the kernel's disk sequence number.
     Device {
@@ -38,7 +38,7 @@ pub(super) enum DiskId {
 impl DiskId {
     pub(super) fn of(meta: &Metadata) -> DiskId {
         if !meta.file_type().is_block_device() {
-            return DiskId::File { device: meta.dev(), inode: meta.ino(), born: meta.created().ok() };
+            return DiskId::File { device: meta.dev(), inode: meta.ino(), created_at: meta.created().ok() };
         }
         let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
         // A partition uses its disk's sequence number, one level up.
@@ -97,7 +97,7 @@ impl DiskRef {
         let (sender, receiver) = sync_channel(1);
         let (own, path) = (self.clone(), path.to_owned());
         let body = move || {
-            if let Err(e) = own.losses.flush(|| own.write_back.sync(), || own.write_back.news()) {
+            if let Err(e) = own.losses.flush(|| own.write_back.sync(), || own.write_back.writeback_error()) {
                 tracing::error!(path = %path.display(), error = %e, "the final flush failed; writes made before the close may be lost, and flushes fail until the data is rewritten");
             }
             drop(own);

@@ -22,7 +22,10 @@ pub(super) fn read(
     len: usize,
     window: Option<&ResidencyWindow>,
 ) -> Option<FastRead> {
-    if file.options.direct || file.ways.reads == IoPath::Workers || !file.geometry().has(offset, len as u64) {
+    if file.options.direct
+        || file.io_paths.reads == IoPath::Workers
+        || !file.geometry().has(offset, len as u64)
+    {
         return None;
     }
     let fd = file.fd.as_fd();

@@ -108,7 +108,7 @@ pub(crate) enum IoPath {
     /// Through io_uring, without blocking.
     Ring,
     /// Directly on the reactor thread, because the file is in memory.
-    Here,
+    Inline,
     /// On the ring's writer thread, because the page cache usually accepts the write immediately.
     Writer,
     /// On a worker thread, because the operation may block.
@@ -121,7 +121,7 @@ pub(crate) struct FileShared {
     pub options: FileOptions,
     pub features: Features,
     pub is_block_device: bool,
-    ways: IoPaths,
+    io_paths: IoPaths,
     pub lane: Arc<workers::FileQueue>,
     /// The alignment of memory and offsets that O_DIRECT requires, or 1 without O_DIRECT.
     pub alignment: u32,
@@ -225,7 +225,7 @@ impl FileDevice {
             rotational: limits.rotational,
         };
         let size = size_of(file.as_fd()).map_err(fail)?;
-        let ways =
+        let io_paths =
             if options.direct { IoPaths::direct(&meta) } else { IoPaths::of(&file, &meta).map_err(fail)? };
         let disk =
             if options.read_only { DiskRef::unwritten() } else { DiskRef::of(&file, path).map_err(fail)? };
@@ -238,7 +238,7 @@ impl FileDevice {
             discard_granularity: limits.discard_granularity,
             size: AtomicU64::new(whole_blocks(size, bytes)),
             is_block_device,
-            ways,
+            io_paths,
             lane: Arc::default(),
             options,
             features,
@@ -341,35 +341,37 @@ impl Drop for FileShared {
 }
 
 impl FileShared {
-    pub fn way(&self, op: Op) -> IoPath {
+    pub fn io_path(&self, op: Op) -> IoPath {
         match op {
-            Op::Read => self.ways.reads,
-            Op::Write { .. } if self.options.direct => self.ways.writes,
+            Op::Read => self.io_paths.reads,
+            Op::Write { .. } if self.options.direct => self.io_paths.writes,
             // An in-memory file never blocks.
-            Op::Write { .. } | Op::Flush if self.is_memory() => IoPath::Here,
+            Op::Write { .. } | Op::Flush if self.is_memory() => IoPath::Inline,
             Op::Write { fua } if fua || self.options.sync => IoPath::Workers,
-            Op::Write { .. } if self.ways.writes == IoPath::Writer && self.lane.is_slow() => IoPath::Workers,
-            Op::Write { .. } => self.ways.writes,
+            Op::Write { .. } if self.io_paths.writes == IoPath::Writer && self.lane.is_slow() => {
+                IoPath::Workers
+            }
+            Op::Write { .. } => self.io_paths.writes,
             Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => IoPath::Workers,
         }
     }
 
     pub fn lends(&self) -> bool {
-        self.options.lends && self.ways.splices
+        self.options.lends && self.io_paths.splices
     }
 
     pub fn is_memory(&self) -> bool {
-        self.ways.writes == IoPath::Here
+        self.io_paths.writes == IoPath::Inline
     }
 
     /// Returns any writeback error since the last call, and logs it.
-    fn news(&self) -> Option<IoError> {
-        let news = self.disk.write_back.news();
-        if let Some(error) = &news {
+    fn writeback_error(&self) -> Option<IoError> {
+        let writeback_error = self.disk.write_back.writeback_error();
+        if let Some(error) = &writeback_error {
             tracing::error!(path = %self.path.display(), %error, "data could not be written back; writes since the last flush may be lost, and flushes fail until the data is rewritten \
                  or the device is reopened");
         }
-        news
+        writeback_error
     }
 
     pub fn geometry(&self) -> Geometry {
@@ -399,8 +401,8 @@ impl BlockDevice for FileDevice {
             return Ok(channel);
         }
         let shared = Arc::clone(&self.0);
-        let news: WritebackErrorCheck = Box::new(move || shared.news());
-        Ok(self.0.disk.losses.guard(channel, !self.0.options.sync, Some(news)))
+        let writeback_error: WritebackErrorCheck = Box::new(move || shared.writeback_error());
+        Ok(self.0.disk.losses.guard(channel, !self.0.options.sync, Some(writeback_error)))
     }
 
     fn lost(&self) -> Option<IoError> {

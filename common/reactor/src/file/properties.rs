@@ -34,7 +34,7 @@ impl IoPaths {
         let kind =
             if meta.file_type().is_block_device() { 0 } else { rustix::fs::fstatfs(file)?.f_type as u64 };
         if kind == TMPFS {
-            return Ok(IoPaths { reads: IoPath::Here, writes: IoPath::Here, splices: true });
+            return Ok(IoPaths { reads: IoPath::Inline, writes: IoPath::Inline, splices: true });
         }
         if kind == EXT4 {
             // Otherwise a read that misses the cache blocks while it looks up the block mapping on disk.

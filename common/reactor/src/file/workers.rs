@@ -64,7 +64,7 @@ impl FileQueue {
     }
 
     /// Records that the blocked write has finished.
-    pub fn recovers(&self) {
+    pub fn mark_write_finished(&self) {
         self.slow.store((clock::now() + SLOW_WRITE_COOLDOWN).as_nanos(), Ordering::Relaxed);
     }
 }
@@ -83,7 +83,7 @@ fn state() -> MutexGuard<'static, PoolState> {
 }
 
 /// Queues `job` for a worker. The result goes to `back`.
-pub(crate) fn hand(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
+pub(crate) fn submit_job(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
     let file_queue = Arc::clone(&job.file.lane);
     let mut queue = file_queue.queue();
     // If many disks hang at the same time, each gets only one thread.

@@ -28,7 +28,7 @@ pub(crate) struct WritebackMonitor {
 struct WritebackErrors {
     errors: u64,
     /// The last error, until it is taken.
-    news: Option<IoError>,
+    writeback_error: Option<IoError>,
 }
 
 impl WritebackMonitor {
@@ -54,8 +54,8 @@ impl WritebackMonitor {
     }
 
     /// Returns the last error since the previous call, if any.
-    pub fn news(&self) -> Option<IoError> {
-        self.ask(|state| state.news.take())
+    pub fn writeback_error(&self) -> Option<IoError> {
+        self.ask(|state| state.writeback_error.take())
     }
 
     /// Records the failure of a flush or FUA write that started after `count` errors. If the kernel has recorded no error since,
@@ -65,7 +65,7 @@ impl WritebackMonitor {
         self.ask(|state| {
             if state.errors == count {
                 state.errors += 1;
-                state.news = Some(error);
+                state.writeback_error = Some(error);
             }
         });
     }
@@ -74,7 +74,7 @@ impl WritebackMonitor {
         let mut state = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(error) = self.second.as_ref().and_then(take_writeback_error) {
             state.errors += 1;
-            state.news = Some(error);
+            state.writeback_error = Some(error);
         }
         then(&mut state)
     }
@@ -103,12 +103,15 @@ mod tests {
     fn writeback_error_not_retained_by_kernel_is_reported_once() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let of = WritebackMonitor::of(file.as_file(), file.path()).unwrap();
-        assert_eq!((of.count(), of.news()), (0, None));
+        assert_eq!((of.count(), of.writeback_error()), (0, None));
         // Two calls that ran at the same time, and failed together.
         of.failed(0, IoErrorKind::Medium.into());
         of.failed(0, IoErrorKind::Medium.into());
-        assert_eq!((of.count(), of.news(), of.news()), (1, Some(IoErrorKind::Medium.into()), None));
+        assert_eq!(
+            (of.count(), of.writeback_error(), of.writeback_error()),
+            (1, Some(IoErrorKind::Medium.into()), None)
+        );
         of.failed(1, IoErrorKind::NoSpace.into());
-        assert_eq!(of.news(), Some(IoErrorKind::NoSpace.into()));
+        assert_eq!(of.writeback_error(), Some(IoErrorKind::NoSpace.into()));
     }
 }

@@ -22,7 +22,7 @@ use crate::ring::OffloadResult;
 const WRITE_WAIT_TIMEOUT: Duration = Duration::from_millis(1);
 
 pub(crate) struct WriterThread {
-    desk: Arc<WriterShared>,
+    shared: Arc<WriterShared>,
     thread: Thread,
 }
 
@@ -41,8 +41,8 @@ struct WriterState {
     /// The file whose write is in progress.
     at: Option<Arc<FileQueue>>,
     /// Whether the reactor has stopped waiting, so that the current write completes through the mailbox.
-    alone: bool,
-    over: bool,
+    is_unattended: bool,
+    is_stopping: bool,
 }
 
 impl WriterShared {
@@ -59,15 +59,15 @@ impl WriterShared {
                 let done = job.run();
                 state = self.lock();
                 let file_queue = state.at.take();
-                if !std::mem::take(&mut state.alone) {
+                if !std::mem::take(&mut state.is_unattended) {
                     state.done.push(done);
                     continue;
                 }
-                file_queue.iter().for_each(|file_queue| file_queue.recovers());
+                file_queue.iter().for_each(|file_queue| file_queue.mark_write_finished());
                 // Sending fails only if the ring is gone, and then no completion handler is left to run.
                 let _ = self.back.as_ref().map(|back| back.send(done));
             }
-            if state.over {
+            if state.is_stopping {
                 return;
             }
             self.free.store(true, Ordering::Release);
@@ -81,28 +81,28 @@ impl WriterShared {
 impl WriterThread {
     /// Starts the writer thread for the calling thread's ring.
     pub fn start(back: Option<MailboxSender<OffloadResult>>) -> io::Result<WriterThread> {
-        let desk = Arc::new(WriterShared {
+        let shared = Arc::new(WriterShared {
             state: Mutex::default(),
             free: AtomicBool::new(true),
             back,
             owner: std::thread::current(),
         });
-        let name = format!("{}-writer", desk.owner.name().unwrap_or("ring"));
-        let thread_shared = Arc::clone(&desk);
+        let name = format!("{}-writer", shared.owner.name().unwrap_or("ring"));
+        let thread_shared = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name(name).spawn(move || thread_shared.work())?;
-        Ok(WriterThread { desk, thread: thread.thread().clone() })
+        Ok(WriterThread { shared, thread: thread.thread().clone() })
     }
 
     /// Whether the writer is idle. It is not idle while a write is blocked.
     pub fn is_free(&self) -> bool {
-        self.desk.free.load(Ordering::Acquire)
+        self.shared.free.load(Ordering::Acquire)
     }
 
     /// Runs `jobs`. Only the owning thread may call this, while the writer is idle. Jobs that remain in `jobs` were not started.
     pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<OffloadResult>) {
-        let mut state = self.desk.lock();
+        let mut state = self.shared.lock();
         std::mem::swap(&mut state.jobs, jobs);
-        self.desk.free.store(false, Ordering::Release);
+        self.shared.free.store(false, Ordering::Release);
         drop(state);
         self.thread.unpark();
         let mut before = 0;
@@ -115,7 +115,7 @@ impl WriterThread {
                 }
                 std::thread::park_timeout(left);
             }
-            let mut state = self.desk.lock();
+            let mut state = self.shared.lock();
             let (free, progress) = (state.at.is_none() && state.jobs.is_empty(), state.done.len());
             if !free && progress > before {
                 before = progress;
@@ -125,7 +125,7 @@ impl WriterThread {
             std::mem::swap(&mut state.jobs, jobs);
             if let Some(file_queue) = &state.at {
                 file_queue.mark_write_blocked();
-                state.alone = true;
+                state.is_unattended = true;
             }
             return;
         }
@@ -134,7 +134,7 @@ impl WriterThread {
 
 impl Drop for WriterThread {
     fn drop(&mut self) {
-        self.desk.lock().over = true;
+        self.shared.lock().is_stopping = true;
         self.thread.unpark();
     }
 }

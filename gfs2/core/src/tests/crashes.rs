@@ -209,7 +209,7 @@ fn overlapping(seed: u64) {
         }
         let block_bytes = mount.file_system().system().geometry.bytes();
         let begun = states.len() - 1;
-        let commit = mount.fs.commit(Timestamp(2000, 0), CommitReason::Room);
+        let commit = mount.fs.commit(Timestamp(2000, 0), CommitReason::FreeSpace);
         let checkpoint = if random.below(2) == 0 { mount.fs.checkpoint() } else { Vec::new() };
         unsure.extend(std::mem::take(&mut model.written));
         let blocks = commit.iter().flat_map(|commit| commit.blocks.clone());

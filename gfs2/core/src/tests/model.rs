@@ -65,7 +65,7 @@ impl Model {
         self.nodes.get_mut(&at).unwrap()
     }
 
-    fn lose(&mut self, at: u64) {
+    fn drop_link(&mut self, at: u64) {
         if self.links(at) == 0 {
             self.nodes.remove(&at);
         }
@@ -139,7 +139,7 @@ fn removed<D: Disk>(
         Ok(gone) => {
             let at = found.unwrap();
             model.node(directory).names.remove(&name);
-            model.lose(at);
+            model.drop_link(at);
             assert_eq!(gone.is_some(), !model.nodes.contains_key(&at));
             mount.release(gone)?;
         }
@@ -171,7 +171,7 @@ fn renamed<D: Disk>(
         None => drop(model.node(from).names.remove(&old)),
     }
     if let Some(there) = there {
-        model.lose(there);
+        model.drop_link(there);
     }
     mount.release(gone)
 }

@@ -16,7 +16,7 @@ const FAST_STOP_GRACE_PERIOD: Duration = Duration::from_secs(6);
 
 pub struct UserTermination {
     directory: PathBuf,
-    ends_users: bool,
+    kills_users: bool,
     began: Instant,
     limit: Duration,
     patience: Duration,
@@ -32,7 +32,7 @@ impl UserTermination {
             std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
         UserTermination {
             directory: p.directory.clone(),
-            ends_users: p.ends_users,
+            kills_users: p.kills_users,
             began: Instant::now(),
             limit,
             // Leave the rest of the timeout for the file system's writeback.
@@ -65,7 +65,7 @@ impl UserTermination {
         let is_early = self.began.elapsed() < self.patience / 2;
         let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
         for user in users {
-            if self.ends_users && self.may_kill(user) && self.told.insert((*user, name)) {
+            if self.kills_users && self.may_kill(user) && self.told.insert((*user, name)) {
                 t.complain(&format!("{}: sending SIG{name} to process {user}\n", self.directory.display()));
                 user.signal(signal);
             }

@@ -64,7 +64,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
         return Ok(entry.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
     }
     if is_new {
-        return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).is_ok());
+        return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Inspect).is_ok());
     }
     Ok(match tool::query::<api::ListMounts>(&t.root) {
         Ok(all) => all.iter().any(|mount| p.directory == Path::new(&mount.options.path)),
@@ -79,15 +79,15 @@ fn gfs2_mount_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
 
 fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     if let Some(entry) = gfs2_mount_at(&p.directory)? {
-        return working(&entry, t).map(|_| OcfCode::Success);
+        return usable_mount_status(&entry, t).map(|_| OcfCode::Success);
     }
     check_no_hidden_mounts(&p.directory)?;
     tool::query::<api::ListMounts>(&t.root).map_err(|e| generic(e.to_string()))?;
-    let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Look);
+    let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Inspect);
     let superblock = opened
         .map_err(|reason| OcfError(OcfCode::Installed, format!("{reason:#}").replace('\n', ": ")))?
         .superblock;
-    p.suits(&gfs2_ondisk::text(&superblock.lock_protocol))?;
+    p.check_lock_protocol(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
         t.complain(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
     }
@@ -98,7 +98,7 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 }
 
 /// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
-fn working(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
+fn usable_mount_status(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
     let mount = online::mount_point::Gfs2MountPoint(entry.clone())
         .mount(t)
         .map_err(|error| generic(error.message))?;
@@ -117,10 +117,10 @@ fn working(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, Ocf
 
 fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
     let Some(entry) = gfs2_mount_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
-    let mount = working(&entry, t)?;
+    let mount = usable_mount_status(&entry, t)?;
     match p.depth()? {
         10 => drop(
-            OpenSuperblock::open(t, &p.device, DeviceAccess::Look)
+            OpenSuperblock::open(t, &p.device, DeviceAccess::Inspect)
                 .map_err(|reason| generic(format!("{reason:#}")))?,
         ),
         // A write would block until the thaw, and a freeze for a backup is not a failure.

@@ -85,7 +85,7 @@ pub struct Parameters {
     pub depth: String,
     pub run_fsck: String,
     pub uses_fast_stop: bool,
-    pub ends_users: bool,
+    pub kills_users: bool,
     /// Other nodes mount the same device.
     pub is_shared: bool,
 }
@@ -118,7 +118,7 @@ fn device_of(given: &str) -> String {
     KINDS.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
 }
 
-fn ends_users(force_unmount: &str) -> Option<bool> {
+fn kills_users(force_unmount: &str) -> Option<bool> {
     if ["", "safe", "move"].contains(&force_unmount) { Some(true) } else { base::switch(force_unmount) }
 }
 
@@ -157,7 +157,7 @@ impl Parameters {
             depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
             run_fsck: given("run_fsck"),
             uses_fast_stop: is_true(&given("fast_stop")),
-            ends_users: ends_users(&given("force_unmount")).unwrap_or(true),
+            kills_users: kills_users(&given("force_unmount")).unwrap_or(true),
             is_shared: is_clone && !is_true(&given("force_clones")),
         })
     }
@@ -169,7 +169,7 @@ impl Parameters {
             return Err(wrong(format!("invalid directory '{directory}': expected an absolute path")));
         }
         let force = DESCRIPTION.given(t, "force_unmount");
-        if ends_users(&force).is_none() {
+        if kills_users(&force).is_none() {
             return Err(wrong(format!(
                 "invalid force_unmount '{force}': expected true, safe, move or false"
             )));
@@ -207,17 +207,17 @@ impl Parameters {
         self.options.split(',').any(|option| ["bind", "rbind"].contains(&option))
     }
 
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only_mount(&self) -> bool {
         let options = || self.options.rsplit(',');
         options().find(|option| ["ro", "rw"].contains(option)) == Some("ro")
             || options().any(|option| option == "spectator")
     }
 
     /// Refuses a clone whose nodes would write without cluster locks. `lockproto` is the value in the superblock.
-    pub fn suits(&self, lockproto: &str) -> Result<(), OcfError> {
+    pub fn check_lock_protocol(&self, lockproto: &str) -> Result<(), OcfError> {
         let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
         let lockproto = given.unwrap_or(lockproto);
-        if self.is_shared && lockproto != "lock_dlm" && !self.only_reads() {
+        if self.is_shared && lockproto != "lock_dlm" && !self.is_read_only_mount() {
             return Err(wrong(format!(
                 "running as a clone with {lockproto} would corrupt {}; use lock_dlm",
                 self.device
@@ -245,25 +245,26 @@ mod tests {
     #[test]
     fn stock_agent_parameters_are_parsed() {
         let p = read(&[("device", "-U 12-34"), ("force_unmount", "safe"), ("CRM_meta_on_node", "web1")]);
-        assert_eq!((p.device.as_str(), p.ends_users), ("/dev/disk/by-uuid/12-34", true));
+        assert_eq!((p.device.as_str(), p.kills_users), ("/dev/disk/by-uuid/12-34", true));
         assert_eq!(p.status_file.to_str(), Some("/nonexistent/a/.Filesystem_status/Filesystem_web1"));
         assert_eq!(read(&[("device", "--label=c:home")]).device, "/dev/disk/by-label/c:home");
         assert_eq!(read(&[("device", "UUID=12-34")]).device, "/dev/disk/by-uuid/12-34");
         assert_eq!(read(&[("device", "LABEL=\"/my data\"")]).device, "/dev/disk/by-label/\\x2fmy\\x20data");
         assert!(
-            !read(&[("force_unmount", "no")]).ends_users && read(&[("force_unmount", "move")]).ends_users
+            !read(&[("force_unmount", "no")]).kills_users && read(&[("force_unmount", "move")]).kills_users
         );
     }
 
     #[test]
     fn clone_requires_cluster_locking_for_read_write_mount() {
-        let suits = |on_disk, more| read(&[("CRM_meta_clone_max", "2"), more]).suits(on_disk).is_ok();
-        assert!(suits("lock_dlm", ("options", "noatime")));
-        assert!(!suits("lock_dlm", ("options", "lockproto=lock_nolock")));
-        assert!(!suits("lock_nolock", ("options", "ro,rw")));
-        assert!(suits("lock_nolock", ("options", "lockproto=lock_dlm")));
-        assert!(suits("lock_nolock", ("options", "ro")));
-        assert!(suits("lock_nolock", ("force_clones", "true")));
-        assert!(read(&[]).suits("lock_nolock").is_ok());
+        let check_lock_protocol =
+            |on_disk, more| read(&[("CRM_meta_clone_max", "2"), more]).check_lock_protocol(on_disk).is_ok();
+        assert!(check_lock_protocol("lock_dlm", ("options", "noatime")));
+        assert!(!check_lock_protocol("lock_dlm", ("options", "lockproto=lock_nolock")));
+        assert!(!check_lock_protocol("lock_nolock", ("options", "ro,rw")));
+        assert!(check_lock_protocol("lock_nolock", ("options", "lockproto=lock_dlm")));
+        assert!(check_lock_protocol("lock_nolock", ("options", "ro")));
+        assert!(check_lock_protocol("lock_nolock", ("force_clones", "true")));
+        assert!(read(&[]).check_lock_protocol("lock_nolock").is_ok());
     }
 }

@@ -16,10 +16,10 @@ use crate::mounts::MountEntry;
 
 /// How much of a directory's file system remains to be stopped.
 enum StopProgress {
-    /// The kernel still has the file system under this device number. `answers` says whether it responds to requests.
+    /// The kernel still has the file system under this device number. `is_responsive` says whether it responds to requests.
     Open {
         number: DeviceNumber,
-        answers: bool,
+        is_responsive: bool,
     },
     /// The daemon is still closing the file system. Its device number may already belong to another one.
     Closing(String),
@@ -32,12 +32,12 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
         listed => listed,
     };
     let status = listed.iter().flatten().rfind(|mount| directory == Path::new(&mount.options.path));
-    let answers = status.is_some_and(|mount| mount.mount_state() == Some(MountState::Mounted));
+    let is_responsive = status.is_some_and(|mount| mount.mount_state() == Some(MountState::Mounted));
     let held = status
         .filter(|mount| mount.mount_state() != Some(MountState::Unmounting))
         .and_then(|mount| mount.number);
     Ok(match (gfs2_mount_at(directory)?.map(|entry| entry.number).or(held), status, &listed) {
-        (Some(number), ..) => StopProgress::Open { number, answers },
+        (Some(number), ..) => StopProgress::Open { number, is_responsive },
         (None, Some(mount), _) => {
             StopProgress::Closing(format!("{} is still {}", directory.display(), mount.state))
         }
@@ -48,7 +48,7 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
 
 pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let mut eviction = UserTermination::begin(p, t);
-    if p.depth == "20" && matches!(left(&p.directory, t)?, StopProgress::Open { answers: true, .. }) {
+    if p.depth == "20" && matches!(left(&p.directory, t)?, StopProgress::Open { is_responsive: true, .. }) {
         // The next monitor recreates the file.
         let _ = std::fs::remove_file(&p.status_file);
     }
@@ -59,7 +59,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             StopProgress::Closing(reason) => reason,
             StopProgress::Open { number, .. } => {
                 let mounts = blocking_entries(&p.directory, number)?;
-                let done = unmount(&mounts, p.ends_users && is_late);
+                let done = unmount(&mounts, p.kills_users && is_late);
                 if !mounts.is_empty() && places()?.iter().all(|entry| !mounts.contains(entry)) {
                     // A withdrawn file system is unmounted even though closing it fails.
                     done.unwrap_or_else(|OcfError(_, reason)| t.complain(&format!("{reason}\n")));
@@ -71,7 +71,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 let users = users::users_of_mounts(Some(number), &mounts);
                 let (have_exited, reason) =
                     (!users.iter().any(|user| eviction.may_kill(user)), eviction.evict(&users, reason, t));
-                if p.ends_users && mounts.is_empty() && (have_exited || is_late) {
+                if p.kills_users && mounts.is_empty() && (have_exited || is_late) {
                     // If this fails, the timeout reports the problem.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
                 }

@@ -61,7 +61,7 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
         )
         .into());
     };
-    let device = ToolDevice::open(&t.root, name, DeviceAccess::Look)
+    let device = ToolDevice::open(&t.root, name, DeviceAccess::Inspect)
         .map_err(|error| ExitError::new(255, format!("can't open {name}: {}", error.why)))?;
     let mut target = InspectedFs::new(device, t, has("-x"), has("identify"))?;
     while let Some((what, after)) = rest.split_first() {

@@ -106,7 +106,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         .map_err(cli_common::exit_with(USAGE))?;
     if !has_selinux() {
         options.warnings.extend(
-            options.wish.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
+            options.request.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
         );
     }
     options.warnings.iter().for_each(|warning| t.complain(&format!("mount.gfs2: warning: {warning}\n")));
@@ -136,7 +136,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         device: source.display().to_string(),
         path: path.display().to_string(),
         pid_namespace: gfs2_fs::api::pid_namespace(),
-        ..options.wish
+        ..options.request
     };
     let hand_over = |socket: &Path, name: &str| {
         let mount =

@@ -26,8 +26,8 @@ const NOSYMFOLLOW: Attributes = Attributes::MOUNT_ATTR_NOSYMFOLLOW;
 /// Names are separated by spaces. The first match counts.
 const OPTIONS: &[(&str, OptionEffect)] = &[
     ("remount", Flag(|o| o.is_remount = true)),
-    ("ro", Flag(|o| o.wish.ro = true)),
-    ("rw", Flag(|o| o.wish.ro = false)),
+    ("ro", Flag(|o| o.request.ro = true)),
+    ("rw", Flag(|o| o.request.ro = false)),
     ("nodev", Flag(|o| o.restrictions.insert(NODEV))),
     ("dev", Flag(|o| o.restrictions.remove(NODEV))),
     ("nosuid", Flag(|o| o.restrictions.insert(NOSUID))),
@@ -38,38 +38,38 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     ("symfollow", Flag(|o| o.restrictions.remove(NOSYMFOLLOW))),
     ("user user= users", Flag(|o| o.restrictions.insert(NODEV | NOSUID | NOEXEC))),
     ("owner group", Flag(|o| o.restrictions.insert(NODEV | NOSUID))),
-    ("noatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (true, false))),
-    ("strictatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (false, true))),
-    ("relatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (false, false))),
-    ("atime", Flag(|o| o.wish.noatime = false)),
-    ("nostrictatime", Flag(|o| o.wish.strictatime = false)),
-    ("nodiratime", Flag(|o| o.wish.nodiratime = true)),
-    ("diratime", Flag(|o| o.wish.nodiratime = false)),
-    ("sync", Flag(|o| o.wish.sync = true)),
-    ("async", Flag(|o| o.wish.sync = false)),
-    ("dirsync", Flag(|o| o.wish.dirsync = true)),
-    ("spectator norecovery", Flag(|o| o.wish.spectator = true)),
-    ("localflocks", Flag(|o| o.wish.localflocks = true)),
-    ("acl", Flag(|o| o.wish.acl = true)),
-    ("noacl", Flag(|o| o.wish.acl = false)),
-    ("suiddir", Flag(|o| o.wish.suiddir = true)),
-    ("nosuiddir", Flag(|o| o.wish.suiddir = false)),
-    ("discard", Flag(|o| o.wish.discard = true)),
-    ("nodiscard", Flag(|o| o.wish.discard = false)),
-    ("pagecache", Flag(|o| o.wish.pagecache = true)),
-    ("nopagecache", Flag(|o| o.wish.pagecache = false)),
-    ("quota quota=on quota=quiet", Flag(|o| o.wish.quota = QuotaOption::On)),
-    ("quota=account", Flag(|o| o.wish.quota = QuotaOption::Account)),
-    ("noquota quota=off", Flag(|o| o.wish.quota = QuotaOption::Off)),
+    ("noatime", Flag(|o| (o.request.noatime, o.request.strictatime) = (true, false))),
+    ("strictatime", Flag(|o| (o.request.noatime, o.request.strictatime) = (false, true))),
+    ("relatime", Flag(|o| (o.request.noatime, o.request.strictatime) = (false, false))),
+    ("atime", Flag(|o| o.request.noatime = false)),
+    ("nostrictatime", Flag(|o| o.request.strictatime = false)),
+    ("nodiratime", Flag(|o| o.request.nodiratime = true)),
+    ("diratime", Flag(|o| o.request.nodiratime = false)),
+    ("sync", Flag(|o| o.request.sync = true)),
+    ("async", Flag(|o| o.request.sync = false)),
+    ("dirsync", Flag(|o| o.request.dirsync = true)),
+    ("spectator norecovery", Flag(|o| o.request.spectator = true)),
+    ("localflocks", Flag(|o| o.request.localflocks = true)),
+    ("acl", Flag(|o| o.request.acl = true)),
+    ("noacl", Flag(|o| o.request.acl = false)),
+    ("suiddir", Flag(|o| o.request.suiddir = true)),
+    ("nosuiddir", Flag(|o| o.request.suiddir = false)),
+    ("discard", Flag(|o| o.request.discard = true)),
+    ("nodiscard", Flag(|o| o.request.discard = false)),
+    ("pagecache", Flag(|o| o.request.pagecache = true)),
+    ("nopagecache", Flag(|o| o.request.pagecache = false)),
+    ("quota quota=on quota=quiet", Flag(|o| o.request.quota = QuotaOption::On)),
+    ("quota=account", Flag(|o| o.request.quota = QuotaOption::Account)),
+    ("noquota quota=off", Flag(|o| o.request.quota = QuotaOption::Off)),
     ("quota=", Rejected("expected off, account or on")),
-    ("lockproto=", Value(|o, value| store(&mut o.wish.lockproto, value))),
-    ("locktable=", Value(|o, value| store(&mut o.wish.locktable, value))),
+    ("lockproto=", Value(|o, value| store(&mut o.request.lockproto, value))),
+    ("locktable=", Value(|o, value| store(&mut o.request.locktable, value))),
     ("hostdata=", Value(ParsedMountOptions::set_host_data)),
     ("minor=", Value(ParsedMountOptions::set_minor)),
     ("commit=0", Warning("the interval is at least one second; use `sync` to commit every change")),
-    ("commit=", Value(|o, value| store(&mut o.wish.commit, value))),
-    ("statfs_quantum=", Value(|o, value| store(&mut o.wish.statfs_quantum, value))),
-    ("quota_quantum=", Value(|o, value| store(&mut o.wish.quota_quantum, value))),
+    ("commit=", Value(|o, value| store(&mut o.request.commit, value))),
+    ("statfs_quantum=", Value(|o, value| store(&mut o.request.statfs_quantum, value))),
+    ("quota_quantum=", Value(|o, value| store(&mut o.request.quota_quantum, value))),
     ("context=", Value(|o, value| o.set_label("context", value))),
     ("fscontext=", Value(|o, value| o.set_label("fscontext", value))),
     ("defcontext=", Value(|o, value| o.set_label("defcontext", value))),
@@ -105,7 +105,7 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
 /// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedMountOptions {
-    pub wish: MountRequest,
+    pub request: MountRequest,
     /// `nodev` and the like, which the kernel enforces for each mount point.
     restrictions: Attributes,
     /// The requested minor device number of the file system.
@@ -142,7 +142,7 @@ impl ParsedMountOptions {
     pub fn read(text: &str, current: MountRequest, is_sloppy: bool) -> anyhow::Result<ParsedMountOptions> {
         let request = MountRequest { ro: false, ..current };
         let mut options = ParsedMountOptions {
-            wish: request,
+            request,
             restrictions: Attributes::empty(),
             minor: None,
             is_remount: false,
@@ -164,7 +164,7 @@ impl ParsedMountOptions {
                 None => bail!("unknown option {option:?}; `mount.gfs2 -h` lists the options"),
             }
         }
-        if options.wish.localflocks {
+        if options.request.localflocks {
             options
                 .warnings
                 .push("localflocks: file locks taken on this node are not visible to other nodes".into());
@@ -174,7 +174,7 @@ impl ParsedMountOptions {
 
     fn set_host_data(&mut self, value: &str) -> anyhow::Result<()> {
         value.split(':').filter(|part| !part.is_empty()).try_for_each(|part| match part.split_once('=') {
-            Some(("jid", jid)) => store(&mut self.wish.jid, jid),
+            Some(("jid", jid)) => store(&mut self.request.jid, jid),
             // The kernel accepts these from old mount helpers, and ignores them.
             Some(("id" | "first" | "nodir", _)) => Ok(()),
             _ => bail!("unknown field {part:?}; expected jid=N"),
@@ -190,17 +190,17 @@ impl ParsedMountOptions {
 
     fn set_label(&mut self, name: &str, value: &str) -> anyhow::Result<()> {
         ensure!(!value.is_empty(), "expected an SELinux context");
-        self.wish.selinux.insert(name.to_owned(), value.to_owned());
+        self.request.selinux.insert(name.to_owned(), value.to_owned());
         Ok(())
     }
 
     /// The flags of the mount point.
     pub fn attributes(&self) -> Attributes {
         let mut attributes = self.restrictions;
-        attributes.set(Attributes::MOUNT_ATTR_RDONLY, self.wish.ro || self.wish.spectator);
-        attributes.set(Attributes::MOUNT_ATTR_NOATIME, self.wish.noatime);
-        attributes.set(Attributes::MOUNT_ATTR_STRICTATIME, self.wish.strictatime);
-        attributes.set(Attributes::MOUNT_ATTR_NODIRATIME, self.wish.nodiratime);
+        attributes.set(Attributes::MOUNT_ATTR_RDONLY, self.request.ro || self.request.spectator);
+        attributes.set(Attributes::MOUNT_ATTR_NOATIME, self.request.noatime);
+        attributes.set(Attributes::MOUNT_ATTR_STRICTATIME, self.request.strictatime);
+        attributes.set(Attributes::MOUNT_ATTR_NODIRATIME, self.request.nodiratime);
         attributes
     }
 
@@ -209,11 +209,15 @@ impl ParsedMountOptions {
         let flags = [
             ("default_permissions", true),
             ("allow_other", true),
-            ("sync", self.wish.sync),
-            ("dirsync", self.wish.dirsync),
+            ("sync", self.request.sync),
+            ("dirsync", self.request.dirsync),
         ];
-        let labels =
-            self.wish.selinux.iter().filter(|_| has_selinux).map(|(name, label)| format!("{name}={label}"));
+        let labels = self
+            .request
+            .selinux
+            .iter()
+            .filter(|_| has_selinux)
+            .map(|(name, label)| format!("{name}={label}"));
         flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| (*name).to_owned()).chain(labels).collect()
     }
 
@@ -244,7 +248,7 @@ impl ParsedMountOptions {
             statfs_quantum,
             quota_quantum,
             selinux,
-        } = &self.wish;
+        } = &self.request;
         let differences = [
             ("ro", (old.ro || old.spectator) && !(*ro || *spectator)),
             ("spectator", *spectator != old.spectator),
@@ -283,7 +287,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            options.wish,
+            options.request,
             MountRequest {
                 noatime: true,
                 acl: true,
@@ -349,7 +353,7 @@ mod tests {
     #[test]
     fn remount_refuses_fixed_options_in_both_directions() {
         let difference = |mounted: &str, text: &str| {
-            let old = read(mounted).unwrap().wish;
+            let old = read(mounted).unwrap().request;
             ParsedMountOptions::read(text, old.clone(), false).unwrap().changed_immutable_option(&old, 1)
         };
         let pairs = [

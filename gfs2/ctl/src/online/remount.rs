@@ -60,10 +60,10 @@ pub fn remount(text: &str, mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Re
     set_attributes(&mount_point.at, new.attributes())?;
     mount_point.order::<()>(
         t,
-        AdminCommand::SetAccessTimes { times: access_times(&new.wish), is_read_only: new.wish.ro },
+        AdminCommand::SetAccessTimes { times: access_times(&new.request), is_read_only: new.request.ro },
     )?;
-    if new.wish.quota != old.quota {
-        mount_point.order::<()>(t, AdminCommand::SetQuotas(new.wish.quota))?;
+    if new.request.quota != old.quota {
+        mount_point.order::<()>(t, AdminCommand::SetQuotas(new.request.quota))?;
     }
     mount_point.order(t, AdminCommand::Sync)
 }
@@ -80,7 +80,7 @@ pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<
 pub fn bind(text: &str, first: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -> Result<(), ExitError> {
     let (old, new) = apply(text, first, first.mount(t)?)?;
     let at = first.at.display();
-    if new.wish.quota != old.quota || access_times(&new.wish) != access_times(&old) {
+    if new.request.quota != old.quota || access_times(&new.request) != access_times(&old) {
         return Err(format!(
             "already mounted at {at} with different quota or atime options; use the same options here"
         )

@@ -114,7 +114,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         )?,
         ["glock", "why", path] => {
             let (mount_point, names) = Gfs2MountPoint::of(path)?;
-            show(given, &mount_point.order(t, AdminCommand::Why(names))?, why, t)?;
+            show(given, &mount_point.order(t, AdminCommand::ExplainPath(names))?, why, t)?;
         }
         [action @ ("setflag" | "clearflag"), flag, _, ..] => {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;

@@ -29,7 +29,7 @@ impl ImageFile {
 
     fn protocol(&self) -> String {
         gfs2_ondisk::text(
-            &SystemFiles::superblock(&mut self.open(DeviceAccess::Look)).unwrap().0.lock_protocol,
+            &SystemFiles::superblock(&mut self.open(DeviceAccess::Inspect)).unwrap().0.lock_protocol,
         )
     }
 }

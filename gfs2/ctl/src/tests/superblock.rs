@@ -18,7 +18,7 @@ fn tunegfs2_and_gfs2_tool_see_each_others_changes() {
     let (code, out, _) = image.run(sb, "IMAGE table c:d", "y\n");
     assert!(code == 0 && out.ends_with("= \"a:b\"\nnew lock table name = \"c:d\"\nDone\n"), "{out}");
     assert!(image.run(tune, "-l IMAGE", "").1.ends_with("Lock protocol: lock_dlm\nLock table: c:d\n"));
-    assert_eq!(gfs2_check::check(&mut image.open(DeviceAccess::Look)).unwrap().faults, []);
+    assert_eq!(gfs2_check::check(&mut image.open(DeviceAccess::Inspect)).unwrap().faults, []);
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn superblock(disk: &mut dyn Disk) -> Result<Superblock, MountSetupError> {
         return Err(MountSetupError::NoSuperblock);
     }
     FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
-        MountError::Trouble(_) => MountSetupError::Unreadable(e),
+        MountError::Read(_) => MountSetupError::Unreadable(e),
         e => e.into(),
     })
 }

@@ -172,7 +172,7 @@ impl SimCluster {
     }
 
     fn is_member(&self, life: &SimMount) -> bool {
-        !life.is_out.get() && !self.manager.borrow().feared.contains(&life.who)
+        !life.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&life.who)
     }
 
     fn announce(&self, told: &NodeEvent) {
@@ -181,8 +181,10 @@ impl SimCluster {
         }
     }
 
-    fn feared(&self) -> NodeEvent {
-        NodeEvent::Feared(self.manager.borrow().feared.iter().map(|who| self.life(*who).id).collect())
+    fn awaiting_fence(&self) -> NodeEvent {
+        NodeEvent::AwaitingFence(
+            self.manager.borrow().awaiting_fence.iter().map(|who| self.life(*who).id).collect(),
+        )
     }
 
     fn happen(&self, event: SimEvent) {
@@ -204,13 +206,13 @@ impl SimCluster {
             SimEvent::Leave(who) => free(who),
             SimEvent::Fear(who, families) => {
                 self.manager.borrow_mut().fear(who, families, &mut self.random.borrow_mut());
-                self.announce(&self.feared());
+                self.announce(&self.awaiting_fence());
             }
             SimEvent::Fence(who) if self.life(who).is_out.get() => {}
             SimEvent::Fence(who) => {
                 free(who);
                 self.announce(&NodeEvent::Harmless(self.life(who).id));
-                self.announce(&self.feared());
+                self.announce(&self.awaiting_fence());
             }
             SimEvent::Resume(who) => self.life(who).has_lease.set(true),
             SimEvent::Tell(who, _)
@@ -252,7 +254,7 @@ impl SimCluster {
             for life in self.running() {
                 let node = life.node();
                 while (life.context.completions.run() > 0) | node.run() | life.go_on_with_passes() {}
-                if node.alive().is_err() {
+                if node.check_mounted().is_err() {
                     if *node.state.borrow() == MountState::Closed && !life.is_over.get() {
                         self.oracle.borrow_mut().synced(life.who, u64::MAX, None);
                     }
@@ -341,7 +343,7 @@ impl SimCluster {
             (Rc::clone(&life) as _, life.context.pool.clone(), self.device.geometry().logical_block_bytes);
         let settings = NodeOptions { node: settings.node.map(|_| life.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&life) as _, disk, system, settings);
-        node.hear(self.feared());
+        node.hear(self.awaiting_fence());
         life.inode(node.root(), |root| root.users = 1);
         life.node.replace(Some(node));
         self.lives.borrow_mut().push(Rc::clone(&life));

@@ -191,7 +191,7 @@ impl SimMount {
                     inode.pages.remove(&page);
                 }
             }
-            self.node().hear(NodeEvent::Forgotten(pass.number));
+            self.node().hear(NodeEvent::PagesInvalidated(pass.number));
             any = true;
             false
         });

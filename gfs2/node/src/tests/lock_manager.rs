@@ -45,7 +45,7 @@ impl LockResource {
 #[derive(Debug, Default)]
 pub struct ModelLockManager {
     resources: BTreeMap<Glock, LockResource>,
-    pub feared: BTreeSet<MountIndex>,
+    pub awaiting_fence: BTreeSet<MountIndex>,
     /// One bit for each shard of glocks whose master has failed and is not yet fenced.
     stalled: u8,
     pub out: Vec<(MountIndex, Glock, NodeEvent)>,
@@ -136,7 +136,7 @@ impl ModelLockManager {
 
     /// Handles the failure of a node that was the master of the shards in `families`.
     pub fn fear(&mut self, who: MountIndex, families: u8, random: &mut SeededRandom) {
-        self.feared.insert(who);
+        self.awaiting_fence.insert(who);
         self.stalled |= families;
         self.resources.values_mut().for_each(|resource| resource.waits_no_more(who));
         self.settle_all(random);
@@ -144,8 +144,8 @@ impl ModelLockManager {
 
     /// Releases the locks of a node that has left or has been fenced.
     pub fn free(&mut self, who: MountIndex, random: &mut SeededRandom) {
-        self.feared.remove(&who);
-        if self.feared.is_empty() {
+        self.awaiting_fence.remove(&who);
+        if self.awaiting_fence.is_empty() {
             self.stalled = 0;
         }
         for resource in self.resources.values_mut() {

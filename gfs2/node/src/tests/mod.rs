@@ -35,28 +35,29 @@ fn witness(rule: SafetyRule) -> (fn(u64), u64) {
     let story = |seed| _ = story(seed);
     match rule {
         SafetyRule::AwaitFence => (scenarios::two_are_lost, 0),
-        SafetyRule::KeepWish => (scenarios::wishes_cross, 0),
+        SafetyRule::KeepRequest => (scenarios::wishes_cross, 0),
         SafetyRule::AwaitOwner => (guarantees::a_file_is_given_away, 0),
         SafetyRule::MoveLeases => (guarantees::a_lent_name_is_moved, 0),
         SafetyRule::PushSize => (coherence::records_are_written_at_the_end, 0),
         SafetyRule::SizeBeforePages => (coherence::a_mapped_file_is_extended, 0),
         SafetyRule::WatchSize => (coherence::an_open_file_is_resized, 0),
-        SafetyRule::HoldAppend | SafetyRule::AskPlacement => (coherence::appends_arrive_in_pieces, 0),
+        SafetyRule::HoldAppend | SafetyRule::CheckPlacement => (coherence::appends_arrive_in_pieces, 0),
         SafetyRule::RecheckAccess => (coherence::a_file_is_made_private, 0),
         SafetyRule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
         SafetyRule::PassHeldPages => (story, 40),
         SafetyRule::Barrier => (story, 33),
-        SafetyRule::ContentFirst => (scenarios::content_is_late, 0),
+        SafetyRule::DataFirst => (scenarios::content_is_late, 0),
         SafetyRule::FlushFirst => (story, 33),
         SafetyRule::Lease => (story, 11),
-        SafetyRule::SayOpen => (story, 24),
-        SafetyRule::SayFreed => (story, 154),
-        SafetyRule::FoldSums | SafetyRule::FreezeAll => (story, 2),
+        SafetyRule::TakeOpenGlock => (story, 24),
+        SafetyRule::SignalFreed => (story, 154),
+        SafetyRule::MergeDepartedChanges | SafetyRule::FreezeAll => (story, 2),
         SafetyRule::RollCall => (story, 56),
         SafetyRule::Publish => (story, 2),
-        SafetyRule::WriteBack | SafetyRule::MoveTail | SafetyRule::ForgetBlocks | SafetyRule::ForgetPages => {
-            (story, 0)
-        }
+        SafetyRule::WriteBack
+        | SafetyRule::MoveTail
+        | SafetyRule::DropBlocks
+        | SafetyRule::InvalidatePages => (story, 0),
     }
 }
 
@@ -66,20 +67,20 @@ fn simulator_detects_every_broken_safety_rule() {
     let rules = [
         WriteBack,
         MoveTail,
-        ForgetBlocks,
-        ForgetPages,
+        DropBlocks,
+        InvalidatePages,
         PassHeldPages,
         Barrier,
         AwaitFence,
-        ContentFirst,
+        DataFirst,
         FlushFirst,
         Lease,
-        SayOpen,
-        SayFreed,
-        FoldSums,
+        TakeOpenGlock,
+        SignalFreed,
+        MergeDepartedChanges,
         RollCall,
         FreezeAll,
-        KeepWish,
+        KeepRequest,
         Publish,
         AwaitOwner,
         MoveLeases,
@@ -87,7 +88,7 @@ fn simulator_detects_every_broken_safety_rule() {
         SizeBeforePages,
         WatchSize,
         HoldAppend,
-        AskPlacement,
+        CheckPlacement,
         RecheckAccess,
         MaskWriteback,
     ];

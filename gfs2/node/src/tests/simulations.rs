@@ -120,7 +120,10 @@ impl Simulation {
 }
 
 fn is_up(life: &SimMount) -> bool {
-    life.is_mounted.get() && !life.is_over.get() && !life.is_closing.get() && life.node().alive().is_ok()
+    life.is_mounted.get()
+        && !life.is_over.get()
+        && !life.is_closing.get()
+        && life.node().check_mounted().is_ok()
 }
 
 /// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.

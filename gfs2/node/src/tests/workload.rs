@@ -56,7 +56,7 @@ impl<'a> SimUser<'a> {
 
     /// Returns the oracle, or `Abandoned` if this mount has ended.
     pub fn oracle(&self) -> UserResult<RefMut<'_, Oracle>> {
-        if self.life.is_over.get() || self.node.alive().is_err() {
+        if self.life.is_over.get() || self.node.check_mounted().is_err() {
             Err(Abandoned)
         } else {
             Ok(self.world.oracle.borrow_mut())

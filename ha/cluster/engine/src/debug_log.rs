@@ -47,7 +47,7 @@ fn line(output: &NodeOutput) -> Option<String> {
         NodeOutput::Persist { number, .. } => {
             format!("[TOTEM] state {number} is being written to stable storage")
         }
-        NodeOutput::Remember { number, memory } => {
+        NodeOutput::StoreRecord { number, memory } => {
             format!("qdiskd: writing state {number} ({} bytes) to the quorum device", memory.len())
         }
         NodeOutput::Run(run) => format!(
@@ -65,13 +65,13 @@ fn line(output: &NodeOutput) -> Option<String> {
                 if result.is_ok() { "done" } else { "refused" }
             )
         }
-        NodeOutput::Event(event) => return happened(event),
+        NodeOutput::Event(event) => return handle_event(event),
         NodeOutput::Mark(_) | NodeOutput::Log(_) | NodeOutput::FenceLog(_) => return None,
     };
     Some(text)
 }
 
-fn happened(event: &NodeEvent) -> Option<String> {
+fn handle_event(event: &NodeEvent) -> Option<String> {
     let text = match event {
         NodeEvent::Interrupted => {
             "[TOTEM] the view is being replaced: new operations are suspended".to_owned()
@@ -93,7 +93,7 @@ fn happened(event: &NodeEvent) -> Option<String> {
         NodeEvent::View(_)
         | NodeEvent::Quorum { .. }
         | NodeEvent::Evicted { .. }
-        | NodeEvent::Drilled(_)
+        | NodeEvent::DrillFinished(_)
         | NodeEvent::Left => {
             return None;
         }

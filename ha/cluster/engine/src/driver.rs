@@ -102,7 +102,7 @@ pub(super) struct Driver {
     /// The callers that wait for a fence drill to finish.
     pub drills: Vec<SyncSender<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>>>,
     /// The callers that wait for all nodes to adopt a new cluster.conf, by ticket.
-    pub askers: BTreeMap<u64, SyncSender<Result<ConfChange, ConfRejection>>>,
+    pub conf_waiters: BTreeMap<u64, SyncSender<Result<ConfChange, ConfRejection>>>,
     /// The event queues of this node's groups.
     pub groups: GroupMemberships,
     /// The callers that wait for this node to leave the cluster.
@@ -119,18 +119,18 @@ pub(super) struct Driver {
     disk_ids: DiskIds,
     /// The incarnation that is being announced to the storage servers.
     back: rejoin::AnnouncedEpoch,
-    around: quorum_device::QuorumDeviceContext,
+    device_context: quorum_device::QuorumDeviceContext,
     /// The quorum device, and the settings that it was started with.
     device: Option<Box<dyn QuorumDevice>>,
     settings: Option<Quorumd>,
     /// Whether the previous quorum device is still stopping.
     stopping: bool,
     /// The names that did not resolve, and whether a lookup is in progress.
-    lost: Vec<AddressProblem>,
+    address_problems: Vec<AddressProblem>,
     is_resolving_names: bool,
     /// The partition and incarnation that were last reported to the device.
     told: Option<(LocalPartition, NodeIncarnation)>,
-    detail: DebugLog,
+    debug_logger: DebugLog,
     left: bool,
 }
 
@@ -169,14 +169,14 @@ impl Driver {
         };
         tracing::info!(cluster = %config.conf.name, node = %me, incarnation = incarnation.0, "starting the cluster node");
         let node = with_cx(|cx| Node::new(cx, config));
-        let (drills, pending_leaves, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (drills, pending_leaves, conf_waiters) = (Vec::new(), Vec::new(), BTreeMap::new());
         let sockets = Sockets::new(sockets);
         let report = StatusReporter::default();
         Ok(Driver {
             node,
             report,
             drills,
-            askers,
+            conf_waiters,
             claimed_disks: Arc::default(),
             groups: GroupMemberships::default(),
             pending_leaves,
@@ -190,24 +190,24 @@ impl Driver {
             uses_iscsi,
             disk_ids,
             back: rejoin::AnnouncedEpoch::default(),
-            around: context,
+            device_context: context,
             device: None,
             settings: None,
             stopping: false,
-            lost: problems,
+            address_problems: problems,
             is_resolving_names: false,
             told: None,
-            detail: DebugLog::default(),
+            debug_logger: DebugLog::default(),
             left: false,
         })
     }
 
     pub fn run(mut self) {
         while !self.left {
-            self.around.liveness.beat();
+            self.device_context.liveness.beat();
             self.sockets.follow(self.node.me(), self.node.addresses());
-            self.seek();
-            with_cx(|cx| self.obey(cx));
+            self.retry_unresolved_names();
+            with_cx(|cx| self.execute_output(cx));
             if self.left {
                 break;
             }
@@ -217,7 +217,7 @@ impl Driver {
             }
             with_cx(|cx| self.wake(cx));
         }
-        self.around.liveness.finish();
+        self.device_context.liveness.finish();
         rejoin::forget(&self.back);
         if let Some(device) = self.device.take() {
             device.stop();
@@ -257,19 +257,19 @@ impl Driver {
         if self.node.next_deadline() <= cx.now {
             self.node.tick(cx);
         }
-        self.detail.links(cx.now, &self.node);
+        self.debug_logger.links(cx.now, &self.node);
         self.fence_monitor.poll(cx.now, &self.node, &self.agent, &self.inbox);
     }
 
     /// Executes the state machine's pending outputs.
-    fn obey(&mut self, cx: &mut Cx<'_>) {
+    fn execute_output(&mut self, cx: &mut Cx<'_>) {
         while let Some(output) = self.node.poll_output() {
             self.report.follow(self.node.me(), cx.unix, &output);
             debug_log::output(&output);
             match output {
                 NodeOutput::Persist { number, stored } => self.store.put(number, stored),
                 NodeOutput::Mark(mark) => self.store.mark(mark),
-                NodeOutput::Remember { number, memory } => {
+                NodeOutput::StoreRecord { number, memory } => {
                     if let Some(device) = &self.device {
                         device.remember(number, memory);
                     }
@@ -286,7 +286,7 @@ impl Driver {
                     }
                 }
                 NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
-                NodeOutput::Event(event) => self.happened(cx, event),
+                NodeOutput::Event(event) => self.handle_event(cx, event),
                 NodeOutput::Log(line) => tracing::info!("{line}"),
                 NodeOutput::FenceLog(line) => tracing::info!("fenced: {line}"),
             }
@@ -298,10 +298,10 @@ impl Driver {
         self.groups.renew(self.node.acts_until());
     }
 
-    /// See [`QuorumDevice::give_way`].
-    pub fn give_way(&self, done: SyncSender<()>) {
+    /// See [`QuorumDevice::hand_over_master`].
+    pub fn hand_over_master(&self, done: SyncSender<()>) {
         if let Some(device) = &self.device {
-            device.give_way(done);
+            device.hand_over_master(done);
         }
     }
 
@@ -316,7 +316,7 @@ impl Driver {
                 return;
             }
             self.settings = self.node.conf().quorumd.clone();
-            (self.device, self.told) = (quorum_device::start(&self.node, &self.around), None);
+            (self.device, self.told) = (quorum_device::start(&self.node, &self.device_context), None);
         }
         let Some(device) = &self.device else { return };
         let now = (self.node.side(), self.node.life());
@@ -341,8 +341,9 @@ impl Driver {
     }
 
     /// Retries the lookup of names that did not resolve.
-    fn seek(&mut self) {
-        let has_unresolved_names = !self.lost.is_empty() || self.node.addresses().values().any(Vec::is_empty);
+    fn retry_unresolved_names(&mut self) {
+        let has_unresolved_names =
+            !self.address_problems.is_empty() || self.node.addresses().values().any(Vec::is_empty);
         if !has_unresolved_names || mem::replace(&mut self.is_resolving_names, true) {
             return;
         }
@@ -353,7 +354,7 @@ impl Driver {
             inbox.put(Box::new(move |driver, cx| {
                 driver.is_resolving_names = false;
                 if driver.node.conf().version == conf.version {
-                    driver.lost = found.problems;
+                    driver.address_problems = found.problems;
                     driver.node.found(cx, found.addresses);
                 }
             }));
@@ -364,11 +365,11 @@ impl Driver {
     }
 
     /// Refreshes the report for a status request.
-    pub fn look_around(&mut self) {
+    pub fn refresh_report(&mut self) {
         self.report.device = self.device.as_ref().map(|device| device.status());
         let store = self
             .store
-            .trouble()
+            .last_error()
             .map(|error| format!("{error}; this node cannot agree to a new view until the write succeeds"));
         let absent = self.device.iter().flat_map(|device| device.absent_members());
         let absent = absent.filter_map(|id| self.node.conf().node(id)).map(|node| {
@@ -376,19 +377,19 @@ impl Driver {
             format!("{name} is not writing to the quorum disk and cannot use its votes; run `plinth cluster status` on {name}")
         });
         let mut problems: Vec<String> = store.into_iter().chain(absent).chain(self.node.problems()).collect();
-        problems.extend(self.lost.iter().map(ToString::to_string));
+        problems.extend(self.address_problems.iter().map(ToString::to_string));
         problems.extend_from_slice(self.fence_monitor.problems());
         self.report.problems = problems;
     }
 
     fn answer(&mut self, ticket: u64, result: Result<ConfChange, ConfRejection>) {
-        if let Some(waiter) = self.askers.remove(&ticket) {
+        if let Some(waiter) = self.conf_waiters.remove(&ticket) {
             // The caller may have timed out.
             let _ = waiter.send(result);
         }
     }
 
-    fn happened(&mut self, cx: &mut Cx<'_>, event: NodeEvent) {
+    fn handle_event(&mut self, cx: &mut Cx<'_>, event: NodeEvent) {
         (self.watcher)(&mut self.node, cx, &event);
         match event {
             NodeEvent::Fenced { node, incarnation, .. } => {
@@ -396,7 +397,7 @@ impl Driver {
                     device.fenced(node, incarnation);
                 }
             }
-            NodeEvent::Drilled(checks) => {
+            NodeEvent::DrillFinished(checks) => {
                 for drill in self.drills.drain(..) {
                     // The caller may have timed out.
                     let _ = drill.send(Ok(checks.clone()));

@@ -100,7 +100,7 @@ impl GroupEventQueue {
 
 #[derive(Default)]
 struct MembershipEntry {
-    mail: Arc<GroupEventQueue>,
+    queue: Arc<GroupEventQueue>,
     active: bool,
     /// Whether the member has been active and has not been evicted since.
     holds: bool,
@@ -113,7 +113,7 @@ pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 impl GroupMemberships {
     /// Delivers an event to a group's queue.
     pub fn put(&mut self, group: &str, event: GroupEvent) {
-        let Some(MembershipEntry { mail, active, holds }) = self.0.get_mut(group) else { return };
+        let Some(MembershipEntry { queue, active, holds }) = self.0.get_mut(group) else { return };
         match event {
             GroupEvent::Active { .. } => (*active, *holds) = (true, true),
             GroupEvent::Suspended => *active = false,
@@ -122,16 +122,16 @@ impl GroupMemberships {
             GroupEvent::Ended { .. } => *active = *holds,
             _ => {}
         }
-        *active &= mail.put(event);
+        *active &= queue.put(event);
         if !*active {
-            mail.until.store(0, Ordering::Release);
+            queue.until.store(0, Ordering::Release);
         }
     }
 
     /// Publishes the node's lease to the active members. Called after each loop iteration.
     pub fn renew(&self, until: Option<Mono>) {
-        for MembershipEntry { mail, .. } in self.0.values().filter(|member| member.active) {
-            mail.until.store(until.map_or(0, Mono::as_nanos), Ordering::Release);
+        for MembershipEntry { queue, .. } in self.0.values().filter(|member| member.active) {
+            queue.until.store(until.map_or(0, Mono::as_nanos), Ordering::Release);
         }
     }
 }
@@ -139,9 +139,9 @@ impl GroupMemberships {
 impl Drop for GroupMemberships {
     /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
-        for MembershipEntry { mail, .. } in self.0.values() {
-            mail.put(GroupEvent::Ended { why: "the cluster thread has exited".into() });
-            mail.until.store(0, Ordering::Release);
+        for MembershipEntry { queue, .. } in self.0.values() {
+            queue.put(GroupEvent::Ended { why: "the cluster thread has exited".into() });
+            queue.until.store(0, Ordering::Release);
         }
     }
 }
@@ -149,7 +149,7 @@ impl Drop for GroupMemberships {
 /// This node's membership in a group. Dropping it declares that its user has stopped all activity.
 pub struct Group {
     name: String,
-    mail: Arc<GroupEventQueue>,
+    queue: Arc<GroupEventQueue>,
     inbox: Arc<Inbox>,
 }
 
@@ -160,15 +160,15 @@ impl Engine {
         group: &str,
         timeout: Duration,
     ) -> Result<Result<Group, GroupJoinError>, NodeUnavailable> {
-        self.start.look()?;
-        let (name, mail) = (group.to_owned(), Arc::new(GroupEventQueue::default()));
+        self.start.check_running()?;
+        let (name, queue) = (group.to_owned(), Arc::new(GroupEventQueue::default()));
         // Create the handle now, so that dropping it leaves the group again if the request times out.
-        let member = Group { name: name.clone(), mail: Arc::clone(&mail), inbox: Arc::clone(&self.inbox) };
+        let member = Group { name: name.clone(), queue: Arc::clone(&queue), inbox: Arc::clone(&self.inbox) };
         let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
             let result = driver.node.join(cx, &name);
             if result.is_ok() {
-                driver.groups.0.insert(name, MembershipEntry { mail, ..MembershipEntry::default() });
+                driver.groups.0.insert(name, MembershipEntry { queue, ..MembershipEntry::default() });
             }
             // The caller may have timed out.
             let _ = reply_tx.send(result);
@@ -183,18 +183,18 @@ impl Engine {
 impl Group {
     /// Waits for the group's next event. Returns `None` on timeout, or if the group has ended.
     pub fn next(&self, timeout: Duration) -> Option<GroupEvent> {
-        self.mail.next(timeout)
+        self.queue.next(timeout)
     }
 
     /// Whether this node holds a valid lease right now. The check costs one clock read, and is correct even if the daemon was
     /// stalled.
     pub fn may_act(&self) -> bool {
-        reactor::clock::now().as_nanos() < self.mail.until.load(Ordering::Acquire)
+        reactor::clock::now().as_nanos() < self.queue.until.load(Ordering::Acquire)
     }
 
     /// Returns the expiry of the lease, or zero if there is none.
     pub fn acts_until(&self) -> Mono {
-        Mono::from_nanos(self.mail.until.load(Ordering::Acquire))
+        Mono::from_nanos(self.queue.until.load(Ordering::Acquire))
     }
 
     /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
@@ -245,10 +245,10 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        let (name, mail) = (std::mem::take(&mut self.name), Arc::clone(&self.mail));
+        let (name, queue) = (std::mem::take(&mut self.name), Arc::clone(&self.queue));
         self.inbox.put(Box::new(move |driver, cx| {
             // If this handle never joined, the membership with this name belongs to another handle.
-            if driver.groups.0.get(&name).is_some_and(|own| Arc::ptr_eq(&own.mail, &mail)) {
+            if driver.groups.0.get(&name).is_some_and(|own| Arc::ptr_eq(&own.queue, &queue)) {
                 driver.groups.0.remove(&name);
                 driver.node.part(cx, &name);
             }
@@ -262,42 +262,43 @@ mod tests {
 
     #[test]
     fn member_that_stops_reading_is_removed_from_group() {
-        let (mail, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+        let (queue, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
         memberships
             .0
-            .insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
+            .insert("g".into(), MembershipEntry { queue: Arc::clone(&queue), active: true, holds: true });
         memberships.renew(Some(Mono::NEVER));
         let event = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
         for _ in 0..UNREAD_BYTES_MAX >> 20 {
             memberships.put("g", event());
         }
         assert_eq!(
-            (mail.next(SEND_RETRY_DELAY), mail.until.load(Ordering::Acquire)),
+            (queue.next(SEND_RETRY_DELAY), queue.until.load(Ordering::Acquire)),
             (Some(event()), u64::MAX)
         );
         memberships.put("g", event());
         memberships.put("g", event());
-        assert_eq!(mail.until.load(Ordering::Acquire), 0);
-        assert!(matches!(mail.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
-        assert_eq!(mail.next(Duration::MAX), None);
+        assert_eq!(queue.until.load(Ordering::Acquire), 0);
+        assert!(matches!(queue.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
+        assert_eq!(queue.next(Duration::MAX), None);
         memberships.renew(Some(Mono::NEVER));
-        assert_eq!(mail.until.load(Ordering::Acquire), 0);
+        assert_eq!(queue.until.load(Ordering::Acquire), 0);
     }
 
     #[test]
     fn ended_member_regains_lease_if_suspended_but_not_if_evicted() {
         for evicted in [false, true] {
-            let (mail, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
+            let (queue, mut memberships) =
+                (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
             memberships
                 .0
-                .insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
+                .insert("g".into(), MembershipEntry { queue: Arc::clone(&queue), active: true, holds: true });
             let why = String::new();
             memberships.put("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
             memberships.put("g", GroupEvent::Ended { why: String::new() });
             memberships.renew(None);
-            assert_eq!(mail.until.load(Ordering::Acquire), 0);
+            assert_eq!(queue.until.load(Ordering::Acquire), 0);
             memberships.renew(Some(Mono::NEVER));
-            assert_eq!(mail.until.load(Ordering::Acquire) > 0, !evicted);
+            assert_eq!(queue.until.load(Ordering::Acquire) > 0, !evicted);
         }
     }
 }

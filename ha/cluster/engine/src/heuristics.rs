@@ -45,7 +45,7 @@ trait HeuristicProgram {
     /// returns `None`.
     fn run(&mut self, until: Instant) -> Option<bool>;
     /// Whether a killed process still exists. It is then blocked in the kernel, and a new one would block too.
-    fn hangs(&mut self) -> bool;
+    fn is_hung(&mut self) -> bool;
 }
 
 fn poll(
@@ -56,7 +56,7 @@ fn poll(
 ) {
     loop {
         let started_at = Instant::now();
-        let missed = if program.hangs() {
+        let missed = if program.is_hung() {
             1
         } else {
             match program.run(started_at + interval * tko) {
@@ -112,13 +112,13 @@ impl HeuristicProgram for ShellCommand {
         let _ = group(&child).map(|all| kill_process_group(all, Signal::KILL));
         self.last = Some(child);
         let deadline = Instant::now() + KILL_TIMEOUT;
-        while Instant::now() < deadline && self.hangs() {
+        while Instant::now() < deadline && self.is_hung() {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         None
     }
 
-    fn hangs(&mut self) -> bool {
+    fn is_hung(&mut self) -> bool {
         let gone = |child: &mut Child| {
             let ended = !matches!(child.try_wait(), Ok(None));
             ended && group(child).is_none_or(|all| test_kill_process_group(all).is_err())
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(shell("exit 3").run(long), Some(false));
         let mut sleeps = shell("sleep 600 & sleep 600");
         assert_eq!(sleeps.run(Instant::now() + Duration::from_millis(50)), None);
-        while sleeps.hangs() {
+        while sleeps.is_hung() {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
     }
@@ -159,7 +159,7 @@ mod tests {
             (self.looks == 0).then_some(true)
         }
 
-        fn hangs(&mut self) -> bool {
+        fn is_hung(&mut self) -> bool {
             let held = self.begun && self.looks > 0;
             self.looks -= u32::from(held);
             held

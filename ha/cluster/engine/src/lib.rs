@@ -211,10 +211,10 @@ impl Engine {
         timeout: Duration,
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, NodeUnavailable> {
-        self.start.look()?;
+        self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
-            driver.look_around();
+            driver.refresh_report();
             // The caller may have timed out.
             let _ = reply_tx.send(f(&mut driver.node, &driver.report, cx));
         }));
@@ -228,7 +228,7 @@ impl Engine {
         timeout: Duration,
         mut progress: impl FnMut(DrillProgress),
     ) -> Result<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>, NodeUnavailable> {
-        self.start.look()?;
+        self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match driver.node.drill(cx) {
             Ok(()) => driver.drills.push(reply_tx),
@@ -256,13 +256,13 @@ impl Engine {
         timeout: Duration,
         change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
     ) -> Result<Result<ConfChange, ConfRejection>, NodeUnavailable> {
-        self.start.look()?;
+        self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match change(&driver.node) {
             Ok(text) => {
                 // The node always emits the result later, never during this call.
                 let ticket = driver.node.propose(cx, text);
-                driver.askers.insert(ticket, reply_tx);
+                driver.conf_waiters.insert(ticket, reply_tx);
             }
             Err(error) => {
                 let _ = reply_tx.send(Err(error));
@@ -278,31 +278,31 @@ impl Engine {
 
     /// Hands the quorum disk's master role to another node, so that the remaining nodes never lack the disk's votes. Call this
     /// before leaving, while the disk is still reachable. Returns false if the handover does not finish within `timeout`.
-    pub fn give_way(&self, timeout: Duration) -> bool {
-        if self.start.look().is_err() {
+    pub fn hand_over_master(&self, timeout: Duration) -> bool {
+        if self.start.check_running().is_err() {
             return true;
         }
         let (done, finished) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, _| driver.give_way(done)));
+        self.inbox.put(Box::new(move |driver, _| driver.hand_over_master(done)));
         finished.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
     }
 
     /// Leaves the cluster and waits until that has finished. All users of the cluster must have stopped.
     pub fn leave(&self, timeout: Duration) -> Result<(), NodeUnavailable> {
-        self.go(timeout, Node::leave)
+        self.leave_with(timeout, Node::leave)
     }
 
     /// Leaves the cluster permanently, so that the other nodes no longer expect this node's votes.
     pub fn resign(&self, timeout: Duration) -> Result<(), NodeUnavailable> {
-        self.go(timeout, Node::resign)
+        self.leave_with(timeout, Node::resign)
     }
 
-    fn go(
+    fn leave_with(
         &self,
         timeout: Duration,
         start_leaving: fn(&mut Node, &mut Cx<'_>),
     ) -> Result<(), NodeUnavailable> {
-        if self.start.give_up() {
+        if self.start.cancel_start() {
             return Ok(());
         }
         let (reply_tx, reply_rx) = sync_channel::<()>(1);

@@ -41,21 +41,21 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 enum QdiskMessage {
-    Side(LocalPartition),
-    Remember(u64, Vec<u8>),
+    PartitionChanged(LocalPartition),
+    StoreRecord(u64, Vec<u8>),
     Fenced(NodeId, Option<Incarnation>),
     /// A heuristic has finished: its index, and the number of failed attempts.
     Heuristic(usize, u32),
     Done(QdiskIoResult),
     /// The node no longer relies on the disk's votes.
-    LetGo,
-    GiveWay(SyncSender<()>),
+    ReleaseVote,
+    HandOverMaster(SyncSender<()>),
     Stop(SyncSender<()>),
 }
 
 /// The cluster thread's handle to the quorum disk thread.
 pub(super) struct QuorumDiskThread {
-    mail: SyncSender<QdiskMessage>,
+    queue: SyncSender<QdiskMessage>,
     status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 }
@@ -66,10 +66,10 @@ impl QuorumDiskThread {
         let state = "searching for the disk".to_owned();
         let status =
             Arc::new(Mutex::new(QuorumDeviceStatus { device, state, ..QuorumDeviceStatus::default() }));
-        let (mail, receiver) = sync_channel(QUEUE_CAPACITY);
+        let (queue, receiver) = sync_channel(QUEUE_CAPACITY);
         let this =
-            QuorumDiskThread { mail: mail.clone(), status: Arc::clone(&status), absent: Arc::default() };
-        if let Err(e) = run(settings, node, context, (mail, receiver), status, Arc::clone(&this.absent)) {
+            QuorumDiskThread { queue: queue.clone(), status: Arc::clone(&status), absent: Arc::default() };
+        if let Err(e) = run(settings, node, context, (queue, receiver), status, Arc::clone(&this.absent)) {
             tracing::error!(error = %e, "qdiskd: cannot start the quorum disk thread");
             this.status.lock().unwrap_or_else(PoisonError::into_inner).state =
                 format!("cannot start the quorum disk thread: {e}");
@@ -79,7 +79,7 @@ impl QuorumDiskThread {
 
     fn post(&self, message: QdiskMessage) {
         // The thread drains its queue promptly unless it has exited.
-        if self.mail.try_send(message).is_err() {
+        if self.queue.try_send(message).is_err() {
             tracing::error!("qdiskd: the quorum disk thread is not accepting messages");
         }
     }
@@ -87,11 +87,11 @@ impl QuorumDiskThread {
 
 impl QuorumDevice for QuorumDiskThread {
     fn side(&self, partition: LocalPartition, _: NodeIncarnation) {
-        self.post(QdiskMessage::Side(partition));
+        self.post(QdiskMessage::PartitionChanged(partition));
     }
 
     fn remember(&self, number: u64, memory: Vec<u8>) {
-        self.post(QdiskMessage::Remember(number, memory));
+        self.post(QdiskMessage::StoreRecord(number, memory));
     }
 
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>) {
@@ -106,8 +106,8 @@ impl QuorumDevice for QuorumDiskThread {
         base::lock(&self.absent).clone()
     }
 
-    fn give_way(&self, done: SyncSender<()>) {
-        self.post(QdiskMessage::GiveWay(done));
+    fn hand_over_master(&self, done: SyncSender<()>) {
+        self.post(QdiskMessage::HandOverMaster(done));
     }
 
     fn stop(self: Box<Self>) {
@@ -122,17 +122,17 @@ fn run(
     settings: &Quorumd,
     node: &Node,
     context: &QuorumDeviceContext,
-    (mail, receiver): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
+    (queue, receiver): (SyncSender<QdiskMessage>, Receiver<QdiskMessage>),
     status: Arc<Mutex<QuorumDeviceStatus>>,
     absent: Arc<Mutex<Vec<NodeId>>>,
 ) -> std::io::Result<()> {
-    let to = mail.clone();
+    let to = queue.clone();
     let on_done = move |done| {
         // The receiver is gone during shutdown.
         let _ = to.send(QdiskMessage::Done(done));
     };
     let io = qdisk_io::start(context, settings, on_done)?;
-    let to = mail.clone();
+    let to = queue.clone();
     let programs = heuristics::start(&settings.heuristics, move |index, missed| {
         let _ = to.send(QdiskMessage::Heuristic(index, missed));
     });
@@ -149,11 +149,11 @@ fn run(
         heuristics: Heuristics::new(&settings.heuristics),
         side: LocalPartition::default(),
         holds: false,
-        gives_way: false,
+        is_handing_over: false,
         next_master_waiter: None,
         stopping: None,
         io,
-        mail,
+        queue,
         inbox: Arc::clone(&context.inbox),
         status,
         absent,
@@ -190,12 +190,12 @@ struct QdiskWorker {
     /// Whether the node has been told that it holds the disk.
     holds: bool,
     /// Whether the node is about to leave, in which case it reports a score of 0.
-    gives_way: bool,
+    is_handing_over: bool,
     /// The channel of the caller that waits for the next master.
     next_master_waiter: Option<SyncSender<()>>,
     stopping: Option<SyncSender<()>>,
     io: SyncSender<QdiskIoRequest>,
-    mail: SyncSender<QdiskMessage>,
+    queue: SyncSender<QdiskMessage>,
     inbox: Arc<Inbox>,
     status: Arc<Mutex<QuorumDeviceStatus>>,
     /// The members that have not written for too long. `absent_since` records since when each member has been missing.
@@ -239,7 +239,7 @@ impl QdiskWorker {
     }
 
     fn score(&mut self) {
-        let score = if self.gives_way { 0 } else { self.heuristics.score() };
+        let score = if self.is_handing_over { 0 } else { self.heuristics.score() };
         self.with(|disk, cx| disk.set_heuristic_score(cx, score));
     }
 
@@ -255,11 +255,13 @@ impl QdiskWorker {
 
     fn take(&mut self, message: QdiskMessage) {
         match message {
-            QdiskMessage::Side(partition) => {
+            QdiskMessage::PartitionChanged(partition) => {
                 self.side = partition.clone();
                 self.with(|disk, cx| disk.side(cx, partition));
             }
-            QdiskMessage::Remember(number, memory) => self.with(|disk, cx| disk.remember(cx, number, memory)),
+            QdiskMessage::StoreRecord(number, memory) => {
+                self.with(|disk, cx| disk.remember(cx, number, memory))
+            }
             QdiskMessage::Fenced(node, identity) => self.with(|disk, cx| disk.fenced(cx, node, identity)),
             QdiskMessage::Heuristic(index, missed) => {
                 let results = std::iter::repeat_n(missed == 0, missed.max(1) as usize);
@@ -269,16 +271,16 @@ impl QdiskWorker {
                 self.score();
             }
             QdiskMessage::Done(done) => self.done(done),
-            QdiskMessage::LetGo => self.with(Qdisk::let_go),
+            QdiskMessage::ReleaseVote => self.with(Qdisk::let_go),
             // The last node keeps the votes, because it needs them to leave.
-            QdiskMessage::GiveWay(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
+            QdiskMessage::HandOverMaster(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
                     tracing::info!("qdiskd: this node is about to leave; handing over the master role");
                 }
-                (self.gives_way, self.next_master_waiter) = (true, Some(done));
+                (self.is_handing_over, self.next_master_waiter) = (true, Some(done));
                 self.score();
             }
-            QdiskMessage::GiveWay(_) => {}
+            QdiskMessage::HandOverMaster(_) => {}
             QdiskMessage::Stop(done_tx) => {
                 self.stopping = Some(done_tx);
                 self.with(Qdisk::shut_down);
@@ -347,7 +349,7 @@ impl QdiskWorker {
             f(disk, cx());
         }
         while let Some(output) = self.disk.as_mut().and_then(Qdisk::poll_output) {
-            self.obey(output);
+            self.execute_output(output);
         }
     }
 
@@ -356,7 +358,7 @@ impl QdiskWorker {
         self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
     }
 
-    fn obey(&mut self, output: QdiskOutput) {
+    fn execute_output(&mut self, output: QdiskOutput) {
         match output {
             // To the other nodes, an unhealthy node looks like one that has lost the disk.
             QdiskOutput::Read { offset, bytes } => match self.heartbeat_suspend_reason() {
@@ -376,7 +378,7 @@ impl QdiskWorker {
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::LetGo { why: reason } => {
+            QdiskOutput::ReleaseVote { why: reason } => {
                 self.holds = false;
                 tracing::warn!(%reason, "qdiskd: releasing the quorum disk");
                 if self.stopping.is_some() {
@@ -384,14 +386,14 @@ impl QdiskWorker {
                     self.with(Qdisk::let_go);
                     return;
                 }
-                let mail = self.mail.clone();
+                let queue = self.queue.clone();
                 self.put(move |node, cx| {
                     node.set_device(cx, None);
                     // If the queue is full, the lease expires instead.
-                    let _ = mail.try_send(QdiskMessage::LetGo);
+                    let _ = queue.try_send(QdiskMessage::ReleaseVote);
                 });
             }
-            QdiskOutput::Remembered(number) => self.put(move |node, cx| node.remembered(cx, number)),
+            QdiskOutput::RecordStored(number) => self.put(move |node, cx| node.remembered(cx, number)),
             QdiskOutput::Kill(victim) => self.put(move |node, cx| {
                 if let Err(reason) = node.fence(cx, victim) {
                     tracing::warn!(node = %victim, error = %reason, "qdiskd: cannot evict the node");

@@ -35,7 +35,7 @@ pub(super) trait QuorumDevice: Send {
     }
     /// Prepares for this node to leave. If the others would then have to wait for the device, hands it over to one of them now.
     /// Drops `done` afterwards.
-    fn give_way(&self, _done: SyncSender<()>) {}
+    fn hand_over_master(&self, _done: SyncSender<()>) {}
     /// Releases the device. The node no longer holds it, and continues without it.
     fn stop(self: Box<Self>);
 }

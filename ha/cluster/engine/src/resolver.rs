@@ -62,7 +62,7 @@ pub fn find(name: &str, port: u16, timeout: Duration) -> Result<Vec<SocketAddr>,
 pub(crate) fn ask<'a>(names: impl Iterator<Item = &'a String>) {
     for name in names.filter(|name| name.parse::<IpAddr>().is_err()) {
         // Any error recurs when the result is needed.
-        let _ = SYSTEM_RESOLVER.question(name);
+        let _ = SYSTEM_RESOLVER.start_request(name);
     }
 }
 
@@ -82,7 +82,7 @@ impl CachingResolver {
             return Ok(vec![(address, 0).into()]);
         }
         let until = Instant::now() + timeout;
-        let lookup_id = self.question(name)?;
+        let lookup_id = self.start_request(name)?;
         let mut known = self.known();
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -101,7 +101,7 @@ impl CachingResolver {
     }
 
     /// Starts a lookup unless one is in flight, and returns its number.
-    fn question(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
+    fn start_request(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
         let mut known = self.known();
         if let Some(lookup_id) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
             return Ok(lookup_id);

@@ -54,7 +54,7 @@ pub enum SetupError {
     Address(#[from] AddressProblem),
     /// The local node cannot be identified in cluster.conf.
     #[error("cannot identify this node in {CONF_PATH}; write the name that it has there to {NODE_NAME_PATH}")]
-    WhoAmI,
+    UnknownLocalNode,
     /// An address cannot be bound.
     #[error("cannot bind UDP address {0}: {1}")]
     Socket(std::net::SocketAddr, #[source] io::Error),
@@ -65,7 +65,7 @@ pub enum SetupError {
 
 impl SetupError {
     /// Whether the error may clear without a change to the files, because a network, the resolver or a disk is not available yet.
-    pub fn passes(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             SetupError::Address(_) => true,
             SetupError::Socket(_, e) => e.kind() == io::ErrorKind::AddrNotAvailable,
@@ -147,8 +147,9 @@ impl NodeSettings {
             Some(me) => me,
             None => {
                 let resolved = NodeAddresses::find(&self.conf, None);
-                let unknown =
-                    || resolved.problems.first().cloned().map_or(SetupError::WhoAmI, SetupError::from);
+                let unknown = || {
+                    resolved.problems.first().cloned().map_or(SetupError::UnknownLocalNode, SetupError::from)
+                };
                 resolved.sole_local_node().ok_or_else(unknown)?
             }
         };
@@ -163,7 +164,7 @@ impl NodeSettings {
         let own = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
         let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin()?;
-        let Some(store) = self.store.take() else { return Err(SetupError::WhoAmI) };
+        let Some(store) = self.store.take() else { return Err(SetupError::UnknownLocalNode) };
         super::fence_agents::log_unusable_devices(&self.file.text);
         let files = ConfFiles { conf: self.root.join(CONF_PATH), record: self.root.join(RECORD_PATH), me };
         let config = NodeConfig {

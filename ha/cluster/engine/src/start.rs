@@ -18,10 +18,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 enum StartPhase {
     /// The first attempt is in progress.
     #[default]
-    Begins,
+    FirstAttempt,
     /// An attempt failed for this reason, and will be retried.
     Waits(String),
-    Runs,
+    Running,
     /// The start has failed permanently.
     Failed(SetupError),
     /// The start was cancelled.
@@ -41,11 +41,11 @@ impl StartProgress {
     }
 
     /// Checks that the node can accept requests.
-    pub fn look(&self) -> Result<(), NodeUnavailable> {
+    pub fn check_running(&self) -> Result<(), NodeUnavailable> {
         match &self.state().0 {
-            StartPhase::Begins => Err(NodeUnavailable::Waits("it is still starting".into())),
+            StartPhase::FirstAttempt => Err(NodeUnavailable::Waits("it is still starting".into())),
             StartPhase::Waits(error) => Err(NodeUnavailable::Waits(format!("{error}; retrying"))),
-            StartPhase::Runs => Ok(()),
+            StartPhase::Running => Ok(()),
             StartPhase::Failed(error) => Err(NodeUnavailable::Waits(error.to_string())),
             StartPhase::Over => Err(NodeUnavailable::Left),
         }
@@ -56,9 +56,9 @@ impl StartProgress {
     }
 
     /// Cancels an unfinished start. Returns false if there is no start in progress.
-    pub fn give_up(&self) -> bool {
+    pub fn cancel_start(&self) -> bool {
         let mut state = self.state();
-        let is_starting = matches!(state.0, StartPhase::Begins | StartPhase::Waits(_));
+        let is_starting = matches!(state.0, StartPhase::FirstAttempt | StartPhase::Waits(_));
         if is_starting {
             state.0 = StartPhase::Over;
             self.changed.notify_all();
@@ -72,18 +72,18 @@ impl StartProgress {
         if matches!(state.0, StartPhase::Over) {
             return false;
         }
-        *state = (StartPhase::Runs, Some(incarnation));
+        *state = (StartPhase::Running, Some(incarnation));
         self.changed.notify_all();
         true
     }
 
     /// Records a failed attempt and waits for the retry. Returns false if there will be none.
-    fn goes_on(&self, error: SetupError) -> bool {
+    fn wait_for_retry(&self, error: SetupError) -> bool {
         let mut state = self.state();
         match state.0 {
             StartPhase::Over => return false,
             // Only on the first attempt is the caller still waiting to receive a permanent error.
-            StartPhase::Begins if !error.passes() => {
+            StartPhase::FirstAttempt if !error.is_transient() => {
                 state.0 = StartPhase::Failed(error);
                 self.changed.notify_all();
                 return false;
@@ -120,7 +120,7 @@ impl StartProgress {
             };
             // An administrator may fix cluster.conf in the meantime.
             while let Some(error) = failure {
-                if !self.goes_on(error) {
+                if !self.wait_for_retry(error) {
                     return None;
                 }
                 failure = settings.reload_cluster_conf().err();
@@ -154,7 +154,7 @@ pub(super) fn begin(
         }
     };
     let thread = task::spawn("cluster", body).map_err(SetupError::Thread)?;
-    let is_first_attempt = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::Begins);
+    let is_first_attempt = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::FirstAttempt);
     let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, is_first_attempt);
     let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
     if let StartPhase::Failed(_) = &state.0

@@ -247,9 +247,9 @@ struct StateUpdate {
 struct PendingWrites {
     news: StateUpdate,
     /// Why the last write failed. While this is set, the write is retried.
-    trouble: Option<String>,
+    last_error: Option<String>,
     /// Whether no further updates will arrive.
-    ends: bool,
+    is_shutting_down: bool,
 }
 
 #[derive(Debug, Default)]
@@ -266,15 +266,16 @@ impl WriteQueue {
     /// Waits for work. Returns `None` once everything is written and the writer has been dropped.
     fn next(&self) -> Option<StateUpdate> {
         let is_idle = |pending: &PendingWrites| {
-            pending.news.state.is_none() && pending.news.mark.is_none() && pending.trouble.is_none()
+            pending.news.state.is_none() && pending.news.mark.is_none() && pending.last_error.is_none()
         };
-        let pending = self.more.wait_while(self.pending(), |pending| is_idle(pending) && !pending.ends);
+        let pending =
+            self.more.wait_while(self.pending(), |pending| is_idle(pending) && !pending.is_shutting_down);
         let mut pending = pending.unwrap_or_else(PoisonError::into_inner);
         (!is_idle(&pending)).then(|| std::mem::take(&mut pending.news))
     }
 
     fn tell(&self, failure: Option<String>) {
-        let before = std::mem::replace(&mut self.pending().trouble, failure.clone());
+        let before = std::mem::replace(&mut self.pending().last_error, failure.clone());
         match failure {
             Some(error) if before.as_ref() != Some(&error) => {
                 tracing::error!(%error, "cannot write the cluster state; retrying, and agreeing to no new view until the write succeeds");
@@ -286,8 +287,9 @@ impl WriteQueue {
 
     /// Waits before a retry. Returns false if the writer has been dropped.
     fn rest(&self, retry_delay: Duration) -> bool {
-        let waited = self.more.wait_timeout_while(self.pending(), retry_delay, |pending| !pending.ends);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.ends
+        let waited =
+            self.more.wait_timeout_while(self.pending(), retry_delay, |pending| !pending.is_shutting_down);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_shutting_down
     }
 }
 
@@ -309,14 +311,14 @@ impl StoreWriter {
     }
 
     /// Returns the reason why writes are currently failing.
-    pub fn trouble(&self) -> Option<String> {
-        self.0.pending().trouble.clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.0.pending().last_error.clone()
     }
 }
 
 impl Drop for StoreWriter {
     fn drop(&mut self) {
-        self.0.pending().ends = true;
+        self.0.pending().is_shutting_down = true;
         self.0.more.notify_one();
     }
 }
@@ -429,14 +431,14 @@ mod tests {
         std::fs::rename(&state_dir, &moved_dir).unwrap();
         std::fs::write(&state_dir, "no folder").unwrap();
         write.put(1, number(7));
-        while write.trouble().is_none() {
+        while write.last_error().is_none() {
             std::thread::sleep(RETRY_DELAY_RANGE.0);
         }
-        assert!(done_rx.try_recv().is_err(), "{:?}", write.trouble());
+        assert!(done_rx.try_recv().is_err(), "{:?}", write.last_error());
         std::fs::remove_file(&state_dir).unwrap();
         std::fs::rename(&moved_dir, &state_dir).unwrap();
         assert_eq!(done_rx.recv(), Ok(1));
-        assert_eq!(write.trouble(), None);
+        assert_eq!(write.last_error(), None);
         drop(write);
         assert!(done_rx.recv().is_err(), "the state is written only once");
         assert_eq!(Store::open(path).unwrap().stored().epoch, Epoch(7));

@@ -21,27 +21,27 @@ pub struct Cx {
 pub struct LoneStartPolicy {
     /// How long the node waits, in addition to `post_join_delay`, before it powers off its peer. With `None`, it waits until the
     /// peer joins or an operator confirms that it is off.
-    pub patience: Option<Duration>,
+    pub max_wait: Option<Duration>,
 }
 
 /// Why a node that is missing at cluster startup may merely be slow to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlowStartReason {
     /// Its host responds on the network.
-    Boots,
+    HostReachable,
     /// Either that node or this one was shut down gracefully.
     Stopped,
 }
 
 impl SlowStartReason {
     /// How long to wait for the node in addition to `post_join_delay`.
-    pub(crate) fn patience(self) -> Duration {
-        Duration::from_secs(if self == SlowStartReason::Boots { 20 } else { 60 })
+    pub(crate) fn max_wait(self) -> Duration {
+        Duration::from_secs(if self == SlowStartReason::HostReachable { 20 } else { 60 })
     }
 
     pub(crate) fn why(self) -> &'static str {
         match self {
-            SlowStartReason::Boots => "its host is reachable",
+            SlowStartReason::HostReachable => "its host is reachable",
             SlowStartReason::Stopped => "it did not fail before this start",
         }
     }
@@ -117,7 +117,7 @@ pub enum FenceOutput {
     /// The reply to [`crate::Fence::leave`]: this node can now leave without being fenced.
     Released,
     /// The results of a finished fence drill.
-    Drilled(Vec<DrillCheck>),
+    DrillFinished(Vec<DrillCheck>),
     /// A log line in fenced's wording, without the `fenced: ` prefix.
     Log(String),
 }
@@ -186,7 +186,7 @@ pub struct DrillCheck {
 pub enum FenceRefusal {
     /// This node does not have the cluster's fencing state yet.
     #[error("this node has not joined a quorate view yet, and fencing requires quorum")]
-    NotThere,
+    NoQuorateView,
     /// The node is not being fenced.
     #[error("{0} is not being fenced, so there is nothing to acknowledge")]
     NoVictim(String),
@@ -198,8 +198,8 @@ pub enum FenceRefusal {
     Joining(String),
     /// No other member would be left to fence the node.
     #[error("cannot fence {0}: fencing requires another member that is not being fenced itself")]
-    NobodyLeft(String),
+    NoExecutor(String),
     /// A drill is already running.
     #[error("a fence drill is already running; wait for it to finish")]
-    Drilling,
+    DrillRunning,
 }

@@ -24,31 +24,31 @@ struct PendingCheck {
 #[derive(Debug)]
 pub(crate) struct Drill {
     waiting: Vec<PlannedCheck>,
-    asked: BTreeMap<u64, PendingCheck>,
+    outstanding: BTreeMap<u64, PendingCheck>,
     found: Vec<DrillCheck>,
 }
 
 impl Fence {
-    /// Starts a drill, which ends with [`FenceOutput::Drilled`].
+    /// Starts a drill, which ends with [`FenceOutput::DrillFinished`].
     pub fn drill(&mut self, cx: Cx) -> Result<(), FenceRefusal> {
         if self.drill.is_some() {
-            return Err(FenceRefusal::Drilling);
+            return Err(FenceRefusal::DrillRunning);
         }
         let waiting = plan::drill(&self.conf);
-        self.drill = Some(Drill { waiting, asked: BTreeMap::new(), found: Vec::new() });
+        self.drill = Some(Drill { waiting, outstanding: BTreeMap::new(), found: Vec::new() });
         self.work(cx);
         Ok(())
     }
 
     /// Returns the numbers of finished and total checks, if a drill is running.
     pub fn drill_progress(&self) -> Option<(usize, usize)> {
-        self.drill.as_ref().map(|d| (d.found.len(), d.found.len() + d.asked.len() + d.waiting.len()))
+        self.drill.as_ref().map(|d| (d.found.len(), d.found.len() + d.outstanding.len() + d.waiting.len()))
     }
 
     /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
     pub(crate) fn advance_drill(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
-        let timed_out = drill.asked.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
+        let timed_out = drill.outstanding.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
         for (id, limit) in timed_out.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
             drill.end(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
         }
@@ -65,8 +65,8 @@ impl Fence {
                     });
                 }
                 Ok(step)
-                    if drill.asked.len() >= CONCURRENT_CHECKS_MAX
-                        || drill.asked.values().any(|a| a.device == device) =>
+                    if drill.outstanding.len() >= CONCURRENT_CHECKS_MAX
+                        || drill.outstanding.values().any(|a| a.device == device) =>
                 {
                     drill.waiting.push((node, method, device, Ok(step)));
                 }
@@ -84,13 +84,13 @@ impl Fence {
                         power: false,
                         limit,
                     });
-                    drill.asked.insert(id, PendingCheck { node, method, device, since: cx.now, limit });
+                    drill.outstanding.insert(id, PendingCheck { node, method, device, since: cx.now, limit });
                 }
             }
         }
-        if drill.asked.is_empty() {
+        if drill.outstanding.is_empty() {
             drill.found.sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
-            self.outputs.push_back(FenceOutput::Drilled(drill.found));
+            self.outputs.push_back(FenceOutput::DrillFinished(drill.found));
         } else {
             self.drill = Some(drill);
         }
@@ -103,14 +103,16 @@ impl Fence {
     }
 
     pub(crate) fn drill_deadline(&self) -> Mono {
-        let requests = self.drill.iter().flat_map(|d| d.asked.values());
+        let requests = self.drill.iter().flat_map(|d| d.outstanding.values());
         requests.map(|a| a.since + a.limit).min().unwrap_or(Mono::NEVER)
     }
 }
 
 impl Drill {
     fn end(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
-        let Some(PendingCheck { node, method, device, since, .. }) = self.asked.remove(&id) else { return };
+        let Some(PendingCheck { node, method, device, since, .. }) = self.outstanding.remove(&id) else {
+            return;
+        };
         let took_ms = u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX);
         self.found.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
     }
@@ -144,7 +146,9 @@ mod tests {
                         assert_eq!(limit, Duration::from_secs(30));
                         open.push(id);
                     }
-                    FenceOutput::Drilled(checks) => return assert_eq!((checks.len(), requests), (9, 9)),
+                    FenceOutput::DrillFinished(checks) => {
+                        return assert_eq!((checks.len(), requests), (9, 9));
+                    }
                     _ => {}
                 }
             }

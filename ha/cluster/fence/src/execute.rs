@@ -17,10 +17,10 @@ const ERROR_CHARS_MAX: usize = 300;
 
 impl Fence {
     /// Sends the broadcasts that the lowest eligible member makes on behalf of all.
-    pub(crate) fn lead(&mut self, cx: Cx) {
+    pub(crate) fn send_leader_broadcasts(&mut self, cx: Cx) {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return };
-        let able = shared.able(view);
-        if able.first() != Some(&self.me) {
+        let eligible_executors = shared.eligible_executors(view);
+        if eligible_executors.first() != Some(&self.me) {
             return;
         }
         let mut broadcasts = Vec::new();
@@ -28,33 +28,46 @@ impl Fence {
             let member = view.member(id).filter(|m| m.standing != MemberStanding::Stale);
             member.is_some_and(|m| m.incarnation == incarnation)
         };
-        let is_reported = |id: NodeId, life| {
-            self.flight.iter().any(
-                |w| matches!(w, FenceBroadcast::Lost { lives, .. } if lives.iter().any(|l| (l.0, l.1) == (id, life))),
+        let is_reported = |id: NodeId, member_incarnation| {
+            self.undelivered.iter().any(
+                |w| matches!(w, FenceBroadcast::Lost { incarnations, .. } if incarnations.iter().any(|l| (l.0, l.1) == (id, member_incarnation))),
             )
         };
-        let departed = shared
-            .members
-            .iter()
-            .filter(|(id, k)| !is_present(**id, k.life.incarnation) && !is_reported(**id, k.life));
-        let mut lives: Vec<_> =
-            departed.map(|(&id, k)| (id, k.life, self.clean.contains(&(id, k.life)))).collect();
-        lives.extend(self.strangers());
-        if !lives.is_empty() {
-            broadcasts.push(FenceBroadcast::Lost { epoch: view.id.epoch, lives, race: self.is_in_race() });
+        let departed = shared.members.iter().filter(|(id, k)| {
+            !is_present(**id, k.member_incarnation.incarnation) && !is_reported(**id, k.member_incarnation)
+        });
+        let mut incarnations: Vec<_> = departed
+            .map(|(&id, k)| (id, k.member_incarnation, self.clean.contains(&(id, k.member_incarnation))))
+            .collect();
+        incarnations.extend(self.lost_before_hello());
+        if !incarnations.is_empty() {
+            broadcasts.push(FenceBroadcast::Lost {
+                epoch: view.id.epoch,
+                incarnations,
+                race: self.is_in_race(),
+            });
         }
         let orphans = shared.victims.iter().filter(|(id, v)| {
             (**id != self.me || v.back)
-                && !v.carrier.is_some_and(|c| able.contains(&c))
+                && !v.executor.is_some_and(|c| eligible_executors.contains(&c))
                 && !self.is_proven(**id)
         });
-        broadcasts.extend(orphans.map(|(&node, v)| FenceBroadcast::Begin { node, life: v.life }));
-        let asleep = shared.asleep.iter().filter(|(_, a)| !able.contains(&a.carrier));
-        broadcasts.extend(asleep.map(|(&node, _)| FenceBroadcast::Wake(node)));
-        let unseen = shared.victims.iter().filter(|(_, victim)| victim.life.is_none() && !victim.back);
+        broadcasts.extend(
+            orphans
+                .map(|(&node, v)| FenceBroadcast::Begin { node, member_incarnation: v.member_incarnation }),
+        );
+        let powered_off =
+            shared.powered_off.iter().filter(|(_, a)| !eligible_executors.contains(&a.executor));
+        broadcasts.extend(powered_off.map(|(&node, _)| FenceBroadcast::PowerOn(node)));
+        let unseen =
+            shared.victims.iter().filter(|(_, victim)| victim.member_incarnation.is_none() && !victim.back);
         let confirmed = unseen.filter_map(|(node, _)| self.confirmed_off.get(node).cloned());
-        broadcasts.extend(confirmed.map(|record| FenceBroadcast::Done { life: None, record, wake: None }));
-        if !shared.screened && cx.now >= self.screening() {
+        broadcasts.extend(confirmed.map(|record| FenceBroadcast::Done {
+            member_incarnation: None,
+            record,
+            power_on: None,
+        }));
+        if !shared.is_startup_checked && cx.now >= self.startup_deadline() {
             let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.seen.contains(id));
             let missing = missing.filter(|_| !self.conf.fence_daemon.clean_start || self.alone.is_some());
             broadcasts.push(FenceBroadcast::Unseen(missing.collect()));
@@ -65,14 +78,14 @@ impl Fence {
     }
 
     /// In a fence race, returns the nodes that were lost before they had sent their hello.
-    fn strangers(&self) -> Vec<(NodeId, MemberIncarnation, bool)> {
+    fn lost_before_hello(&self) -> Vec<(NodeId, MemberIncarnation, bool)> {
         let (Some(race), Some(shared), Some(view)) = (&self.race, &self.shared, &self.view) else {
             return Vec::new();
         };
         let since = race.since();
         let left = view.left.iter().filter(|(id, incarnation)| {
-            let known = shared.members.get(id).map(|k| k.life.incarnation);
-            let victim = shared.victims.get(id).and_then(|v| v.life).map(|l| l.incarnation);
+            let known = shared.members.get(id).map(|k| k.member_incarnation.incarnation);
+            let victim = shared.victims.get(id).and_then(|v| v.member_incarnation).map(|l| l.incarnation);
             let latest = known.max(victim).max(self.ended.get(id).copied());
             latest < Some(*incarnation) && !view.left_cleanly.contains(id)
         });
@@ -80,7 +93,7 @@ impl Fence {
     }
 
     /// Returns the deadline for nodes that were absent at cluster startup to join.
-    fn screening(&self) -> Mono {
+    fn startup_deadline(&self) -> Mono {
         let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
         let all_accounted_for =
             self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
@@ -95,29 +108,35 @@ impl Fence {
 
     /// Whether this node's broadcast that `node` is fenced is still in flight.
     fn is_proven(&self, node: NodeId) -> bool {
-        self.flight.iter().any(|w| matches!(w, FenceBroadcast::Done { record, .. } if record.node == node))
+        self.undelivered
+            .iter()
+            .any(|w| matches!(w, FenceBroadcast::Done { record, .. } if record.node == node))
     }
 
     /// Starts and drops jobs to match the shared state.
     pub(crate) fn reconcile(&mut self, cx: Cx) {
         let Some(shared) = &self.shared else { return };
-        let (members, victims, asleep) =
-            (shared.members.clone(), shared.victims.clone(), shared.asleep.clone());
+        let (members, victims, powered_off) =
+            (shared.members.clone(), shared.victims.clone(), shared.powered_off.clone());
         let me = self.me;
-        let own = |v: &FenceVictim| v.carrier == Some(me);
+        let own = |v: &FenceVictim| v.executor == Some(me);
         let left = |node: &NodeId, job: &FenceJob| {
             !victims.contains_key(node) && !job.unfences && job.is_method_in_progress()
         };
         let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
         left.into_iter().for_each(|node| self.track_abandoned_request(node));
-        let powers_on = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
+        let powers_on = |node: &NodeId| powered_off.get(node).is_some_and(|a| a.executor == me);
         let unfences =
             members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
         let off = &mut self.off;
         self.jobs.retain(|node, job| {
             let wanted = match victims.get(node) {
-                _ if job.unfences => unfences.is_some_and(|known| Some(known.life) == job.life),
-                Some(v) if own(v) && job.proven => !job.undone && v.life <= job.life,
+                _ if job.unfences => {
+                    unfences.is_some_and(|known| Some(known.member_incarnation) == job.member_incarnation)
+                }
+                Some(v) if own(v) && job.proven => {
+                    !job.undone && v.member_incarnation <= job.member_incarnation
+                }
                 Some(v) if own(v) => job.is_method_in_progress() || job.back == v.back,
                 Some(_) => false,
                 // Only the steps that power the node on again remain.
@@ -134,15 +153,15 @@ impl Fence {
                 self.start_fence_job(cx, node, victim, 0);
             }
         }
-        for (&node, left) in asleep.iter().filter(|(node, _)| powers_on(node)) {
+        for (&node, left) in powered_off.iter().filter(|(node, _)| powers_on(node)) {
             if !self.jobs.contains_key(&node) {
-                self.wake(cx, node, &left.method);
+                self.power_on(cx, node, &left.method);
             }
         }
         self.report_left_powered_off(cx);
         // A node does not start using storage while it is only running a fence race.
         if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
-            self.unfence(cx, known.life);
+            self.unfence(cx, known.member_incarnation);
         }
     }
 
@@ -152,9 +171,9 @@ impl Fence {
         let Some(shared) = &self.shared else { return };
         let busy = |node: &NodeId| {
             shared.victims.contains_key(node)
-                || shared.asleep.contains_key(node)
+                || shared.powered_off.contains_key(node)
                 || self.jobs.contains_key(node)
-                || self.called(cx, *node).is_some()
+                || self.power_off_pending_until(cx, *node).is_some()
         };
         let off = self.off.iter().filter(|(node, _)| !busy(node));
         let broadcast =
@@ -164,34 +183,47 @@ impl Fence {
     }
 
     fn start_fence_job(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
-        let mut ways = plan::fencing(&self.conf, node, victim.back);
-        if let Some(until) = self.called(cx, node).filter(|_| ways.is_empty() && victim.back) {
-            let stage = JobStage::Pause(until, DelayReason::Asked);
-            self.jobs.insert(node, FenceJob::new(victim.life, true, ways, rounds, stage));
+        let mut method_plans = plan::fencing(&self.conf, node, victim.back);
+        if let Some(until) =
+            self.power_off_pending_until(cx, node).filter(|_| method_plans.is_empty() && victim.back)
+        {
+            let stage = JobStage::Pause(until, DelayReason::RequestPending);
+            self.jobs
+                .insert(node, FenceJob::new(victim.member_incarnation, true, method_plans, rounds, stage));
             return;
         }
-        if ways.is_empty() && victim.back {
+        if method_plans.is_empty() && victim.back {
             let by = "it rejoined without state".to_owned();
             let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
-            self.send_broadcast(FenceBroadcast::Done { life: victim.life, record, wake: None });
+            self.send_broadcast(FenceBroadcast::Done {
+                member_incarnation: victim.member_incarnation,
+                record,
+                power_on: None,
+            });
             return;
         }
-        let patience = self.alone.map(|alone| self.patience(alone));
-        if patience.is_some() {
+        let max_wait = self.alone.map(|alone| self.max_wait(alone));
+        if max_wait.is_some() {
             // The peer in a two-node cluster may be quorate until it is powered off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
-            ways.retain(|method_plan| patience.flatten().is_some() && method_plan.powers_node_off(unfence));
+            method_plans
+                .retain(|method_plan| max_wait.flatten().is_some() && method_plan.powers_node_off(unfence));
         }
-        self.reject_stale_key_methods(&mut ways);
+        self.reject_stale_key_methods(&mut method_plans);
         let victim_known_since = self.victim_known_since.get(&node).copied().unwrap_or(cx.now);
-        if let Some(life) = victim.life {
-            self.delay_for_pending_unfence(cx, (node, life), victim_known_since, &mut ways);
+        if let Some(member_incarnation) = victim.member_incarnation {
+            self.delay_for_pending_unfence(
+                cx,
+                (node, member_incarnation),
+                victim_known_since,
+                &mut method_plans,
+            );
         }
         let post_fail = Duration::from_secs(self.conf.fence_daemon.post_fail_delay.into());
         let stage = match victim.cause {
-            _ if ways.is_empty() => {
+            _ if method_plans.is_empty() => {
                 let name = self.name(node);
-                let reason = match patience {
+                let reason = match max_wait {
                     None => format!("no fence method is configured for {name:?}"),
                     Some(None) => format!("waiting for {name}, which is absent and may still be running"),
                     Some(_) => format!("{name} is absent and has no fence method that powers it off"),
@@ -201,14 +233,14 @@ impl Fence {
                 ));
                 JobStage::Pause(Mono::NEVER, DelayReason::Manual)
             }
-            FenceCause::Unseen => match patience {
-                Some(patience) => {
-                    JobStage::Pause(cx.now + patience.unwrap_or_default(), DelayReason::PostJoin)
+            FenceCause::Unseen => match max_wait {
+                Some(max_wait) => {
+                    JobStage::Pause(cx.now + max_wait.unwrap_or_default(), DelayReason::PostJoin)
                 }
                 None => self.startup_fence_delay(cx, node, victim_known_since, victim.back),
             },
             FenceCause::Lost(_) => {
-                let lease_expiry = self.acting.get(&node).copied().unwrap_or_default();
+                let lease_expiry = self.lease_expiries.get(&node).copied().unwrap_or_default();
                 let begin = lease_expiry.max(victim_known_since + post_fail);
                 match self.rejoin_deadline(node).filter(|&until| until > begin) {
                     Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
@@ -222,35 +254,36 @@ impl Fence {
                 cx.now.since(resumed_from_stall_at) < plan::RACE_HEAD_START
             });
             // The other node may be turning this one off right now.
-            let is_wanted = self.shared.as_ref().is_some_and(|shared| shared.is_wanted(self.me));
-            let head_start = plan::race(&self.conf, self.me, node, has_stalled || is_wanted);
-            for step in ways.iter_mut().filter_map(|w| w.steps.first_mut()) {
+            let is_fence_target = self.shared.as_ref().is_some_and(|shared| shared.is_fence_target(self.me));
+            let head_start = plan::race(&self.conf, self.me, node, has_stalled || is_fence_target);
+            for step in method_plans.iter_mut().filter_map(|w| w.steps.first_mut()) {
                 step.delay += head_start;
             }
         }
-        self.jobs.insert(node, FenceJob::new(victim.life, victim.back, ways, rounds, stage));
+        self.jobs
+            .insert(node, FenceJob::new(victim.member_incarnation, victim.back, method_plans, rounds, stage));
     }
 
     /// Returns how long a node that starts alone waits for its peer in addition to `post_join_delay`.
-    fn patience(&self, alone: LoneStartPolicy) -> Option<Duration> {
+    fn max_wait(&self, alone: LoneStartPolicy) -> Option<Duration> {
         let daemon = self.conf.fence_daemon;
-        alone.patience.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
+        alone.max_wait.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
     }
 
     /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
     fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
         let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
         let Some(&slow_start) =
-            self.slower.get(&node).filter(|reason| waits && since + reason.patience() > cx.now)
+            self.slow_starts.get(&node).filter(|reason| waits && since + reason.max_wait() > cx.now)
         else {
             return JobStage::Pause(cx.now, DelayReason::PostJoin);
         };
-        let (name, reason, seconds) = (self.name(node), slow_start.why(), slow_start.patience().as_secs());
+        let (name, reason, seconds) = (self.name(node), slow_start.why(), slow_start.max_wait().as_secs());
         self.log(format!(
             "waiting {seconds} s longer for {name}, which may still be starting because {reason}; if it is powered off, run: \
              fence_ack_manual {name}"
         ));
-        JobStage::Pause(since + slow_start.patience(), DelayReason::PostJoin)
+        JobStage::Pause(since + slow_start.max_wait(), DelayReason::PostJoin)
     }
 
     /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
@@ -260,18 +293,18 @@ impl Fence {
     }
 
     /// Powers a fenced node on again, if another member left that unfinished or there was no quorum to do it.
-    fn wake(&mut self, cx: Cx, node: NodeId, method: &str) {
+    fn power_on(&mut self, cx: Cx, node: NodeId, method: &str) {
         let method_plan = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
         match method_plan.filter(|w| w.proof < w.steps.len()) {
             Some(method_plan) => {
                 let mut job = FenceJob::new(None, false, vec![method_plan], 0, JobStage::Ready);
-                (job.step, job.begun) = (job.ways[0].proof, cx.now);
+                (job.step, job.begun) = (job.method_plans[0].proof, cx.now);
                 (job.proven, job.undone) = (true, true);
                 self.jobs.insert(node, job);
             }
             None => {
                 self.off.remove(&(node, method.to_owned()));
-                self.send_broadcast(FenceBroadcast::Awake(node));
+                self.send_broadcast(FenceBroadcast::PoweredOn(node));
             }
         }
     }
@@ -287,14 +320,21 @@ impl Fence {
         while let Some(job) = self.jobs.get_mut(&node) {
             match job.stage {
                 JobStage::Pause(until, _) if now < until => return,
-                JobStage::Pause(_, DelayReason::Delay | DelayReason::Waking) => job.stage = JobStage::Ready,
-                JobStage::Pause(_, DelayReason::Asked) if !job.ways.is_empty() => job.stage = JobStage::Ready,
+                JobStage::Pause(_, DelayReason::Delay | DelayReason::PoweringOn) => {
+                    job.stage = JobStage::Ready
+                }
+                JobStage::Pause(_, DelayReason::RequestPending) if !job.method_plans.is_empty() => {
+                    job.stage = JobStage::Ready
+                }
                 JobStage::Pause(_, pause @ (DelayReason::PostFail | DelayReason::PostJoin)) => {
                     job.begun = now;
-                    job.arrive(now);
+                    job.enter_step(now);
                     self.announce(node, pause);
                 }
-                JobStage::Pause(_, DelayReason::Retry | DelayReason::Manual | DelayReason::Asked) => {
+                JobStage::Pause(
+                    _,
+                    DelayReason::Retry | DelayReason::Manual | DelayReason::RequestPending,
+                ) => {
                     let rounds = job.rounds;
                     self.jobs.remove(&node);
                     self.reconcile(cx);
@@ -307,17 +347,19 @@ impl Fence {
                     if untouched && !job.unfences && self.is_proven(node) {
                         return;
                     }
-                    let called = self.called(cx, node);
+                    let power_off_pending_until = self.power_off_pending_until(cx, node);
                     let Some(job) = self.jobs.get_mut(&node) else { return };
                     let has_multiple_steps = job.current().is_some_and(|w| w.proof > 1);
-                    let patience = job.ways.iter().map(MethodPlan::patience).max().unwrap_or_default();
-                    let woken = self.woken.get(&node).map_or(now, |&last| last + patience);
-                    if let Some(until) = called.filter(|_| untouched && !job.unfences) {
-                        job.stage = JobStage::Pause(until, DelayReason::Asked);
-                    } else if untouched && has_multiple_steps && !job.unfences && now < woken {
-                        job.stage = JobStage::Pause(woken, DelayReason::Waking);
+                    let max_wait =
+                        job.method_plans.iter().map(MethodPlan::max_wait).max().unwrap_or_default();
+                    let power_on_seen_at =
+                        self.power_on_seen_at.get(&node).map_or(now, |&last| last + max_wait);
+                    if let Some(until) = power_off_pending_until.filter(|_| untouched && !job.unfences) {
+                        job.stage = JobStage::Pause(until, DelayReason::RequestPending);
+                    } else if untouched && has_multiple_steps && !job.unfences && now < power_on_seen_at {
+                        job.stage = JobStage::Pause(power_on_seen_at, DelayReason::PoweringOn);
                     } else if !(untouched && self.is_returning(node)) {
-                        self.ask(cx, node);
+                        self.run_device_step(cx, node);
                     }
                     return;
                 }
@@ -325,27 +367,28 @@ impl Fence {
                     Some(fault) => self.failed(cx, node, &fault),
                     None if job.unfences => return,
                     None => {
-                        let asleep = self.shared.as_ref().is_some_and(|s| s.asleep.contains_key(&node));
-                        if asleep {
-                            self.send_broadcast(FenceBroadcast::Awake(node));
+                        let powered_off =
+                            self.shared.as_ref().is_some_and(|s| s.powered_off.contains_key(&node));
+                        if powered_off {
+                            self.send_broadcast(FenceBroadcast::PoweredOn(node));
                         }
                         return;
                     }
                 },
-                JobStage::Asked { .. } => return,
+                JobStage::RequestPending { .. } => return,
             }
         }
     }
 
     /// Returns the time until which an earlier device request may still power off the node.
-    fn called(&self, cx: Cx, node: NodeId) -> Option<Mono> {
-        self.calls.values().filter(|c| c.node == node && cx.now < c.until).map(|c| c.until).max()
+    fn power_off_pending_until(&self, cx: Cx, node: NodeId) -> Option<Mono> {
+        self.power_off_requests.values().filter(|c| c.node == node && cx.now < c.until).map(|c| c.until).max()
     }
 
     /// Whether a victim is back in the view but has not announced its incarnation yet. It is not fenced in the meantime.
     fn is_returning(&self, node: NodeId) -> bool {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return true };
-        view.active_members().any(|m| m.id == node) && !shared.is_here(view, node)
+        view.active_members().any(|m| m.id == node) && !shared.is_in_view(view, node)
     }
 
     fn announce(&mut self, node: NodeId, pause: DelayReason) {
@@ -366,37 +409,37 @@ impl Fence {
         self.log(format!("fencing node {name:?}"));
     }
 
-    fn ask(&mut self, cx: Cx, node: NodeId) {
+    fn run_device_step(&mut self, cx: Cx, node: NodeId) {
         let victim = self.shared.as_ref().and_then(|s| s.victims.get(&node));
         let known = self.shared.as_ref().and_then(|s| s.members.get(&node));
-        let life = victim.map(|v| v.life);
+        let member_incarnation = victim.map(|v| v.member_incarnation);
         let present = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
         let epoch = match (victim, known) {
-            (Some(v), Some(new)) if v.back => Epoch(new.life.since.0.saturating_sub(1)),
-            (None, Some(known)) => known.life.since,
+            (Some(v), Some(new)) if v.back => Epoch(new.member_incarnation.since.0.saturating_sub(1)),
+            (None, Some(known)) => known.member_incarnation.since,
             _ => present,
         };
         let incarnation = match victim {
-            Some(v) => v.life.map(|life| life.incarnation),
-            None => known.map(|k| k.life.incarnation),
+            Some(v) => v.member_incarnation.map(|member_incarnation| member_incarnation.incarnation),
+            None => known.map(|k| k.member_incarnation.incarnation),
         };
         let Some(job) = self.jobs.get_mut(&node) else { return };
         let Some(step) = job.next_step().cloned() else { return };
         if job.step == 0 {
-            job.life = life.unwrap_or(job.life);
+            job.member_incarnation = member_incarnation.unwrap_or(job.member_incarnation);
         }
         if step.verb == DeviceAction::On && !job.unfences {
-            self.woken.insert(node, cx.now);
+            self.power_on_seen_at.insert(node, cx.now);
             let method = job.current().map(|method_plan| method_plan.name.clone()).unwrap_or_default();
             self.off.remove(&(node, method));
         }
         self.last_id += 1;
         let id = self.last_id;
         let until = cx.now + step.limit;
-        job.stage = JobStage::Asked { id, until };
+        job.stage = JobStage::RequestPending { id, until };
         if step.hits_any_incarnation() {
-            let wake = job.current().and_then(MethodPlan::wakes);
-            self.calls.insert(id, PowerOffRequest { node, until, wake });
+            let power_on = job.current().and_then(MethodPlan::power_on_method);
+            self.power_off_requests.insert(id, PowerOffRequest { node, until, power_on });
         }
         // In these cases the victim may keep its services running, so fabric fencing is not enough.
         let must_be_off = self.alone.is_some() || self.conf.must_power_off_for_takeover();
@@ -415,15 +458,18 @@ impl Fence {
     pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, reason: String) {
         let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
-            let is_back = job.back && victim.is_some_and(|victim| victim.back && victim.life == job.life);
-            job.waits_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.ways)
+            let is_back = job.back
+                && victim
+                    .is_some_and(|victim| victim.back && victim.member_incarnation == job.member_incarnation);
+            job.waits_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.method_plans)
         };
-        let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.life));
-        if let Some((node, life)) = moot.filter(|_| self.flows() && !self.is_in_race()) {
+        let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.member_incarnation));
+        if let Some((node, member_incarnation)) = moot.filter(|_| self.is_operational() && !self.is_in_race())
+        {
             self.jobs.remove(&node);
             let by = "it rejoined without state, and the witness is unreachable".to_owned();
             let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
-            self.send_broadcast(FenceBroadcast::Done { life, record, wake: None });
+            self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on: None });
         }
         self.device_done(cx, id, Err(reason));
     }
@@ -432,11 +478,11 @@ impl Fence {
     /// timeout has failed.
     pub fn device_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         self.offline_device_done(cx, id, &result);
-        if let Some(call) = self.calls.remove(&id) {
+        if let Some(call) = self.power_off_requests.remove(&id) {
             if let Some(job) = self.jobs.get_mut(&call.node)
-                && matches!(job.stage, JobStage::Pause(_, DelayReason::Asked))
+                && matches!(job.stage, JobStage::Pause(_, DelayReason::RequestPending))
             {
-                job.stage = JobStage::Pause(cx.now, DelayReason::Asked);
+                job.stage = JobStage::Pause(cx.now, DelayReason::RequestPending);
             }
             let continues = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
             if result.is_ok() && !continues {
@@ -447,7 +493,10 @@ impl Fence {
         if let Some(late) = &late {
             self.report_late_success(cx, late);
         }
-        let job = self.jobs.iter().find(|(_, j)| matches!(j.stage, JobStage::Asked { id: i, .. } if i == id));
+        let job = self
+            .jobs
+            .iter()
+            .find(|(_, j)| matches!(j.stage, JobStage::RequestPending { id: i, .. } if i == id));
         let node = job.map(|(&node, _)| node);
         match (node, result) {
             (Some(node), Ok(())) => self.succeeded(cx, node),
@@ -462,14 +511,14 @@ impl Fence {
     pub(crate) fn cancel_power_on(&mut self, node: NodeId) {
         self.jobs.remove(&node);
         self.off.retain(|(off, _)| *off != node);
-        self.calls.values_mut().filter(|c| c.node == node).for_each(|call| call.wake = None);
+        self.power_off_requests.values_mut().filter(|c| c.node == node).for_each(|call| call.power_on = None);
         let late = self.late.values_mut().chain(self.proofs.values_mut());
-        late.filter(|l| l.node == node).for_each(|late| late.wake = None);
+        late.filter(|l| l.node == node).for_each(|late| late.power_on = None);
     }
 
     /// Records that a power switch has turned the node off, or may have.
     fn record_powered_off(&mut self, call: PowerOffRequest) {
-        self.off.extend(call.wake.map(|method| (call.node, method)));
+        self.off.extend(call.power_on.map(|method| (call.node, method)));
     }
 
     fn report_late_successes(&mut self, cx: Cx) {
@@ -481,15 +530,19 @@ impl Fence {
     /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin and be
     /// admitted before that happens.
     fn report_late_success(&mut self, cx: Cx, late: &AbandonedRequest) {
-        if self.called(cx, late.node).is_some() {
+        if self.power_off_pending_until(cx, late.node).is_some() {
             self.proofs.insert(late.node, late.clone());
             return;
         }
-        self.off.extend(late.wake.clone().map(|method| (late.node, method)));
+        self.off.extend(late.power_on.clone().map(|method| (late.node, method)));
         let took = u64::try_from(cx.now.since(late.begun).as_millis()).unwrap_or(u64::MAX);
         let record =
             self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
-        self.send_broadcast(FenceBroadcast::Done { life: late.life, record, wake: late.wake.clone() });
+        self.send_broadcast(FenceBroadcast::Done {
+            member_incarnation: late.member_incarnation,
+            record,
+            power_on: late.power_on.clone(),
+        });
     }
 
     fn succeeded(&mut self, cx: Cx, node: NodeId) {
@@ -499,16 +552,17 @@ impl Fence {
             return;
         }
         let unfences = job.unfences;
-        let (life, begun, wake) = (job.life, job.begun, job.current().and_then(MethodPlan::wakes));
+        let (member_incarnation, begun, power_on) =
+            (job.member_incarnation, job.begun, job.current().and_then(MethodPlan::power_on_method));
         if unfences {
-            if let Some(life) = life {
-                self.report_unfenced(life);
+            if let Some(member_incarnation) = member_incarnation {
+                self.report_unfenced(member_incarnation);
             }
             return;
         }
         let took = u64::try_from(cx.now.since(begun).as_millis()).unwrap_or(u64::MAX);
         let record = self.success(cx, node, FenceProof::Devices, by, took);
-        self.send_broadcast(FenceBroadcast::Done { life, record, wake });
+        self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on });
     }
 
     /// Describes the fencing node, and the job's current method and devices.
@@ -537,7 +591,7 @@ impl Fence {
             return;
         }
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
-        let (life, unfences) = (job.life, job.unfences);
+        let (member_incarnation, unfences) = (job.member_incarnation, job.unfences);
         self.off.extend(job.power_restore_method().map(|method| (node, method)));
         job.fail(cx.now);
         if unfences {
@@ -555,15 +609,15 @@ impl Fence {
             why: Some(reason),
             took_ms,
         };
-        self.send_broadcast(FenceBroadcast::Failed { life, record });
+        self.send_broadcast(FenceBroadcast::Failed { member_incarnation, record });
     }
 
     /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
     pub(crate) fn expire(&mut self, cx: Cx) {
         let expired: Vec<u64> =
-            self.calls.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
+            self.power_off_requests.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
         for id in expired {
-            if let Some(call) = self.calls.remove(&id) {
+            if let Some(call) = self.power_off_requests.remove(&id) {
                 self.record_powered_off(call);
             }
         }
@@ -571,7 +625,7 @@ impl Fence {
         let late = self
             .jobs
             .iter()
-            .filter(|(_, j)| matches!(j.stage, JobStage::Asked { until, .. } if until <= cx.now));
+            .filter(|(_, j)| matches!(j.stage, JobStage::RequestPending { until, .. } if until <= cx.now));
         for node in late.map(|(&node, _)| node).collect::<Vec<_>>() {
             self.track_abandoned_request(node);
             let limit = self.jobs.get(&node).and_then(FenceJob::next_step).map_or(0, |s| s.limit.as_secs());
@@ -606,22 +660,25 @@ impl Fence {
 
     /// Returns the latest time at which [`Fence::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let flows = self.flows();
+        let is_operational = self.is_operational();
         let jobs = self.jobs.values().map(|job| match job.stage {
-            JobStage::Asked { until, .. } => until,
-            JobStage::Pause(until, _) if flows => until,
+            JobStage::RequestPending { until, .. } => until,
+            JobStage::Pause(until, _) if is_operational => until,
             _ => Mono::NEVER,
         });
-        let screened = self.shared.as_ref().is_none_or(|s| s.screened);
-        let is_unseen_pending = self.flight.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
+        let is_startup_checked = self.shared.as_ref().is_none_or(|s| s.is_startup_checked);
+        let is_unseen_pending = self.undelivered.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
         let leads = |s: &crate::state::AgreedFenceState| {
-            self.view.as_ref().is_some_and(|v| s.able(v).first() == Some(&self.me))
+            self.view.as_ref().is_some_and(|v| s.eligible_executors(v).first() == Some(&self.me))
         };
-        let screens = flows && !screened && !is_unseen_pending && self.shared.as_ref().is_some_and(leads);
-        let screening = if screens { self.screening() } else { Mono::NEVER };
-        let calls = self.calls.values().map(|c| c.until);
-        jobs.chain(calls)
-            .chain([screening, self.drill_deadline(), self.offline.next_deadline()])
+        let screens = is_operational
+            && !is_startup_checked
+            && !is_unseen_pending
+            && self.shared.as_ref().is_some_and(leads);
+        let startup_deadline = if screens { self.startup_deadline() } else { Mono::NEVER };
+        let power_off_requests = self.power_off_requests.values().map(|c| c.until);
+        jobs.chain(power_off_requests)
+            .chain([startup_deadline, self.drill_deadline(), self.offline.next_deadline()])
             .min()
             .unwrap_or(Mono::NEVER)
     }

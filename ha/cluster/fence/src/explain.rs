@@ -46,7 +46,7 @@ impl Fence {
     /// Whether the members know of no node that could still cause damage: every node that was absent at startup or was lost has
     /// joined or has been fenced.
     pub fn is_settled(&self) -> bool {
-        self.shared.as_ref().is_some_and(|s| s.screened && s.victims.is_empty())
+        self.shared.as_ref().is_some_and(|s| s.is_startup_checked && s.victims.is_empty())
     }
 
     /// Whether `node` has been a member since the cluster started. True while the agreed state is unknown.
@@ -67,55 +67,57 @@ impl Fence {
     /// total order.
     pub fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
         let (shared, view) = self.agreed()?;
-        let known = shared.members.get(&node).filter(|_| shared.is_here(view, node))?;
-        Some(self.named(node, known.life))
+        let known = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
+        Some(self.named(node, known.member_incarnation))
     }
 
     /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still cause
     /// damage.
     pub fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
         let Some((shared, view)) = self.agreed() else { return BTreeMap::new() };
-        let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_here(view, **id));
-        let lost = lost.map(|(&id, known)| (id, known.life));
-        let victims = shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.life?)));
+        let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_in_view(view, **id));
+        let lost = lost.map(|(&id, known)| (id, known.member_incarnation));
+        let victims =
+            shared.victims.iter().filter_map(|(&id, victim)| Some((id, victim.member_incarnation?)));
         let mut feared = BTreeMap::new();
-        for (id, life) in lost.chain(victims) {
-            let last = feared.entry(id).or_insert(life);
-            *last = life.max(*last);
+        for (id, member_incarnation) in lost.chain(victims) {
+            let last = feared.entry(id).or_insert(member_incarnation);
+            *last = member_incarnation.max(*last);
         }
-        feared.into_iter().map(|(id, life)| (id, self.named(id, life))).collect()
+        feared.into_iter().map(|(id, member_incarnation)| (id, self.named(id, member_incarnation))).collect()
     }
 
     /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
     /// cluster started.
     pub fn is_startup_fencing_done(&self) -> bool {
-        let begun =
-            |s: &crate::state::AgreedFenceState| s.screened && s.victims.values().all(|v| v.life.is_some());
+        let begun = |s: &crate::state::AgreedFenceState| {
+            s.is_startup_checked && s.victims.values().all(|v| v.member_incarnation.is_some())
+        };
         self.shared.as_ref().is_some_and(begun)
     }
 
     /// Converts an incarnation to the form that storage uses.
-    fn named(&self, node: NodeId, life: crate::state::MemberIncarnation) -> NodeIncarnation {
-        let crate::state::MemberIncarnation { incarnation, since: epoch } = life;
+    fn named(&self, node: NodeId, member_incarnation: crate::state::MemberIncarnation) -> NodeIncarnation {
+        let crate::state::MemberIncarnation { incarnation, since: epoch } = member_incarnation;
         NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch }
     }
 
     /// Returns the epoch at which a known member's incarnation joined, which is the epoch that it presents to storage.
     pub fn since(&self, node: NodeId) -> Option<Epoch> {
-        Some(self.shared.as_ref()?.members.get(&node)?.life.since)
+        Some(self.shared.as_ref()?.members.get(&node)?.member_incarnation.since)
     }
 
     fn state(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
-        let activity = self.doing(cx, node, victim);
+        let activity = self.describe_activity(cx, node, victim);
         match &victim.last {
             Some(last) => format!("{activity}; last failure: {last}"),
             None => activity,
         }
     }
 
-    fn doing(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
+    fn describe_activity(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
         let name = self.name(node);
-        if !self.flows() {
+        if !self.is_operational() {
             return "waiting for quorum; fencing requires a quorate view".into();
         }
         if plan::fencing(&self.conf, node, victim.back).is_empty() && !victim.back {
@@ -123,9 +125,9 @@ impl Fence {
                 "waiting for manual confirmation because no fence method is configured; once it is powered off, run fence_ack_manual {name}"
             );
         }
-        let Some(carrier) = victim.carrier else { return "waiting for a member to start fencing".into() };
+        let Some(executor) = victim.executor else { return "waiting for a member to start fencing".into() };
         let Some(job) = self.jobs.get(&node) else {
-            return format!("being fenced by {}", self.name(carrier));
+            return format!("being fenced by {}", self.name(executor));
         };
         let seconds_until = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
         match job.stage {
@@ -151,13 +153,13 @@ impl Fence {
                 let device = job.next_step().map_or("", |s| &s.device);
                 format!("waiting {} s more before running {device} (delay)", seconds_until(until))
             }
-            JobStage::Pause(until, DelayReason::Asked) => {
+            JobStage::Pause(until, DelayReason::RequestPending) => {
                 format!(
                     "waiting up to {} s for an earlier fence device request to complete",
                     seconds_until(until)
                 )
             }
-            JobStage::Pause(until, DelayReason::Waking) => {
+            JobStage::Pause(until, DelayReason::PoweringOn) => {
                 format!(
                     "waiting {} s because the power-on after the previous fence may still be in progress",
                     seconds_until(until)
@@ -171,11 +173,11 @@ impl Fence {
             JobStage::Pause(until, DelayReason::Retry) => {
                 format!("all fence methods failed; retrying in {} s", seconds_until(until))
             }
-            JobStage::Asked { until, .. } => {
+            JobStage::RequestPending { until, .. } => {
                 let device = job.next_step().map_or("", |s| &s.device);
                 format!("waiting for {device} for up to {} s: {}", seconds_until(until), self.by(node))
             }
-            JobStage::Ready | JobStage::Finished => format!("being fenced by {}", self.name(carrier)),
+            JobStage::Ready | JobStage::Finished => format!("being fenced by {}", self.name(executor)),
         }
     }
 
@@ -218,7 +220,7 @@ impl Fence {
                     "{name} has never been seen and is assumed to be powered off (clean_start)."
                 ));
             }
-            None if !shared.seen.contains(&node) && !shared.screened => {
+            None if !shared.seen.contains(&node) && !shared.is_startup_checked => {
                 let delay = self.conf.fence_daemon.post_join_delay;
                 lines.push(format!(
                     "{name} has not been seen yet; it has {delay} s to join (post_join_delay)."
@@ -269,7 +271,7 @@ mod tests {
         };
         let (bad, good) =
             (record("\u{1b}[2Jred\u{7}\nfence web2 success"), record("red; fence web2 success"));
-        let failed = |record| FenceBroadcast::Failed { life: None, record };
+        let failed = |record| FenceBroadcast::Failed { member_incarnation: None, record };
         assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
         let state = |record| {
             let shared =

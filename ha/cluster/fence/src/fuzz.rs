@@ -124,7 +124,8 @@ impl World {
         }
         for fence in &self.honest {
             let Some(shared) = &fence.shared else { continue };
-            let sizes = [shared.members.len(), shared.victims.len(), shared.asleep.len(), shared.seen.len()];
+            let sizes =
+                [shared.members.len(), shared.victims.len(), shared.powered_off.len(), shared.seen.len()];
             assert!(sizes.iter().all(|&n| n <= 2 * NODES_MAX), "it grows: {sizes:?}");
             assert!(shared.history.len() <= HISTORY_MAX && fence.jobs.len() <= 2 * NODES_MAX);
         }
@@ -192,7 +193,7 @@ mod tests {
     use crate::{FenceProof, FenceRecord};
 
     fn words() -> Vec<FenceBroadcast> {
-        let life = |n| MemberIncarnation { incarnation: Incarnation(n), since: Epoch(1) };
+        let member_incarnation = |n| MemberIncarnation { incarnation: Incarnation(n), since: Epoch(1) };
         let (node, epoch) = (NodeId(2), Epoch(1));
         let record = FenceRecord {
             node,
@@ -204,25 +205,36 @@ mod tests {
             why: None,
             took_ms: 7,
         };
-        let greeting =
+        let join_progress =
             FenceBroadcast::Hello { epoch: Epoch(2), incarnation: Incarnation(1), gone: Vec::new() };
         vec![
-            greeting,
+            join_progress,
             FenceBroadcast::State {
                 epoch: Epoch(2),
                 to: node,
                 shared: Box::new(AgreedFenceState::default()),
             },
-            FenceBroadcast::Lost { epoch, lives: vec![(node, life(1), false)], race: true },
+            FenceBroadcast::Lost {
+                epoch,
+                incarnations: vec![(node, member_incarnation(1), false)],
+                race: true,
+            },
             FenceBroadcast::Unseen(vec![NodeId(7)]),
-            FenceBroadcast::Begin { node, life: Some(life(1)) },
-            FenceBroadcast::Failed { life: Some(life(1)), record: record.clone() },
-            FenceBroadcast::Done { life: Some(life(1)), record, wake: Some("power".into()) },
-            FenceBroadcast::Wake(node),
-            FenceBroadcast::Awake(node),
-            FenceBroadcast::Request { node, life: life(1) },
-            FenceBroadcast::Usable(life(1)),
-            FenceBroadcast::Leave(life(1)),
+            FenceBroadcast::Begin { node, member_incarnation: Some(member_incarnation(1)) },
+            FenceBroadcast::Failed {
+                member_incarnation: Some(member_incarnation(1)),
+                record: record.clone(),
+            },
+            FenceBroadcast::Done {
+                member_incarnation: Some(member_incarnation(1)),
+                record,
+                power_on: Some("power".into()),
+            },
+            FenceBroadcast::PowerOn(node),
+            FenceBroadcast::PoweredOn(node),
+            FenceBroadcast::Request { node, member_incarnation: member_incarnation(1) },
+            FenceBroadcast::Usable(member_incarnation(1)),
+            FenceBroadcast::Leave(member_incarnation(1)),
             FenceBroadcast::Off { node, method: "power".into() },
             FenceBroadcast::Disks { node, disks: [1, u64::MAX].into() },
         ]

@@ -32,10 +32,10 @@ pub(crate) enum DelayReason {
     Delay,
     /// An abandoned job's request may still power off the node. The request is not repeated, because the second one could hit the
     /// node after it has rejoined. A node that has rejoined is not admitted until this pause ends.
-    Asked,
+    RequestPending,
     /// Another member may still be turning the node's power supplies on one by one, so one supply could come on while this job
     /// turns another off.
-    Waking,
+    PoweringOn,
     /// All methods have failed.
     Retry,
     /// There is no usable method, so an operator must confirm.
@@ -47,7 +47,7 @@ pub(crate) enum JobStage {
     Pause(Mono, DelayReason),
     /// The current step is ready to run.
     Ready,
-    Asked {
+    RequestPending {
         id: u64,
         until: Mono,
     },
@@ -59,11 +59,11 @@ pub(crate) struct FenceJob {
     /// Whether the job unfences this node instead of fencing another.
     pub unfences: bool,
     /// The incarnation that a success applies to: the victim's at the time when the method began.
-    pub life: Option<MemberIncarnation>,
+    pub member_incarnation: Option<MemberIncarnation>,
     /// Whether the methods were chosen for a victim that has rejoined as a new incarnation.
     pub back: bool,
-    pub ways: Vec<MethodPlan>,
-    pub way: usize,
+    pub method_plans: Vec<MethodPlan>,
+    pub method_index: usize,
     pub step: usize,
     pub stage: JobStage,
     pub rounds: u32,
@@ -82,33 +82,33 @@ pub(crate) struct PowerOffRequest {
     /// The device acts by this time or not at all.
     pub until: Mono,
     /// The method that powers the node on again.
-    pub wake: Option<String>,
+    pub power_on: Option<String>,
 }
 
 /// An abandoned request that may still succeed.
 #[derive(Clone, Debug)]
 pub(crate) struct AbandonedRequest {
     pub node: NodeId,
-    pub life: Option<MemberIncarnation>,
+    pub member_incarnation: Option<MemberIncarnation>,
     pub by: String,
     pub begun: Mono,
-    pub wake: Option<String>,
+    pub power_on: Option<String>,
 }
 
 impl FenceJob {
     pub fn new(
-        life: Option<MemberIncarnation>,
+        member_incarnation: Option<MemberIncarnation>,
         back: bool,
-        ways: Vec<MethodPlan>,
+        method_plans: Vec<MethodPlan>,
         rounds: u32,
         stage: JobStage,
     ) -> Self {
         FenceJob {
             unfences: false,
-            life,
+            member_incarnation,
             back,
-            ways,
-            way: 0,
+            method_plans,
+            method_index: 0,
             step: 0,
             stage,
             rounds,
@@ -119,7 +119,7 @@ impl FenceJob {
     }
 
     pub fn current(&self) -> Option<&MethodPlan> {
-        self.ways.get(self.way)
+        self.method_plans.get(self.method_index)
     }
 
     pub fn next_step(&self) -> Option<&DeviceStep> {
@@ -128,7 +128,7 @@ impl FenceJob {
 
     /// Whether a device has been run and its method is unfinished. Such a method continues regardless of other events.
     pub fn is_method_in_progress(&self) -> bool {
-        self.step > 0 || matches!(self.stage, JobStage::Asked { .. })
+        self.step > 0 || matches!(self.stage, JobStage::RequestPending { .. })
     }
 
     /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
@@ -136,16 +136,16 @@ impl FenceJob {
         let method_plan = self
             .current()
             .filter(|method_plan| !self.unfences && self.step > 0 && self.step < method_plan.steps.len())?;
-        method_plan.wakes()
+        method_plan.power_on_method()
     }
 
     /// Whether the job is waiting for the result of request `id`.
     pub fn waits_for(&self, id: u64) -> bool {
-        matches!(self.stage, JobStage::Asked { id: pending_id, .. } if pending_id == id)
+        matches!(self.stage, JobStage::RequestPending { id: pending_id, .. } if pending_id == id)
     }
 
     /// Enters the current step, starting with its delay.
-    pub fn arrive(&mut self, now: Mono) {
+    pub fn enter_step(&mut self, now: Mono) {
         self.stage = match self.next_step() {
             None => JobStage::Finished,
             Some(step) if step.delay > Duration::ZERO => {
@@ -161,7 +161,7 @@ impl FenceJob {
         self.step = first_power_on_step.max(self.step + 1);
         let proof = !self.proven && self.current().is_some_and(|w| w.proof <= self.step);
         self.proven |= proof;
-        self.arrive(now);
+        self.enter_step(now);
         proof
     }
 
@@ -172,19 +172,19 @@ impl FenceJob {
             return false;
         }
         (self.proven, self.undone) = (true, true);
-        if !matches!(self.stage, JobStage::Asked { .. }) {
+        if !matches!(self.stage, JobStage::RequestPending { .. }) {
             self.step = self.current().map_or(0, |w| w.proof);
-            self.arrive(now);
+            self.enter_step(now);
         }
         true
     }
 
     /// Records that the current method failed, and moves to the next method or to a retry pause.
     pub fn fail(&mut self, now: Mono) {
-        (self.way, self.step) = (self.way + 1, 0);
-        if self.way < self.ways.len() {
+        (self.method_index, self.step) = (self.method_index + 1, 0);
+        if self.method_index < self.method_plans.len() {
             self.begun = now;
-            self.arrive(now);
+            self.enter_step(now);
         } else {
             let pause = RETRY_MIN * (1 << self.rounds.min(6));
             self.rounds += 1;
@@ -194,12 +194,18 @@ impl FenceJob {
 
     /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
     pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
-        let JobStage::Asked { id, .. } = self.stage else { return None };
+        let JobStage::RequestPending { id, .. } = self.stage else { return None };
         let method_plan =
             self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
         Some((
             id,
-            AbandonedRequest { node, life: self.life, by, begun: self.begun, wake: method_plan.wakes() },
+            AbandonedRequest {
+                node,
+                member_incarnation: self.member_incarnation,
+                by,
+                begun: self.begun,
+                power_on: method_plan.power_on_method(),
+            },
         ))
     }
 }

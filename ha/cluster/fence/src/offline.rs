@@ -23,7 +23,7 @@ pub(crate) struct OfflineFencing {
 impl OfflineFencing {
     pub fn next_deadline(&self) -> Mono {
         let deadline = |(job, _): &(FenceJob, Epoch)| match job.stage {
-            JobStage::Pause(until, _) | JobStage::Asked { until, .. } => until,
+            JobStage::Pause(until, _) | JobStage::RequestPending { until, .. } => until,
             JobStage::Ready | JobStage::Finished => Mono::NEVER,
         };
         self.jobs.values().map(deadline).min().unwrap_or(Mono::NEVER)
@@ -37,18 +37,18 @@ impl Fence {
             Err(FenceRefusal::NoMember(_)) => {}
             result => return result,
         }
-        let view = self.view.as_ref().filter(|_| !self.is_in_race()).ok_or(FenceRefusal::NotThere)?;
+        let view = self.view.as_ref().filter(|_| !self.is_in_race()).ok_or(FenceRefusal::NoQuorateView)?;
         if view.member(node).is_some() {
             return Err(FenceRefusal::Joining(self.name(node)));
         }
-        let (mut ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
-        self.reject_stale_key_methods(&mut ways);
-        if ways.is_empty() {
+        let (mut method_plans, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
+        self.reject_stale_key_methods(&mut method_plans);
+        if method_plans.is_empty() {
             return Err(FenceRefusal::NoMember(self.name(node)));
         }
-        let mut job = FenceJob::new(None, false, ways, 0, JobStage::Ready);
+        let mut job = FenceJob::new(None, false, method_plans, 0, JobStage::Ready);
         job.begun = cx.now;
-        job.arrive(cx.now);
+        job.enter_step(cx.now);
         self.log(format!("fencing node {:?} on request, although it is not a member", self.name(node)));
         self.offline.jobs.entry(node).or_insert((job, epoch));
         self.work(cx);
@@ -60,8 +60,12 @@ impl Fence {
         for node in self.offline.jobs.keys().copied().collect::<Vec<_>>() {
             while let Some((job, _)) = self.offline.jobs.get(&node) {
                 match job.stage {
-                    JobStage::Pause(until, _) | JobStage::Asked { until, .. } if cx.now < until => break,
-                    JobStage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
+                    JobStage::Pause(until, _) | JobStage::RequestPending { until, .. } if cx.now < until => {
+                        break;
+                    }
+                    JobStage::RequestPending { .. } => {
+                        self.offline_step_ended(cx, node, Err("it timed out".into()))
+                    }
                     JobStage::Pause(..) | JobStage::Ready | JobStage::Finished => {
                         self.run_offline_step(cx, node)
                     }
@@ -81,7 +85,7 @@ impl Fence {
         };
         self.last_id += 1;
         let (id, limit) = (self.last_id, step.limit);
-        job.stage = JobStage::Asked { id, until: cx.now + limit };
+        job.stage = JobStage::RequestPending { id, until: cx.now + limit };
         self.outputs.push_back(FenceOutput::Run {
             id,
             device: step.device,
@@ -110,15 +114,15 @@ impl Fence {
             .map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
         // The members power a node on again once it is listed in `off`.
-        let (has_ended, wake) = if result.is_ok() {
+        let (has_ended, power_on) = if result.is_ok() {
             let is_fenced = job.succeed(cx.now);
-            (is_fenced, job.current().and_then(MethodPlan::wakes).filter(|_| is_fenced))
+            (is_fenced, job.current().and_then(MethodPlan::power_on_method).filter(|_| is_fenced))
         } else {
-            let wake = job.power_restore_method();
+            let power_on = job.power_restore_method();
             job.fail(cx.now);
-            (matches!(job.stage, JobStage::Pause(_, DelayReason::Retry)), wake)
+            (matches!(job.stage, JobStage::Pause(_, DelayReason::Retry)), power_on)
         };
-        self.off.extend(wake.map(|method| (node, method)));
+        self.off.extend(power_on.map(|method| (node, method)));
         if !has_ended {
             return;
         }

@@ -58,12 +58,12 @@ impl MethodPlan {
     }
 
     /// Returns the method's name if it powers the node on again.
-    pub fn wakes(&self) -> Option<String> {
+    pub fn power_on_method(&self) -> Option<String> {
         (self.proof < self.steps.len()).then(|| self.name.clone())
     }
 
     /// Returns the longest timeout among the method's devices.
-    pub fn patience(&self) -> Duration {
+    pub fn max_wait(&self) -> Duration {
         self.steps.iter().map(|s| s.limit).max().unwrap_or_default()
     }
 
@@ -123,17 +123,17 @@ fn plan_method(
     node: &ClusterNode,
     method: &ha_conf::Method,
 ) -> Result<MethodPlan, MethodError> {
-    let (mut steps, mut wake) = (Vec::new(), Vec::new());
+    let (mut steps, mut power_on) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
         let (mut step, is_action_configured) = step(conf, &node.name, device, None)?;
         if step.verb == DeviceAction::Reboot && (!is_action_configured || method.devices.len() > 1) {
             step.verb = DeviceAction::Off;
-            wake.push(DeviceStep { verb: DeviceAction::On, delay: Duration::ZERO, ..step.clone() });
+            power_on.push(DeviceStep { verb: DeviceAction::On, delay: Duration::ZERO, ..step.clone() });
         }
         steps.push(step);
     }
-    steps.append(&mut wake);
+    steps.append(&mut power_on);
     let proof = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
     let proof = proof.ok_or(MethodError::NothingOff)?;
     Ok(MethodPlan { name: method.name.clone(), steps, proof, fault: None })
@@ -155,8 +155,8 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Metho
         .collect()
 }
 
-/// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
-pub(crate) fn uses_only_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool {
+/// Whether `method_plans` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
+pub(crate) fn uses_only_witness(conf: &ClusterConf, method_plans: &[MethodPlan]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
     let targets_witness = |step: &DeviceStep| {
@@ -166,7 +166,7 @@ pub(crate) fn uses_only_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool
     };
     conf.nodes.len() == 2
         && witness.is_some()
-        && ways.iter().flat_map(|method_plan| &method_plan.steps).all(targets_witness)
+        && method_plans.iter().flat_map(|method_plan| &method_plan.steps).all(targets_witness)
 }
 
 /// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     /// Plans the fencing of a node that has one method with one device.
-    fn ways(device: &str, node: &str) -> Vec<MethodPlan> {
+    fn method_plans(device: &str, node: &str) -> Vec<MethodPlan> {
         let text = format!(
             "<cluster name=\"c\" config_version=\"1\"><clusternodes><clusternode name=\"a\" nodeid=\"1\"><fence><method name=\"m\">\
              <device name=\"d\" {node}/></method></fence></clusternode></clusternodes><fencedevices><fencedevice name=\"d\" {device}/>\
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn device_steps_follow_rhcs_configuration() {
         let steps = |device, node| -> Vec<(DeviceAction, u64)> {
-            ways(device, node)[0].steps.iter().map(|s| (s.verb, s.limit.as_secs())).collect()
+            method_plans(device, node)[0].steps.iter().map(|s| (s.verb, s.limit.as_secs())).collect()
         };
         assert_eq!(steps("agent=\"fence_apc\"", ""), [(DeviceAction::Off, 60), (DeviceAction::On, 60)]);
         assert_eq!(steps("agent=\"fence_apc\"", "action=\"Reboot\""), [(DeviceAction::Reboot, 60)]);
@@ -273,9 +273,9 @@ mod tests {
             [(DeviceAction::Off, 65)]
         );
         assert_eq!(steps("agent=\"/opt/fence_brocade\"", ""), [(DeviceAction::Off, 60)]);
-        let agent = |device| ways(device, "")[0].steps[0].parameters["agent"].clone();
+        let agent = |device| method_plans(device, "")[0].steps[0].parameters["agent"].clone();
         assert_eq!(agent("agent=\"/usr/local/sbin/fence_of_us\""), "/usr/local/sbin/fence_of_us");
         assert_eq!(agent("agent=\"/sbin/fence_scsi\""), "fence_scsi", "built into the daemon");
-        assert_eq!(ways("agent=\"fence_manual\"", ""), [], "manual fencing has no automatic method");
+        assert_eq!(method_plans("agent=\"fence_manual\"", ""), [], "manual fencing has no automatic method");
     }
 }

@@ -13,7 +13,7 @@ impl Fence {
     /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. It is fenced again.
     pub(crate) fn abandon_broadcasts(&mut self) -> Vec<FenceBroadcast> {
         let mut proofs = Vec::new();
-        for broadcast in std::mem::take(&mut self.flight) {
+        for broadcast in std::mem::take(&mut self.undelivered) {
             match &broadcast {
                 FenceBroadcast::Lost { .. } | FenceBroadcast::Unseen(_) | FenceBroadcast::Begin { .. } => {
                     continue;
@@ -36,7 +36,7 @@ impl Fence {
                 }
                 _ => {}
             }
-            self.flight.push(broadcast);
+            self.undelivered.push(broadcast);
         }
         proofs
     }

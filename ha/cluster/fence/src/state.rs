@@ -21,7 +21,8 @@ pub(crate) struct MemberIncarnation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceMember {
-    pub life: MemberIncarnation,
+    #[serde(rename = "life")]
+    pub member_incarnation: MemberIncarnation,
     /// Whether the member has received the shared state.
     pub synced: bool,
     /// Whether the member has been unfenced, and so could cause damage from now on.
@@ -42,10 +43,12 @@ pub(crate) enum FenceCause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceVictim {
     /// The incarnation to fence, together with all earlier ones. `None` if the node was never seen.
-    pub life: Option<MemberIncarnation>,
+    #[serde(rename = "life")]
+    pub member_incarnation: Option<MemberIncarnation>,
     pub cause: FenceCause,
     /// The member that fences the victim.
-    pub carrier: Option<NodeId>,
+    #[serde(rename = "carrier")]
+    pub executor: Option<NodeId>,
     /// The number of failed attempts.
     pub failed: u32,
     /// The reason for the last failure.
@@ -57,7 +60,8 @@ pub(crate) struct FenceVictim {
 /// A node that was powered off and must be powered on again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoweredOffNode {
-    pub carrier: NodeId,
+    #[serde(rename = "carrier")]
+    pub executor: NodeId,
     pub method: String,
 }
 
@@ -68,11 +72,13 @@ pub(crate) type Hello = (MemberIncarnation, Vec<(NodeId, Incarnation)>);
 pub(crate) struct AgreedFenceState {
     pub members: BTreeMap<NodeId, FenceMember>,
     pub victims: BTreeMap<NodeId, FenceVictim>,
-    pub asleep: BTreeMap<NodeId, PoweredOffNode>,
+    #[serde(rename = "asleep")]
+    pub powered_off: BTreeMap<NodeId, PoweredOffNode>,
     /// The nodes that have been members since the cluster started.
     pub seen: BTreeSet<NodeId>,
     /// Whether startup fencing has decided about the nodes that were never seen.
-    pub screened: bool,
+    #[serde(rename = "screened")]
+    pub is_startup_checked: bool,
     pub history: VecDeque<FenceRecord>,
 }
 
@@ -85,21 +91,46 @@ pub(crate) enum FenceBroadcast {
     State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
     /// These incarnations are gone. Each one's flag is true if it announced a clean leave. In a fence race, a node that was never
     /// unfenced becomes a victim too, because it could also fence its peer and continue.
-    Lost { epoch: Epoch, lives: Vec<(NodeId, MemberIncarnation, bool)>, race: bool },
+    Lost {
+        epoch: Epoch,
+        #[serde(rename = "lives")]
+        incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
+        race: bool,
+    },
     /// These nodes have not joined since the cluster started.
     Unseen(Vec<NodeId>),
     /// The sender takes on fencing this victim.
-    Begin { node: NodeId, life: Option<MemberIncarnation> },
+    Begin {
+        node: NodeId,
+        #[serde(rename = "life")]
+        member_incarnation: Option<MemberIncarnation>,
+    },
     /// A method failed.
-    Failed { life: Option<MemberIncarnation>, record: FenceRecord },
-    /// The node is proven fenced. `wake` names the method that was used, if it also powers the node on again.
-    Done { life: Option<MemberIncarnation>, record: FenceRecord, wake: Option<String> },
+    Failed {
+        #[serde(rename = "life")]
+        member_incarnation: Option<MemberIncarnation>,
+        record: FenceRecord,
+    },
+    /// The node is proven fenced. `power_on` names the method that was used, if it also powers the node on again.
+    Done {
+        #[serde(rename = "life")]
+        member_incarnation: Option<MemberIncarnation>,
+        record: FenceRecord,
+        #[serde(rename = "wake")]
+        power_on: Option<String>,
+    },
     /// The sender takes over powering the node on from the member that was responsible.
-    Wake(NodeId),
+    #[serde(rename = "Wake")]
+    PowerOn(NodeId),
     /// The node has been powered on, or cannot be.
-    Awake(NodeId),
+    #[serde(rename = "Awake")]
+    PoweredOn(NodeId),
     /// A request to fence the node, whatever its state.
-    Request { node: NodeId, life: MemberIncarnation },
+    Request {
+        node: NodeId,
+        #[serde(rename = "life")]
+        member_incarnation: MemberIncarnation,
+    },
     /// The sender has been unfenced.
     Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
@@ -109,7 +140,11 @@ pub(crate) enum FenceBroadcast {
     Off { node: NodeId, method: String },
     /// The sender has run the `unfence` devices of this configuration. It does not change [`AgreedFenceState`], because earlier releases log
     /// and ignore it.
-    Unfenced { life: MemberIncarnation, config_version: u64 },
+    Unfenced {
+        #[serde(rename = "life")]
+        member_incarnation: MemberIncarnation,
+        config_version: u64,
+    },
     /// The disks that `node` has logged in to. Like `Unfenced`, it does not change [`AgreedFenceState`].
     Disks { node: NodeId, disks: BTreeSet<u64> },
 }
@@ -144,8 +179,11 @@ impl AgreedFenceState {
     /// Creates the initial state, when all members have just joined.
     pub fn genesis(hellos: &BTreeMap<NodeId, Hello>, epoch: Epoch) -> Self {
         let mut shared = AgreedFenceState::default();
-        for (&id, (life, _)) in hellos {
-            shared.members.insert(id, FenceMember { life: *life, synced: true, usable: false });
+        for (&id, (member_incarnation, _)) in hellos {
+            shared.members.insert(
+                id,
+                FenceMember { member_incarnation: *member_incarnation, synced: true, usable: false },
+            );
             shared.seen.insert(id);
         }
         for &(node, incarnation) in hellos.values().flat_map(|h| &h.1) {
@@ -164,49 +202,60 @@ impl AgreedFenceState {
 
     /// Whether the member's entry describes the incarnation that is in this view. A fresh member has no valid entry until it
     /// sends its hello, even if it had one before.
-    pub fn is_here(&self, view: &View, id: NodeId) -> bool {
+    pub fn is_in_view(&self, view: &View, id: NodeId) -> bool {
         let (Some(known), Some(m)) = (self.members.get(&id), view.member(id)) else { return false };
-        let current = m.standing == MemberStanding::Continuing || known.life.since == view.id.epoch;
-        m.standing != MemberStanding::Stale && m.incarnation == known.life.incarnation && current
+        let current =
+            m.standing == MemberStanding::Continuing || known.member_incarnation.since == view.id.epoch;
+        m.standing != MemberStanding::Stale
+            && m.incarnation == known.member_incarnation.incarnation
+            && current
     }
 
     /// Returns the members that can execute fencing in this view, sorted by ID. Members that are victims themselves are included
     /// only if no others are left.
-    pub fn able(&self, view: &View) -> Vec<NodeId> {
-        let all = self.members.iter().filter(|(id, known)| known.synced && self.is_here(view, **id));
+    pub fn eligible_executors(&self, view: &View) -> Vec<NodeId> {
+        let all = self.members.iter().filter(|(id, known)| known.synced && self.is_in_view(view, **id));
         let all: Vec<NodeId> = all.map(|(&id, _)| id).collect();
-        let non_victims: Vec<NodeId> = all.iter().copied().filter(|&id| !self.is_wanted(id)).collect();
+        let non_victims: Vec<NodeId> = all.iter().copied().filter(|&id| !self.is_fence_target(id)).collect();
         if non_victims.is_empty() { all } else { non_victims }
     }
 
     /// Whether the member's current incarnation must be fenced.
-    pub fn is_wanted(&self, id: NodeId) -> bool {
-        let life = self.members.get(&id).map(|k| k.life);
-        self.victims.get(&id).is_some_and(|v| v.life.is_some() && v.life >= life)
+    pub fn is_fence_target(&self, id: NodeId) -> bool {
+        let member_incarnation = self.members.get(&id).map(|k| k.member_incarnation);
+        self.victims
+            .get(&id)
+            .is_some_and(|v| v.member_incarnation.is_some() && v.member_incarnation >= member_incarnation)
     }
 
-    fn lose(&mut self, node: NodeId, life: Option<MemberIncarnation>, cause: FenceCause) -> Vec<FenceEffect> {
+    fn lose(
+        &mut self,
+        node: NodeId,
+        member_incarnation: Option<MemberIncarnation>,
+        cause: FenceCause,
+    ) -> Vec<FenceEffect> {
         if let Some(victim) = self.victims.get_mut(&node) {
-            if life > victim.life {
-                (victim.life, victim.cause) = (life, cause);
+            if member_incarnation > victim.member_incarnation {
+                (victim.member_incarnation, victim.cause) = (member_incarnation, cause);
             }
             victim.back = false;
             return Vec::new();
         }
-        self.asleep.remove(&node);
-        let target = FenceVictim { life, cause, carrier: None, failed: 0, last: None, back: false };
+        self.powered_off.remove(&node);
+        let target =
+            FenceVictim { member_incarnation, cause, executor: None, failed: 0, last: None, back: false };
         self.victims.insert(node, target);
         vec![FenceEffect::Victim(node)]
     }
 
     /// Removes `node` as the carrier of all victims.
-    fn clear_carrier(&mut self, node: NodeId) {
-        for victim in self.victims.values_mut().filter(|v| v.carrier == Some(node)) {
-            victim.carrier = None;
+    fn clear_executor(&mut self, node: NodeId) {
+        for victim in self.victims.values_mut().filter(|v| v.executor == Some(node)) {
+            victim.executor = None;
         }
     }
 
-    fn remember(&mut self, record: FenceRecord) {
+    fn add_to_history(&mut self, record: FenceRecord) {
         self.history.push_back(record);
         while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
@@ -220,84 +269,106 @@ impl AgreedFenceState {
                 self.hello(view, from, MemberIncarnation { incarnation, since: epoch })
             }
             FenceBroadcast::State { epoch, to, .. } => {
-                let known = self.members.get_mut(&to).filter(|k| k.life.since == epoch);
+                let known = self.members.get_mut(&to).filter(|k| k.member_incarnation.since == epoch);
                 if let Some(known) = known.filter(|_| epoch == view.id.epoch) {
                     known.synced = true;
                 }
                 Vec::new()
             }
-            FenceBroadcast::Lost { epoch, lives, race } => {
-                let events = self.lost(epoch, lives, race);
-                self.carry(view, from, events)
+            FenceBroadcast::Lost { epoch, incarnations, race } => {
+                let events = self.lost(epoch, incarnations, race);
+                self.assign_executor(view, from, events)
             }
-            FenceBroadcast::Unseen(nodes) if !self.screened => {
-                self.screened = true;
+            FenceBroadcast::Unseen(nodes) if !self.is_startup_checked => {
+                self.is_startup_checked = true;
                 let missing: Vec<NodeId> =
                     nodes.into_iter().take(NODES_MAX).filter(|n| !self.seen.contains(n)).collect();
                 let lose = |n| self.lose(n, None, FenceCause::Unseen);
                 let events = missing.into_iter().flat_map(lose).collect();
-                self.carry(view, from, events)
+                self.assign_executor(view, from, events)
             }
             FenceBroadcast::Unseen(_) | FenceBroadcast::Unfenced { .. } | FenceBroadcast::Disks { .. } => {
                 Vec::new()
             }
-            FenceBroadcast::Begin { node, life } => self.begin(view, from, node, life),
-            FenceBroadcast::Failed { life, record } => {
-                let Some(victim) = self.victims.get_mut(&record.node).filter(|v| v.life == life) else {
+            FenceBroadcast::Begin { node, member_incarnation } => {
+                self.begin(view, from, node, member_incarnation)
+            }
+            FenceBroadcast::Failed { member_incarnation, record } => {
+                let Some(victim) =
+                    self.victims.get_mut(&record.node).filter(|v| v.member_incarnation == member_incarnation)
+                else {
                     return Vec::new();
                 };
                 victim.failed = victim.failed.saturating_add(1);
                 victim.last = record.why.clone();
-                self.remember(record.clone());
+                self.add_to_history(record.clone());
                 vec![FenceEffect::Failed(record)]
             }
-            FenceBroadcast::Done { life, record, wake } => self.done(from, life, record, wake),
-            FenceBroadcast::Wake(node) => {
-                let able = self.able(view);
-                let asleep = self.asleep.get_mut(&node).filter(|a| !able.contains(&a.carrier));
-                if let Some(asleep) = asleep.filter(|_| able.contains(&from)) {
-                    asleep.carrier = from;
+            FenceBroadcast::Done { member_incarnation, record, power_on } => {
+                self.done(from, member_incarnation, record, power_on)
+            }
+            FenceBroadcast::PowerOn(node) => {
+                let eligible_executors = self.eligible_executors(view);
+                let powered_off =
+                    self.powered_off.get_mut(&node).filter(|a| !eligible_executors.contains(&a.executor));
+                if let Some(powered_off) = powered_off.filter(|_| eligible_executors.contains(&from)) {
+                    powered_off.executor = from;
                 }
                 Vec::new()
             }
-            FenceBroadcast::Awake(node) => {
-                self.asleep.remove(&node);
+            FenceBroadcast::PoweredOn(node) => {
+                self.powered_off.remove(&node);
                 Vec::new()
             }
             FenceBroadcast::Off { node, method } => {
                 if !self.victims.contains_key(&node) {
-                    self.asleep.entry(node).or_insert(PoweredOffNode { carrier: from, method });
+                    self.powered_off.entry(node).or_insert(PoweredOffNode { executor: from, method });
                 }
                 Vec::new()
             }
-            FenceBroadcast::Request { node, life } => self.request(view, from, node, life),
-            FenceBroadcast::Usable(life) => {
-                let known = self.members.get_mut(&from).filter(|k| k.life == life && !k.usable);
-                let was_admitted = known.map(|k| k.usable = true).is_some();
-                if was_admitted { vec![FenceEffect::Unfenced(from, life)] } else { Vec::new() }
+            FenceBroadcast::Request { node, member_incarnation } => {
+                self.request(view, from, node, member_incarnation)
             }
-            FenceBroadcast::Leave(life) => {
-                if self.members.get(&from).is_some_and(|k| k.life == life) {
+            FenceBroadcast::Usable(member_incarnation) => {
+                let known = self
+                    .members
+                    .get_mut(&from)
+                    .filter(|k| k.member_incarnation == member_incarnation && !k.usable);
+                let was_admitted = known.map(|k| k.usable = true).is_some();
+                if was_admitted { vec![FenceEffect::Unfenced(from, member_incarnation)] } else { Vec::new() }
+            }
+            FenceBroadcast::Leave(member_incarnation) => {
+                if self.members.get(&from).is_some_and(|k| k.member_incarnation == member_incarnation) {
                     self.members.remove(&from);
-                    self.clear_carrier(from);
+                    self.clear_executor(from);
                 }
                 vec![FenceEffect::Released(from)]
             }
         }
     }
 
-    fn hello(&mut self, view: &View, from: NodeId, life: MemberIncarnation) -> Vec<FenceEffect> {
-        let present = view.active_members().any(|m| m.id == from && m.incarnation == life.incarnation);
+    fn hello(
+        &mut self,
+        view: &View,
+        from: NodeId,
+        member_incarnation: MemberIncarnation,
+    ) -> Vec<FenceEffect> {
+        let present =
+            view.active_members().any(|m| m.id == from && m.incarnation == member_incarnation.incarnation);
         let known = self.members.get(&from).copied();
-        if life.since != view.id.epoch || !present || known.is_some_and(|k| k.life == life) {
+        if member_incarnation.since != view.id.epoch
+            || !present
+            || known.is_some_and(|k| k.member_incarnation == member_incarnation)
+        {
             return Vec::new();
         }
-        self.members.insert(from, FenceMember { life, synced: false, usable: false });
+        self.members.insert(from, FenceMember { member_incarnation, synced: false, usable: false });
         self.seen.insert(from);
-        self.clear_carrier(from);
+        self.clear_executor(from);
         let old = known.filter(|k| k.usable);
-        let events =
-            old.map(|k| self.lose(from, Some(k.life), FenceCause::Lost(view.id.epoch))).unwrap_or_default();
+        let events = old
+            .map(|k| self.lose(from, Some(k.member_incarnation), FenceCause::Lost(view.id.epoch)))
+            .unwrap_or_default();
         if let Some(victim) = self.victims.get_mut(&from) {
             victim.back = true;
         }
@@ -307,34 +378,40 @@ impl AgreedFenceState {
     fn lost(
         &mut self,
         epoch: Epoch,
-        lives: Vec<(NodeId, MemberIncarnation, bool)>,
+        incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
         race: bool,
     ) -> Vec<FenceEffect> {
         let mut events = Vec::new();
-        for (node, life, clean) in lives {
-            let known = self.members.get(&node).copied().filter(|k| k.life == life);
+        for (node, member_incarnation, clean) in incarnations {
+            let known =
+                self.members.get(&node).copied().filter(|k| k.member_incarnation == member_incarnation);
             if known.is_none() && !race {
                 continue;
             }
             self.members.remove(&node);
-            self.clear_carrier(node);
+            self.clear_executor(node);
             if let Some(victim) = self.victims.get_mut(&node).filter(|_| !clean) {
                 victim.back = false;
             }
             // A node that was never unfenced cannot cause any damage.
             if !clean && (race || known.is_some_and(|k| k.usable)) {
-                events.extend(self.lose(node, Some(life), FenceCause::Lost(epoch)));
+                events.extend(self.lose(node, Some(member_incarnation), FenceCause::Lost(epoch)));
             }
         }
         events
     }
 
     /// Makes the first member that reports a lost node its carrier.
-    fn carry(&mut self, view: &View, from: NodeId, mut events: Vec<FenceEffect>) -> Vec<FenceEffect> {
+    fn assign_executor(
+        &mut self,
+        view: &View,
+        from: NodeId,
+        mut events: Vec<FenceEffect>,
+    ) -> Vec<FenceEffect> {
         for event in events.clone() {
             if let FenceEffect::Victim(node) = event {
-                let life = self.victims.get(&node).and_then(|v| v.life);
-                events.extend(self.begin(view, from, node, life));
+                let member_incarnation = self.victims.get(&node).and_then(|v| v.member_incarnation);
+                events.extend(self.begin(view, from, node, member_incarnation));
             }
         }
         events
@@ -345,42 +422,48 @@ impl AgreedFenceState {
         view: &View,
         from: NodeId,
         node: NodeId,
-        life: Option<MemberIncarnation>,
+        member_incarnation: Option<MemberIncarnation>,
     ) -> Vec<FenceEffect> {
-        let able = self.able(view);
-        let Some(victim) = self.victims.get_mut(&node).filter(|v| v.life == life) else { return Vec::new() };
+        let eligible_executors = self.eligible_executors(view);
+        let Some(victim) = self.victims.get_mut(&node).filter(|v| v.member_incarnation == member_incarnation)
+        else {
+            return Vec::new();
+        };
         // A node never fences itself, only the remains of its earlier incarnation.
         let itself = from == node && !victim.back;
-        if victim.carrier.is_some_and(|c| able.contains(&c)) || !able.contains(&from) || itself {
+        if victim.executor.is_some_and(|c| eligible_executors.contains(&c))
+            || !eligible_executors.contains(&from)
+            || itself
+        {
             return Vec::new();
         }
-        victim.carrier = Some(from);
+        victim.executor = Some(from);
         vec![FenceEffect::Begun(node, from)]
     }
 
     fn done(
         &mut self,
         from: NodeId,
-        life: Option<MemberIncarnation>,
+        member_incarnation: Option<MemberIncarnation>,
         record: FenceRecord,
-        wake: Option<String>,
+        power_on: Option<String>,
     ) -> Vec<FenceEffect> {
         let node = record.node;
-        let later = self.victims.get(&node).is_some_and(|v| v.life > life);
-        if let Some(method) = wake.filter(|_| !later) {
-            self.asleep.insert(node, PoweredOffNode { carrier: from, method });
+        let later = self.victims.get(&node).is_some_and(|v| v.member_incarnation > member_incarnation);
+        if let Some(method) = power_on.filter(|_| !later) {
+            self.powered_off.insert(node, PoweredOffNode { executor: from, method });
         }
         // Fencing an earlier incarnation does not end a later one, and no incarnation is fenced twice.
         if later || !self.victims.contains_key(&node) {
             return Vec::new();
         }
         self.victims.remove(&node);
-        if self.members.get(&node).is_some_and(|k| Some(k.life) <= life) {
+        if self.members.get(&node).is_some_and(|k| Some(k.member_incarnation) <= member_incarnation) {
             self.members.remove(&node);
-            self.clear_carrier(node);
+            self.clear_executor(node);
         }
-        self.remember(record.clone());
-        vec![FenceEffect::Fenced(life, record)]
+        self.add_to_history(record.clone());
+        vec![FenceEffect::Fenced(member_incarnation, record)]
     }
 
     fn request(
@@ -388,12 +471,15 @@ impl AgreedFenceState {
         view: &View,
         from: NodeId,
         node: NodeId,
-        life: MemberIncarnation,
+        member_incarnation: MemberIncarnation,
     ) -> Vec<FenceEffect> {
-        let has_other_executor = self.able(view).iter().any(|&id| id != node && !self.is_wanted(id));
-        if !has_other_executor || self.members.get(&node).is_none_or(|k| k.life != life) {
+        let has_other_executor =
+            self.eligible_executors(view).iter().any(|&id| id != node && !self.is_fence_target(id));
+        if !has_other_executor
+            || self.members.get(&node).is_none_or(|k| k.member_incarnation != member_incarnation)
+        {
             return Vec::new();
         }
-        self.lose(node, Some(life), FenceCause::Requested(from))
+        self.lose(node, Some(member_incarnation), FenceCause::Requested(from))
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct JoinProgress {
     /// Whether this node has sent its hello in this view.
     is_hello_sent: bool,
     /// The hellos received in this view.
-    heard: BTreeMap<NodeId, Hello>,
+    received: BTreeMap<NodeId, Hello>,
     /// The messages delivered since this node's own hello.
     backlog: Option<Vec<(NodeId, FenceBroadcast)>>,
     /// The nodes that have left uncleanly since this node joined.
@@ -40,7 +40,7 @@ pub(crate) struct FenceRace {
     shared: Option<AgreedFenceState>,
     agreed: Option<View>,
     /// Messages that were sent before the nodes lost contact, and are delivered when they reconnect.
-    heard: Vec<(NodeId, Vec<u8>)>,
+    received: Vec<(NodeId, Vec<u8>)>,
 }
 
 impl FenceRace {
@@ -68,30 +68,30 @@ pub struct Fence {
     /// Whether the view is about to be replaced, so that no new work may start.
     pub(crate) interrupted: bool,
     group: BTreeSet<NodeId>,
-    greeting: JoinProgress,
+    join_progress: JoinProgress,
     /// The state that all members share. `None` until this node has received it.
     pub(crate) shared: Option<AgreedFenceState>,
     /// When this node received the shared state.
     pub(crate) synced: Mono,
     /// This node's broadcasts that have not been delivered yet.
-    pub(crate) flight: Vec<FenceBroadcast>,
+    pub(crate) undelivered: Vec<FenceBroadcast>,
     /// When this node learned of each victim.
     pub(crate) victim_known_since: BTreeMap<NodeId, Mono>,
     /// The lease expiry of each lost node, which may not know that it was lost.
-    pub(crate) acting: BTreeMap<NodeId, Mono>,
+    pub(crate) lease_expiries: BTreeMap<NodeId, Mono>,
     /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
     /// return too.
     pub(crate) awaited: Option<(Mono, BTreeSet<NodeId>)>,
     /// The nodes that may merely be slow if they are missing at cluster startup.
-    pub(crate) slower: BTreeMap<NodeId, SlowStartReason>,
+    pub(crate) slow_starts: BTreeMap<NodeId, SlowStartReason>,
     /// When each node was last known to be in the process of being powered on.
-    pub(crate) woken: BTreeMap<NodeId, Mono>,
+    pub(crate) power_on_seen_at: BTreeMap<NodeId, Mono>,
     /// The members that announced a clean leave.
     pub(crate) clean: BTreeSet<(NodeId, MemberIncarnation)>,
     pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
     pub(crate) late: BTreeMap<u64, AbandonedRequest>,
     /// The outstanding device requests that may still power off a node.
-    pub(crate) calls: BTreeMap<u64, PowerOffRequest>,
+    pub(crate) power_off_requests: BTreeMap<u64, PowerOffRequest>,
     /// Late successes of abandoned requests, held back while another request may still power off the node.
     pub(crate) proofs: BTreeMap<NodeId, AbandonedRequest>,
     /// The nodes that an abandoned method powered off, or cut one of several supplies of, with the method's name. That method
@@ -122,19 +122,19 @@ impl Fence {
             ended: BTreeMap::new(),
             interrupted: true,
             group: BTreeSet::new(),
-            greeting: JoinProgress::default(),
+            join_progress: JoinProgress::default(),
             shared: None,
             synced: Mono::ZERO,
-            flight: Vec::new(),
+            undelivered: Vec::new(),
             victim_known_since: BTreeMap::new(),
-            acting: BTreeMap::new(),
+            lease_expiries: BTreeMap::new(),
             awaited: None,
-            slower: BTreeMap::new(),
-            woken: BTreeMap::new(),
+            slow_starts: BTreeMap::new(),
+            power_on_seen_at: BTreeMap::new(),
             clean: BTreeSet::new(),
             jobs: BTreeMap::new(),
             late: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            power_off_requests: BTreeMap::new(),
             proofs: BTreeMap::new(),
             off: BTreeSet::new(),
             confirmed_off: BTreeMap::new(),
@@ -153,7 +153,7 @@ impl Fence {
     }
 
     /// Reports that this node has resumed after a stall of at least [`crate::STALL_THRESHOLD`].
-    pub fn stood_still(&mut self, cx: Cx) {
+    pub fn resumed_from_stall(&mut self, cx: Cx) {
         self.resumed_from_stall_at = Some(cx.now);
     }
 
@@ -172,12 +172,12 @@ impl Fence {
             proofs = self.abandon_broadcasts();
         }
         let before =
-            || FenceRace { shared: self.shared.clone(), agreed: self.agreed.clone(), heard: Vec::new() };
+            || FenceRace { shared: self.shared.clone(), agreed: self.agreed.clone(), received: Vec::new() };
         let race = self.race.take().unwrap_or_else(before);
         self.race = Some(race);
         self.enter(cx, view);
         // A node that had to discard its state has no proofs either.
-        proofs.retain(|proof| self.flight.contains(proof));
+        proofs.retain(|proof| self.undelivered.contains(proof));
         self.resend_proofs(&proofs);
     }
 
@@ -213,8 +213,8 @@ impl Fence {
             if others.any(|m| m.standing == MemberStanding::Continuing) {
                 (self.shared, self.agreed) = (race.shared, race.agreed);
             }
-            for (from, bytes) in race.heard {
-                self.hear(cx, from, &bytes);
+            for (from, bytes) in race.received {
+                self.handle_broadcast(cx, from, &bytes);
             }
         }
         self.enter(cx, view);
@@ -223,23 +223,23 @@ impl Fence {
     fn enter(&mut self, cx: Cx, view: View) {
         let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
         if standing != MemberStanding::Continuing {
-            self.forget(cx);
+            self.discard_state(cx);
         }
         self.track_missing_members(cx, &view);
         let clean = |id: &NodeId| view.left_cleanly.contains(id);
         if view.quorate {
             if let Some(shared) = &self.shared {
                 let left = shared.members.iter().filter(|(id, _)| clean(id));
-                self.clean.extend(left.map(|(&id, known)| (id, known.life)));
+                self.clean.extend(left.map(|(&id, known)| (id, known.member_incarnation)));
             } else {
-                self.greeting.gone.extend(view.left.iter().filter(|(id, _)| !clean(id)));
+                self.join_progress.gone.extend(view.left.iter().filter(|(id, _)| !clean(id)));
             }
         } else {
             self.abandon(cx);
         }
         if view.quorate || standing != MemberStanding::Continuing {
-            let gone = std::mem::take(&mut self.greeting.gone);
-            self.greeting = JoinProgress { gone, ..JoinProgress::default() };
+            let gone = std::mem::take(&mut self.join_progress.gone);
+            self.join_progress = JoinProgress { gone, ..JoinProgress::default() };
         }
         // A fresh member is not in the group yet, even if an earlier incarnation was. Groups change only with quorate views.
         if view.quorate && self.race.is_none() {
@@ -270,12 +270,12 @@ impl Fence {
     /// Reports that a node that is about to be lost was heard recently, and holds a lease until `until`. No device is run against
     /// it before then.
     pub fn acts(&mut self, node: NodeId, until: Mono) {
-        self.acting.insert(node, until);
+        self.lease_expiries.insert(node, until);
     }
 
     /// Extends the wait for `node` if it is missing at cluster startup.
     pub fn expect(&mut self, node: NodeId, reason: SlowStartReason) {
-        self.slower.entry(node).and_modify(|known| *known = reason.max(*known)).or_insert(reason);
+        self.slow_starts.entry(node).and_modify(|known| *known = reason.max(*known)).or_insert(reason);
     }
 
     /// Reports a change in the members of the group `fence`.
@@ -285,11 +285,11 @@ impl Fence {
     }
 
     /// Discards this node's state, which is no longer valid.
-    fn forget(&mut self, cx: Cx) {
+    fn discard_state(&mut self, cx: Cx) {
         if self.shared.take().is_some() {
-            self.greeting.gone.clear();
+            self.join_progress.gone.clear();
         }
-        self.flight.clear();
+        self.undelivered.clear();
         self.confirmed_off.clear();
         self.disks.known.clear();
         self.victim_known_since.clear();
@@ -301,32 +301,32 @@ impl Fence {
     }
 
     /// Sends the hello once all members can receive it. A node that is in the view but not yet in the group would miss it.
-    fn greet(&mut self) {
+    fn send_hello(&mut self) {
         let Some(view) = self.view.as_ref().filter(|v| v.quorate && !self.interrupted) else { return };
         let all = view.active_members().all(|m| self.group.contains(&m.id));
         let me = view.active_members().find(|m| m.id == self.me);
-        if let (Some(me), true, false, None) = (me, all, self.greeting.is_hello_sent, &self.shared) {
-            let gone = self.greeting.gone.iter().copied().collect();
+        if let (Some(me), true, false, None) = (me, all, self.join_progress.is_hello_sent, &self.shared) {
+            let gone = self.join_progress.gone.iter().copied().collect();
             let broadcast = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, gone };
-            self.greeting.is_hello_sent = true;
+            self.join_progress.is_hello_sent = true;
             self.send_broadcast(broadcast);
         }
     }
 
     /// Broadcasts a message, unless an identical one is in flight.
     pub(crate) fn send_broadcast(&mut self, broadcast: FenceBroadcast) {
-        if !self.flight.contains(&broadcast) {
+        if !self.undelivered.contains(&broadcast) {
             self.outputs.push_back(FenceOutput::Broadcast(broadcast.encode()));
-            self.flight.push(broadcast);
+            self.undelivered.push(broadcast);
         }
     }
 
     /// Delivers a broadcast of the group `fence`, in total order.
     pub fn delivered(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
         match &mut self.race {
-            Some(race) => race.heard.push((from, bytes.to_vec())),
+            Some(race) => race.received.push((from, bytes.to_vec())),
             None => {
-                self.hear(cx, from, bytes);
+                self.handle_broadcast(cx, from, bytes);
                 self.work(cx);
             }
         }
@@ -334,11 +334,11 @@ impl Fence {
 
     /// Delivers this node's own broadcast during a fence race, when no other node receives it.
     pub fn deliver_own_broadcast(&mut self, cx: Cx, bytes: &[u8]) {
-        self.hear(cx, self.me, bytes);
+        self.handle_broadcast(cx, self.me, bytes);
         self.work(cx);
     }
 
-    fn hear(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
+    fn handle_broadcast(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
         let (Some(mut broadcast), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
             self.log(format!(
                 "cannot decode a message from {}; it may be running a different version",
@@ -347,9 +347,9 @@ impl Fence {
             return;
         };
         if from == self.me
-            && let Some(n) = self.flight.iter().position(|w| *w == broadcast)
+            && let Some(n) = self.undelivered.iter().position(|w| *w == broadcast)
         {
-            self.flight.remove(n);
+            self.undelivered.remove(n);
         }
         if let FenceBroadcast::Lost { race, .. } = &mut broadcast {
             // The flag is valid only during the race, when no other node receives the message.
@@ -358,7 +358,7 @@ impl Fence {
         if self.shared.is_some() {
             self.apply(cx, &view, from, broadcast);
         } else {
-            self.listen(cx, &view, from, broadcast);
+            self.handle_while_joining(cx, &view, from, broadcast);
         }
     }
 
@@ -371,15 +371,15 @@ impl Fence {
             _ => {}
         }
         let Some(shared) = &mut self.shared else { return };
-        self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
+        self.power_on_seen_at.extend(shared.powered_off.keys().map(|&id| (id, cx.now)));
         let requests_state =
             matches!(broadcast, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
         match &broadcast {
-            FenceBroadcast::Unfenced { life, config_version } => {
-                self.unfencing.report(from, *life, *config_version);
+            FenceBroadcast::Unfenced { member_incarnation, config_version } => {
+                self.unfencing.report(from, *member_incarnation, *config_version);
             }
-            FenceBroadcast::Done { life: None, record, .. }
-                if record.proof == FenceProof::Acknowledged && !shared.screened =>
+            FenceBroadcast::Done { member_incarnation: None, record, .. }
+                if record.proof == FenceProof::Acknowledged && !shared.is_startup_checked =>
             {
                 self.confirmed_off.insert(record.node, record.clone());
             }
@@ -387,70 +387,70 @@ impl Fence {
         }
         let events = shared.apply(view, from, broadcast);
         let known = shared.members.get(&from).is_some_and(|k| k.synced);
-        if requests_state && !known && shared.able(view).first() == Some(&self.me) {
+        if requests_state && !known && shared.eligible_executors(view).first() == Some(&self.me) {
             let shared = Box::new(shared.clone());
             self.report_disks();
             self.resend_disk_reports();
             self.send_broadcast(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
         }
         for event in events {
-            self.happened(cx, event);
+            self.handle_effect(cx, event);
         }
     }
 
     /// Handles a message while this node does not have the shared state yet.
-    fn listen(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
+    fn handle_while_joining(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
         match broadcast {
             FenceBroadcast::Hello { epoch, incarnation, ref gone } if epoch == view.id.epoch => {
-                let life = MemberIncarnation { incarnation, since: epoch };
-                self.greeting.heard.insert(from, (life, gone.clone()));
+                let member_incarnation = MemberIncarnation { incarnation, since: epoch };
+                self.join_progress.received.insert(from, (member_incarnation, gone.clone()));
                 if from == self.me {
-                    self.greeting.backlog = Some(Vec::new());
-                } else if let Some(backlog) = &mut self.greeting.backlog {
+                    self.join_progress.backlog = Some(Vec::new());
+                } else if let Some(backlog) = &mut self.join_progress.backlog {
                     backlog.push((from, broadcast));
                 }
                 // Every member has sent a hello, so none of them has existing state.
-                if view.active_members().all(|m| self.greeting.heard.contains_key(&m.id)) {
-                    let shared = AgreedFenceState::genesis(&self.greeting.heard, epoch);
-                    self.know(cx, shared);
+                if view.active_members().all(|m| self.join_progress.received.contains_key(&m.id)) {
+                    let shared = AgreedFenceState::genesis(&self.join_progress.received, epoch);
+                    self.adopt_state(cx, shared);
                 }
             }
             FenceBroadcast::State { epoch, to, shared } if (epoch, to) == (view.id.epoch, self.me) => {
-                let Some(backlog) = self.greeting.backlog.take() else { return };
-                self.know(cx, *shared);
+                let Some(backlog) = self.join_progress.backlog.take() else { return };
+                self.adopt_state(cx, *shared);
                 for (from, broadcast) in backlog {
                     self.apply(cx, view, from, broadcast);
                 }
                 self.apply(cx, view, from, FenceBroadcast::State { epoch, to, shared: Box::default() });
             }
             broadcast => {
-                if let Some(backlog) = &mut self.greeting.backlog {
+                if let Some(backlog) = &mut self.join_progress.backlog {
                     backlog.push((from, broadcast));
                 }
             }
         }
-        if self.greeting.backlog.as_ref().is_some_and(|b| b.len() > BACKLOG_MAX) {
-            self.greeting.backlog = None;
+        if self.join_progress.backlog.as_ref().is_some_and(|b| b.len() > BACKLOG_MAX) {
+            self.join_progress.backlog = None;
             self.log("no member sent the fencing state before the message backlog overflowed; waiting for the next view".into());
         }
     }
 
-    fn know(&mut self, cx: Cx, shared: AgreedFenceState) {
-        self.greeting.gone.clear();
+    fn adopt_state(&mut self, cx: Cx, shared: AgreedFenceState) {
+        self.join_progress.gone.clear();
         self.synced = cx.now;
         self.victim_known_since = shared.victims.keys().map(|&id| (id, cx.now)).collect();
         for (&node, known) in shared.members.iter().filter(|(_, known)| known.usable) {
             self.outputs.push_back(FenceOutput::Unfenced {
                 node,
-                incarnation: known.life.incarnation,
-                epoch: known.life.since,
+                incarnation: known.member_incarnation.incarnation,
+                epoch: known.member_incarnation.since,
             });
         }
-        self.woken = shared.asleep.keys().map(|&id| (id, cx.now)).collect();
+        self.power_on_seen_at = shared.powered_off.keys().map(|&id| (id, cx.now)).collect();
         self.shared = Some(shared);
     }
 
-    fn happened(&mut self, cx: Cx, event: FenceEffect) {
+    fn handle_effect(&mut self, cx: Cx, event: FenceEffect) {
         match event {
             FenceEffect::Victim(node) => {
                 self.victim_known_since.insert(node, cx.now);
@@ -464,7 +464,7 @@ impl Fence {
                 let (name, reason) = (self.name(record.node), record.why.unwrap_or_default());
                 self.log(format!("fence {name:?} failed: {}: {reason}", record.by));
             }
-            FenceEffect::Fenced(life, record) => {
+            FenceEffect::Fenced(member_incarnation, record) => {
                 let node = record.node;
                 self.victim_known_since.remove(&node);
                 self.confirmed_off.remove(&node);
@@ -480,7 +480,8 @@ impl Fence {
                     }
                     FenceProof::Returned => format!("averting fence of node {name:?}: {}", record.by),
                 });
-                let (incarnation, epoch) = (life.map(|l| l.incarnation), life.map(|l| l.since));
+                let (incarnation, epoch) =
+                    (member_incarnation.map(|l| l.incarnation), member_incarnation.map(|l| l.since));
                 self.ended.extend(incarnation.map(|i| (node, i)));
                 self.outputs.push_back(FenceOutput::Fenced {
                     node,
@@ -503,10 +504,10 @@ impl Fence {
 
     /// Implements `fence_ack_manual`: an operator confirms that the node is off.
     pub fn acknowledge(&mut self, cx: Cx, node: NodeId) -> Result<(), FenceRefusal> {
-        let shared = self.shared.as_ref().ok_or(FenceRefusal::NotThere)?;
-        let life = match shared.victims.get(&node) {
-            Some(victim) => victim.life,
-            None if !shared.screened && !shared.seen.contains(&node) => None,
+        let shared = self.shared.as_ref().ok_or(FenceRefusal::NoQuorateView)?;
+        let member_incarnation = match shared.victims.get(&node) {
+            Some(victim) => victim.member_incarnation,
+            None if !shared.is_startup_checked && !shared.seen.contains(&node) => None,
             None => return Err(FenceRefusal::NoVictim(self.name(node))),
         };
         let record = FenceRecord {
@@ -519,33 +520,33 @@ impl Fence {
             why: None,
             took_ms: self.waited_ms(cx, node),
         };
-        self.send_broadcast(FenceBroadcast::Done { life, record, wake: None });
+        self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on: None });
         Ok(())
     }
 
     /// Implements `fence_node`: fences the node now, whatever its state.
     pub fn request(&mut self, cx: Cx, node: NodeId) -> Result<(), FenceRefusal> {
-        let (true, Some(shared), Some(view)) = (self.flows(), &self.shared, &self.view) else {
-            return Err(FenceRefusal::NotThere);
+        let (true, Some(shared), Some(view)) = (self.is_operational(), &self.shared, &self.view) else {
+            return Err(FenceRefusal::NoQuorateView);
         };
         if shared.victims.get(&node).is_some_and(|v| !v.back) {
             return Ok(());
         }
         let known = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.name(node)))?;
-        if !shared.able(view).iter().any(|&id| id != node) {
-            return Err(FenceRefusal::NobodyLeft(self.name(node)));
+        if !shared.eligible_executors(view).iter().any(|&id| id != node) {
+            return Err(FenceRefusal::NoExecutor(self.name(node)));
         }
-        let life = known.life;
-        self.send_broadcast(FenceBroadcast::Request { node, life });
+        let member_incarnation = known.member_incarnation;
+        self.send_broadcast(FenceBroadcast::Request { node, member_incarnation });
         self.work(cx);
         Ok(())
     }
 
     /// Announces a clean leave, after this node has released everything that could cause damage. [`FenceOutput::Released`] follows.
     pub fn leave(&mut self, _cx: Cx) {
-        let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.life);
+        let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.member_incarnation);
         match own {
-            Some(life) => self.send_broadcast(FenceBroadcast::Leave(life)),
+            Some(member_incarnation) => self.send_broadcast(FenceBroadcast::Leave(member_incarnation)),
             None => self.outputs.push_back(FenceOutput::Released),
         }
     }
@@ -578,21 +579,21 @@ impl Fence {
         self.expire(cx);
         self.advance_drill(cx);
         self.advance_offline(cx);
-        self.greet();
-        if self.flows() {
+        self.send_hello();
+        if self.is_operational() {
             self.report_disks();
-            self.lead(cx);
+            self.send_leader_broadcasts(cx);
             self.reconcile(cx);
         }
-        let flows = self.flows();
-        let ready = self.jobs.iter().filter(|(_, job)| flows || job.proven);
+        let is_operational = self.is_operational();
+        let ready = self.jobs.iter().filter(|(_, job)| is_operational || job.proven);
         for node in ready.map(|(&node, _)| node).collect::<Vec<_>>() {
             self.advance(cx, node);
         }
     }
 
     /// Whether new work may start: the view is quorate, and this node takes part in it and has not been fenced.
-    pub(crate) fn flows(&self) -> bool {
+    pub(crate) fn is_operational(&self) -> bool {
         let known = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
         known && !self.interrupted && self.view.as_ref().is_some_and(|v| v.quorate)
     }

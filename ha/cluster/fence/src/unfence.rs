@@ -60,13 +60,13 @@ pub(crate) struct Unfencing {
 }
 
 impl Unfencing {
-    pub fn report(&mut self, node: NodeId, life: MemberIncarnation, config_version: u64) {
-        self.reported.insert(node, (life, config_version));
+    pub fn report(&mut self, node: NodeId, member_incarnation: MemberIncarnation, config_version: u64) {
+        self.reported.insert(node, (member_incarnation, config_version));
     }
 
     /// Whether the member's devices have changed since it last ran them.
-    pub fn is_pending(&self, node: NodeId, life: MemberIncarnation) -> bool {
-        let required = self.required.get(&node).filter(|(of, _)| *of == life);
+    pub fn is_pending(&self, node: NodeId, member_incarnation: MemberIncarnation) -> bool {
+        let required = self.required.get(&node).filter(|(of, _)| *of == member_incarnation);
         required.is_some_and(|required| self.reported.get(&node) < Some(required))
     }
 }
@@ -106,7 +106,7 @@ impl Fence {
                 state.absent.push(node.id);
                 continue;
             };
-            let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.life);
+            let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.member_incarnation);
             state.awaits_member |= !is_unfenced;
             if !is_unfenced || !self.conf.registers_with(node, disks) {
                 state.unregistered.push(node.id);
@@ -121,20 +121,20 @@ impl Fence {
             self.record_keys();
         }
         let has_changed = std::mem::replace(&mut self.unfencing.is_conf_in_doubt, !is_agreed) == is_agreed;
-        let mut ways = self.conf.nodes.iter().flat_map(|node| {
+        let mut method_plans = self.conf.nodes.iter().flat_map(|node| {
             plan::fencing(&self.conf, node.id, false)
                 .into_iter()
                 .chain([plan::unfencing(&self.conf, node.id)])
         });
-        if has_changed && is_agreed && ways.any(|method_plan| uses_reservations(&method_plan)) {
+        if has_changed && is_agreed && method_plans.any(|method_plan| uses_reservations(&method_plan)) {
             self.replan(cx);
         }
         has_changed
     }
 
     /// Marks the methods that could remove an outdated key as faulty.
-    pub(crate) fn reject_stale_key_methods(&self, ways: &mut [MethodPlan]) {
-        for method_plan in ways
+    pub(crate) fn reject_stale_key_methods(&self, method_plans: &mut [MethodPlan]) {
+        for method_plan in method_plans
             .iter_mut()
             .filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan))
         {
@@ -171,31 +171,31 @@ impl Fence {
             if method_plan.steps.is_empty() && method_plan.fault.is_none() {
                 self.unfencing.required.remove(&node);
             } else if method_plan != before {
-                self.unfencing.required.insert(node, (known.life, next.version));
+                self.unfencing.required.insert(node, (known.member_incarnation, next.version));
             }
         }
     }
 
     /// Whether this node, described by `known`, has to run its devices.
     pub(crate) fn needs_unfencing(&self, known: &FenceMember) -> bool {
-        !known.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, known.life)
+        !known.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, known.member_incarnation)
     }
 
     /// Starts this node's unfencing, unless it is running or its result is being broadcast.
-    pub(crate) fn unfence(&mut self, cx: Cx, life: MemberIncarnation) {
-        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { life: of, .. } if *of == life);
-        if self.flight.iter().any(is_result) || self.jobs.contains_key(&self.me) {
+    pub(crate) fn unfence(&mut self, cx: Cx, member_incarnation: MemberIncarnation) {
+        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(of) | FenceBroadcast::Unfenced { member_incarnation: of, .. } if *of == member_incarnation);
+        if self.undelivered.iter().any(is_result) || self.jobs.contains_key(&self.me) {
             return;
         }
         self.unfencing.attempt = self.conf.version;
         let method_plan = plan::unfencing(&self.conf, self.me);
         if method_plan.steps.is_empty() && method_plan.fault.is_none() {
-            self.report_unfenced(life);
+            self.report_unfenced(member_incarnation);
         } else if !(uses_reservations(&method_plan)
-            && (self.awaits_startup_fence(life) || self.unfencing.is_conf_in_doubt))
+            && (self.awaits_startup_fence(member_incarnation) || self.unfencing.is_conf_in_doubt))
         {
             let job = FenceJob::new(
-                Some(life),
+                Some(member_incarnation),
                 false,
                 vec![method_plan],
                 0,
@@ -206,43 +206,46 @@ impl Fence {
     }
 
     /// Whether an attempt at a startup fence may still be running that began while this node was absent. It would remove this node's key.
-    fn awaits_startup_fence(&mut self, life: MemberIncarnation) -> bool {
+    fn awaits_startup_fence(&mut self, member_incarnation: MemberIncarnation) -> bool {
         let victims = self.shared.iter().flat_map(|shared| &shared.victims);
         let fences: BTreeMap<NodeId, u32> = victims
-            .filter(|(_, victim)| victim.life.is_none())
+            .filter(|(_, victim)| victim.member_incarnation.is_none())
             .filter(|(node, _)| plan::fencing(&self.conf, **node, false).iter().any(uses_reservations))
             .map(|(&node, victim)| (node, victim.failed))
             .collect();
         let earlier = &mut self.unfencing.earlier_fences;
-        earlier.take_if(|(of, _)| *of != life);
-        let (_, earlier) = earlier.get_or_insert_with(|| (life, fences.clone()));
+        earlier.take_if(|(of, _)| *of != member_incarnation);
+        let (_, earlier) = earlier.get_or_insert_with(|| (member_incarnation, fences.clone()));
         earlier.iter().any(|(node, failed)| fences.get(node) == Some(failed))
     }
 
     /// Tells the members that this node's devices have succeeded.
-    pub(crate) fn report_unfenced(&mut self, life: MemberIncarnation) {
+    pub(crate) fn report_unfenced(&mut self, member_incarnation: MemberIncarnation) {
         self.unfencing.error = None;
         self.jobs.remove(&self.me);
-        if self.unfencing.is_pending(self.me, life) {
-            self.send_broadcast(FenceBroadcast::Unfenced { life, config_version: self.unfencing.attempt });
+        if self.unfencing.is_pending(self.me, member_incarnation) {
+            self.send_broadcast(FenceBroadcast::Unfenced {
+                member_incarnation,
+                config_version: self.unfencing.attempt,
+            });
         }
-        self.send_broadcast(FenceBroadcast::Usable(life));
+        self.send_broadcast(FenceBroadcast::Usable(member_incarnation));
     }
 
     /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
     pub(crate) fn delay_for_pending_unfence(
         &self,
         cx: Cx,
-        (node, life): (NodeId, MemberIncarnation),
+        (node, member_incarnation): (NodeId, MemberIncarnation),
         lost: Mono,
-        ways: &mut [MethodPlan],
+        method_plans: &mut [MethodPlan],
     ) {
-        if !self.unfencing.is_pending(node, life) {
+        if !self.unfencing.is_pending(node, member_incarnation) {
             return;
         }
         let unfence = plan::unfencing(&self.conf, node);
-        let delay: Duration = (lost + unfence.patience()).since(cx.now);
-        for method_plan in ways {
+        let delay: Duration = (lost + unfence.max_wait()).since(cx.now);
+        for method_plan in method_plans {
             let mut steps = method_plan.steps.iter_mut();
             if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
                 step.delay += delay;

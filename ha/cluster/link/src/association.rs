@@ -32,13 +32,13 @@ pub(crate) enum CloseCause {
     Silent(Duration),
     /// The peer's host is up, but the peer no longer listens.
     Closed,
-    Said(CloseReason),
-    Breach,
+    ClosedByPeer(CloseReason),
+    Violation,
 }
 
 impl From<ProtocolViolation> for CloseCause {
     fn from(_: ProtocolViolation) -> Self {
-        CloseCause::Breach
+        CloseCause::Violation
     }
 }
 
@@ -49,13 +49,13 @@ pub(crate) struct Association {
     pub incarnation: Incarnation,
     peer: NodeId,
     /// Whether this end is the initiator, which also starts each rekey.
-    calls: bool,
+    is_local_initiator: bool,
     keys: SessionKeys,
     /// The previous keys, which datagrams in flight may still use.
     past: Option<(SessionKeys, Mono)>,
     /// The next keys. The peer uses them first, once it has received the handshake reply.
     future: Option<SessionKeys>,
-    begun: Option<PendingHandshake>,
+    pending_handshake: Option<PendingHandshake>,
     generation: u64,
     keyed_at: Mono,
     number: u64,
@@ -92,11 +92,11 @@ impl Association {
             id,
             incarnation: peer_hello.incarnation,
             peer,
-            calls: false,
+            is_local_initiator: false,
             keys,
             past: None,
             future: None,
-            begun: None,
+            pending_handshake: None,
             generation: 0,
             keyed_at: now,
             number: 0,
@@ -117,7 +117,7 @@ impl Association {
 
     /// Marks this end as the initiator.
     pub fn into_initiator(mut self) -> Self {
-        self.calls = true;
+        self.is_local_initiator = true;
         self
     }
 
@@ -165,28 +165,30 @@ impl Association {
         body: &[u8],
     ) -> Result<(), CloseCause> {
         let body = DatagramBody::parse(body).ok_or(ProtocolViolation)?;
-        if let Some(reason) = body.farewell {
-            return Err(CloseCause::Said(reason));
+        if let Some(reason) = body.close_notice {
+            return Err(CloseCause::ClosedByPeer(reason));
         }
         self.late = false;
-        self.paths.iter_mut().for_each(Path::revive);
+        self.paths.iter_mut().for_each(Path::clear_refusals);
         if let Some(path_state) = self.paths.get_mut(path) {
             let worked = path_state.works;
             path_state.heard(cx.now, &self.timers, &body);
             self.echoed = self.echoed.max(path_state.echo());
             // The peer does not know yet that its datagrams arrive on this path.
-            path_state.owed |= body.echo == 0 || (path_state.works && !worked);
+            path_state.is_heartbeat_due |= body.echo == 0 || (path_state.works && !worked);
             if path_state.works != worked {
                 shared.event(LinkEvent::Path { peer: self.peer, path, works: path_state.works });
             }
-            self.choose(false);
+            self.select_path(false);
         }
         let timeout = self.timeout();
-        if !self.outgoing.acknowledged(cx.now, timeout, &body.there) {
-            return Err(CloseCause::Breach);
+        if !self.outgoing.acknowledged(cx.now, timeout, &body.sack) {
+            return Err(CloseCause::Violation);
         }
         match body.segment {
-            Some((sequence, bytes)) if shared.has_room() => self.segment(cx, shared, path, sequence, bytes),
+            Some((sequence, bytes)) if shared.has_capacity() => {
+                self.segment(cx, shared, path, sequence, bytes)
+            }
             _ => Ok(()),
         }
     }
@@ -214,8 +216,9 @@ impl Association {
         }
     }
 
-    fn purpose(&self, shared: &LinkShared) -> HandshakeContext {
-        let (from, to) = if self.calls { (shared.me, self.peer) } else { (self.peer, shared.me) };
+    fn rekey_context(&self, shared: &LinkShared) -> HandshakeContext {
+        let (from, to) =
+            if self.is_local_initiator { (shared.me, self.peer) } else { (self.peer, shared.me) };
         HandshakeContext { from, to, association: self.id, generation: self.generation + 1 }
     }
 
@@ -227,19 +230,22 @@ impl Association {
         message: &[u8],
     ) -> Result<(), CloseCause> {
         let message = message.try_into().map_err(|_| ProtocolViolation)?;
-        if kind == RecordKind::Begin && !self.calls && self.future.is_none() {
+        if kind == RecordKind::Begin && !self.is_local_initiator && self.future.is_none() {
             let own = shared.hello();
-            let context = self.purpose(shared);
+            let context = self.rekey_context(shared);
             let (keys, _, reply) =
                 shared.secret.accept(cx.entropy, context, own, message).ok_or(ProtocolViolation)?;
             self.future = Some(keys);
             self.outgoing.push(RecordKind::Accept, &reply);
         } else if kind == RecordKind::Accept {
-            let (keys, _) =
-                self.begun.take().and_then(|begun| begun.finish(message)).ok_or(ProtocolViolation)?;
+            let (keys, _) = self
+                .pending_handshake
+                .take()
+                .and_then(|pending_handshake| pending_handshake.finish(message))
+                .ok_or(ProtocolViolation)?;
             self.turn(cx.now, keys);
         } else {
-            return Err(CloseCause::Breach);
+            return Err(CloseCause::Violation);
         }
         Ok(())
     }
@@ -250,7 +256,7 @@ impl Association {
 
     /// Switches from a path that no longer carries messages to the first one that does. If none does, the paths are tried in
     /// turn, each after the previous one has timed out.
-    fn choose(&mut self, has_timed_out: bool) {
+    fn select_path(&mut self, has_timed_out: bool) {
         if self.paths.get(self.active).is_some_and(Path::is_good) {
             return;
         }
@@ -272,7 +278,7 @@ impl Association {
 
     /// Returns to a lower-numbered path that has been good for a while, if nothing is in flight. Both ends thus converge on the
     /// same path, and acknowledgements are piggybacked again.
-    fn go_back(&mut self, now: Mono) {
+    fn fail_back(&mut self, now: Mono) {
         let settled = self.paths.iter().take(self.active).position(|path| path.is_settled(now, &self.timers));
         if let Some(path) = settled.filter(|_| self.outgoing.waiting() == 0) {
             self.switch_to_path(path);
@@ -320,32 +326,33 @@ impl Association {
                 shared.event(LinkEvent::Path { peer, path: n, works: false });
             }
             if now >= path.keepalive_at {
-                path.owed = true;
+                path.is_heartbeat_due = true;
                 path.keepalive_at = now + timers.keepalive;
             }
         }
         let has_timed_out = self.outgoing.tick(now);
         if has_timed_out && let Some(path) = self.paths.get_mut(self.active) {
-            path.doubt(now);
+            path.suspect(now);
         }
-        self.choose(has_timed_out);
-        self.go_back(now);
+        self.select_path(has_timed_out);
+        self.fail_back(now);
         if now >= self.ack_at {
             (self.ack_now, self.ack_at) = (true, Mono::NEVER);
         }
         self.past.take_if(|(_, until)| *until <= now);
         if now >= self.rekey_at() {
             let own = shared.hello();
-            let context = self.purpose(shared);
-            let (begun, message) = shared.secret.begin(cx.entropy, context, own).ok_or(ProtocolViolation)?;
-            self.begun = Some(begun);
+            let context = self.rekey_context(shared);
+            let (pending_handshake, message) =
+                shared.secret.begin(cx.entropy, context, own).ok_or(ProtocolViolation)?;
+            self.pending_handshake = Some(pending_handshake);
             self.outgoing.push(RecordKind::Begin, &message);
         }
         Ok(())
     }
 
     fn rekey_at(&self) -> Mono {
-        if self.calls && self.begun.is_none() {
+        if self.is_local_initiator && self.pending_handshake.is_none() {
             self.keyed_at + Duration::from_secs(REKEY_INTERVAL_S)
         } else {
             Mono::NEVER
@@ -366,9 +373,12 @@ impl Association {
     pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
         let ready = self.active < self.paths.len() && self.outgoing.is_ready();
         // A segment also serves as a heartbeat.
-        let owed =
-            self.paths.iter().enumerate().position(|(n, path)| path.owed && !(ready && n == self.active));
-        let (path, segment) = if let Some(path) = owed {
+        let is_heartbeat_due = self
+            .paths
+            .iter()
+            .enumerate()
+            .position(|(n, path)| path.is_heartbeat_due && !(ready && n == self.active));
+        let (path, segment) = if let Some(path) = is_heartbeat_due {
             (path, None)
         } else if ready {
             let timeout = self.timeout();
@@ -381,7 +391,7 @@ impl Association {
         let segment = segment.map(|sequence| (sequence, scratch.segment.as_slice()));
         let (stamp, echo, held_us) = self.paths.get_mut(path)?.leave(now, &self.timers);
         let body =
-            DatagramBody { stamp, echo, held_us, farewell: None, there: self.incoming.there(), segment };
+            DatagramBody { stamp, echo, held_us, close_notice: None, sack: self.incoming.sack(), segment };
         // The acknowledgement counts only on its own path, because another path may be broken without this end knowing it yet.
         if body.write(&mut scratch.body) && path == self.ack_path {
             (self.unacknowledged, self.ack_now, self.ack_at) = (0, false, Mono::NEVER);
@@ -396,14 +406,14 @@ impl Association {
     }
 
     /// Builds the datagram that tells the peer that the association has ended.
-    pub fn farewell(&mut self, now: Mono, reason: CloseReason) -> Option<Vec<u8>> {
-        let there = SelectiveAck { next: 0, ..SelectiveAck::default() };
+    pub fn close_notice(&mut self, now: Mono, reason: CloseReason) -> Option<Vec<u8>> {
+        let sack = SelectiveAck { next: 0, ..SelectiveAck::default() };
         let body = DatagramBody {
             stamp: now.as_nanos(),
             echo: 0,
             held_us: 0,
-            farewell: Some(reason),
-            there,
+            close_notice: Some(reason),
+            sack,
             segment: None,
         };
         let mut bytes = Vec::new();

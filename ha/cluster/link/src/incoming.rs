@@ -102,12 +102,12 @@ impl Incoming {
     }
 
     /// Returns the acknowledgement for the segments received so far.
-    pub fn there(&self) -> SelectiveAck {
-        let mut there = SelectiveAck { next: self.next, ..SelectiveAck::default() };
+    pub fn sack(&self) -> SelectiveAck {
+        let mut sack = SelectiveAck { next: self.next, ..SelectiveAck::default() };
         for (n, _) in self.ahead.iter().enumerate().filter(|(_, s)| s.is_some()) {
-            there.words[n / 64] |= 1 << (n % 64);
-            there.len = n / 64 + 1;
+            sack.words[n / 64] |= 1 << (n % 64);
+            sack.len = n / 64 + 1;
         }
-        there
+        sack
     }
 }

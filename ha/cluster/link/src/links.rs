@@ -53,11 +53,11 @@ impl Links {
                     peer.changed();
                 }
             }
-            Some(Packet::Plain { from, to, said, covered, code }) => {
+            Some(Packet::Plain { from, to, handshake_packet, covered, code }) => {
                 let peer = self.peers.iter_mut().find(|peer| peer.id == from && to == self.shared.me);
                 match peer {
                     Some(peer) if self.shared.secret.verify_auth_code(covered, &code) => {
-                        peer.handle_handshake_datagram(cx, &mut self.shared, path, &said);
+                        peer.handle_handshake_datagram(cx, &mut self.shared, path, &handshake_packet);
                         peer.changed();
                     }
                     _ => self.foreign += 1,
@@ -85,7 +85,7 @@ impl Links {
         self.expire(cx);
         let to = self.peers.iter_mut().find(|p| p.id == peer);
         let association = to.and_then(|p| p.association.as_mut()).ok_or(LinkSendError::Down(peer))?;
-        if !association.outgoing.has_room(bytes.len()) {
+        if !association.outgoing.has_capacity(bytes.len()) {
             return Err(LinkSendError::Full(peer));
         }
         association.outgoing.push(RecordKind::Message, bytes);
@@ -144,7 +144,7 @@ impl Links {
             .partition(|old| peers.iter().any(|new| new.id == old.id));
         self.peers = retained;
         for mut peer in removed {
-            peer.part(cx.now, &mut self.shared, CloseReason::Removed);
+            peer.send_close(cx.now, &mut self.shared, CloseReason::Removed);
             if peer.association.is_some() {
                 let why = "it was removed from the configuration".into();
                 self.shared.event(LinkEvent::Down { peer: peer.id, why });
@@ -167,7 +167,7 @@ impl Links {
     /// caller should still send the remaining datagrams, which are repeated for `deadtime` if the links are still driven.
     pub fn close(&mut self, cx: &mut Cx<'_>) {
         for mut peer in std::mem::take(&mut self.peers) {
-            peer.part(cx.now, &mut self.shared, CloseReason::Closing);
+            peer.send_close(cx.now, &mut self.shared, CloseReason::Closing);
         }
     }
 

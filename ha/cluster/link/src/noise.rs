@@ -192,7 +192,7 @@ impl ClusterSecret {
         let mut message = [0; NOISE_MESSAGE_BYTES];
         noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
         let noise = noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: own.index, theirs: peer_hello.index }, peer_hello, message))
+        Some((SessionKeys { noise, own: own.index, peer_index: peer_hello.index }, peer_hello, message))
     }
 }
 
@@ -216,7 +216,7 @@ impl PendingHandshake {
         self.noise.read_message(second, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
         let peer_hello = Hello::parse(&peer_hello);
         let noise = self.noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: self.own, theirs: peer_hello.index }, peer_hello))
+        Some((SessionKeys { noise, own: self.own, peer_index: peer_hello.index }, peer_hello))
     }
 }
 
@@ -225,7 +225,7 @@ pub(crate) struct SessionKeys {
     noise: StatelessTransportState,
     /// The key index that the peer's datagrams carry.
     pub own: u32,
-    theirs: u32,
+    peer_index: u32,
 }
 
 impl std::fmt::Debug for SessionKeys {
@@ -237,7 +237,7 @@ impl std::fmt::Debug for SessionKeys {
 impl SessionKeys {
     /// Encrypts `body` into a datagram. `number` must never repeat for the same keys.
     pub fn seal(&self, number: u64, body: &[u8]) -> Option<Vec<u8>> {
-        let head = wire::encrypted_header(self.theirs, number);
+        let head = wire::encrypted_header(self.peer_index, number);
         let mut datagram = vec![0; SEALED_HEADER_BYTES + body.len() + TAG_BYTES];
         datagram[..SEALED_HEADER_BYTES].copy_from_slice(&head);
         self.noise

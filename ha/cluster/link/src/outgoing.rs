@@ -39,9 +39,9 @@ pub(crate) enum RecordKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SegmentState {
-    Flying,
+    InFlight,
     Lost,
-    Arrived,
+    Acked,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +62,7 @@ pub(crate) struct Outgoing {
     segments: VecDeque<Segment>,
     /// The sequence number of `segments[0]`.
     first: u64,
-    flying: usize,
+    in_flight: usize,
     lost: usize,
     order: u64,
     window: usize,
@@ -87,7 +87,7 @@ impl Outgoing {
             base: 0,
             segments: VecDeque::new(),
             first: 0,
-            flying: 0,
+            in_flight: 0,
             lost: 0,
             order: 0,
             window: INITIAL_WINDOW,
@@ -107,7 +107,7 @@ impl Outgoing {
     }
 
     /// Whether the queue has space for a message of `len` bytes.
-    pub fn has_room(&self, len: usize) -> bool {
+    pub fn has_capacity(&self, len: usize) -> bool {
         self.bytes.len() + 4 + len <= QUEUE_BYTES_MAX
     }
 
@@ -125,7 +125,7 @@ impl Outgoing {
     /// Whether [`Outgoing::next`] has a segment to send.
     pub fn is_ready(&self) -> bool {
         let uncut = self.base + self.bytes.len() as u64 > self.cut_until();
-        self.flying < self.window && (self.lost > 0 || (uncut && self.segments.len() < WINDOW_MAX))
+        self.in_flight < self.window && (self.lost > 0 || (uncut && self.segments.len() < WINDOW_MAX))
     }
 
     /// Copies the next segment to send into `out`, and returns its sequence number.
@@ -142,13 +142,13 @@ impl Outgoing {
         } else {
             let start = self.cut_until();
             let len = (self.base + self.bytes.len() as u64 - start).min(SEGMENT_BYTES_MAX as u64) as usize;
-            self.segments.push_back(Segment { start, len, state: SegmentState::Flying, order: 0 });
+            self.segments.push_back(Segment { start, len, state: SegmentState::InFlight, order: 0 });
             self.segments.len() - 1
         };
         self.order += 1;
-        self.flying += 1;
+        self.in_flight += 1;
         let segment = self.segments.get_mut(index)?;
-        (segment.state, segment.order) = (SegmentState::Flying, self.order);
+        (segment.state, segment.order) = (SegmentState::InFlight, self.order);
         let from = (segment.start - self.base) as usize;
         let (a, b) = self.bytes.as_slices();
         out.clear();
@@ -164,13 +164,13 @@ impl Outgoing {
     }
 
     /// Processes an acknowledgement. Returns false if it covers segments that were never sent.
-    pub fn acknowledged(&mut self, now: Mono, timeout: Duration, there: &SelectiveAck) -> bool {
+    pub fn acknowledged(&mut self, now: Mono, timeout: Duration, sack: &SelectiveAck) -> bool {
         let end = self.first + self.segments.len() as u64;
-        if there.next > end {
+        if sack.next > end {
             return false;
         }
         let (mut newly, mut bytes, mut newest) = (0, 0, 0);
-        while self.first < there.next {
+        while self.first < sack.next {
             let Some(segment) = self.segments.pop_front() else { break };
             self.first += 1;
             bytes += segment.len;
@@ -181,11 +181,11 @@ impl Outgoing {
         if self.bytes.is_empty() && self.bytes.capacity() > RETAINED_BUFFER_BYTES {
             self.bytes = VecDeque::new();
         }
-        if there.next == self.first {
-            for n in (0..64 * there.len).filter(|n| there.words[n / 64] >> (n % 64) & 1 == 1) {
+        if sack.next == self.first {
+            for n in (0..64 * sack.len).filter(|n| sack.words[n / 64] >> (n % 64) & 1 == 1) {
                 let Some(segment) = self.segments.get_mut(n) else { return false };
                 let (state, order) = (segment.state, segment.order);
-                segment.state = SegmentState::Arrived;
+                segment.state = SegmentState::Acked;
                 newest = newest.max(self.arrived(state, order, &mut newly));
             }
         }
@@ -194,19 +194,19 @@ impl Outgoing {
         }
         self.backoff = 0;
         self.grow(newly);
-        if there.len > 0 || self.first < self.repeated {
-            self.overtaken(newest);
+        if sack.len > 0 || self.first < self.repeated {
+            self.detect_losses(newest);
         }
-        self.retransmit_at = if self.flying > 0 { now + timeout } else { Mono::NEVER };
+        self.retransmit_at = if self.in_flight > 0 { now + timeout } else { Mono::NEVER };
         true
     }
 
     /// Accounts for an acknowledged segment. Returns its transmission order, or 0 if it was already acknowledged.
     fn arrived(&mut self, state: SegmentState, order: u64, newly: &mut usize) -> u64 {
         match state {
-            SegmentState::Flying => self.flying -= 1,
+            SegmentState::InFlight => self.in_flight -= 1,
             SegmentState::Lost => self.lost -= 1,
-            SegmentState::Arrived => return 0,
+            SegmentState::Acked => return 0,
         }
         *newly += 1;
         order
@@ -214,7 +214,7 @@ impl Outgoing {
 
     fn grow(&mut self, newly: usize) {
         // An underused window says nothing about the network's capacity.
-        if self.flying + newly < self.window / 2 {
+        if self.in_flight + newly < self.window / 2 {
             return;
         }
         if self.window < self.threshold {
@@ -229,12 +229,12 @@ impl Outgoing {
         self.window = self.window.min(WINDOW_MAX);
     }
 
-    fn overtaken(&mut self, newest: u64) {
+    fn detect_losses(&mut self, newest: u64) {
         let mut is_window_reduced = true;
         for segment in &mut self.segments {
-            if segment.state == SegmentState::Flying && segment.order + REORDER_THRESHOLD <= newest {
+            if segment.state == SegmentState::InFlight && segment.order + REORDER_THRESHOLD <= newest {
                 segment.state = SegmentState::Lost;
-                self.flying -= 1;
+                self.in_flight -= 1;
                 self.lost += 1;
                 is_window_reduced &= segment.order <= self.recovery;
             }
@@ -270,10 +270,10 @@ impl Outgoing {
     }
 
     fn again(&mut self, window: usize) {
-        for segment in self.segments.iter_mut().filter(|s| s.state == SegmentState::Flying) {
+        for segment in self.segments.iter_mut().filter(|s| s.state == SegmentState::InFlight) {
             segment.state = SegmentState::Lost;
         }
-        self.lost += std::mem::take(&mut self.flying);
+        self.lost += std::mem::take(&mut self.in_flight);
         (self.window, self.credit, self.recovery) = (window, 0, self.order);
         self.retransmit_at = Mono::NEVER;
     }

@@ -21,7 +21,7 @@ const RTO_MAX: Duration = Duration::from_millis(250);
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the silence after which a path is abandoned: a few heartbeats, and well before the peer is declared dead.
-pub(crate) fn patience(timers: &Timers) -> Duration {
+pub(crate) fn path_timeout(timers: &Timers) -> Duration {
     (timers.keepalive * 4).min(timers.deadtime / 2)
 }
 
@@ -35,19 +35,19 @@ pub(crate) struct Path {
     /// The newest of our timestamps that the peer has echoed.
     echo: u64,
     /// The silence that the peer last reported for this path.
-    complaint: Duration,
+    reported_silence: Duration,
     pub works: bool,
     /// When a segment timed out on this path. Cleared when a later timestamp is echoed.
-    doubt: Option<Mono>,
+    suspect: Option<Mono>,
     /// The first and last time that the host refused datagrams on this path since the peer was last heard.
     refused: Option<(Mono, Mono)>,
     /// The last time that the path was not good.
     bad: Mono,
     /// The smoothed round-trip time and its deviation (RFC 6298).
     rtt: Option<(Duration, Duration)>,
-    /// When the next heartbeat is due. `owed` says whether one must be sent now.
+    /// When the next heartbeat is due. `is_heartbeat_due` says whether one must be sent now.
     pub keepalive_at: Mono,
-    pub owed: bool,
+    pub is_heartbeat_due: bool,
 }
 
 impl Path {
@@ -58,14 +58,14 @@ impl Path {
             stamp: 0,
             stamp_received_at: now,
             echo: 0,
-            complaint: Duration::ZERO,
+            reported_silence: Duration::ZERO,
             works: false,
-            doubt: None,
+            suspect: None,
             refused: None,
             bad: now,
             rtt: None,
             keepalive_at: now,
-            owed: true,
+            is_heartbeat_due: true,
         }
     }
 
@@ -74,17 +74,17 @@ impl Path {
         self.heard = now;
         if body.stamp > self.stamp {
             (self.stamp, self.stamp_received_at) = (body.stamp, now);
-            self.complaint = Duration::from_micros(u64::from(body.held_us));
+            self.reported_silence = Duration::from_micros(u64::from(body.held_us));
         }
         if body.echo > self.echo && body.echo <= now.as_nanos() {
             self.echo = body.echo;
             let held = Duration::from_micros(u64::from(body.held_us));
             self.measure(now.since(Mono::from_nanos(body.echo)).saturating_sub(held));
-            if self.doubt.is_some_and(|since| since.as_nanos() <= body.echo) {
-                self.doubt = None;
+            if self.suspect.is_some_and(|since| since.as_nanos() <= body.echo) {
+                self.suspect = None;
             }
         }
-        self.works = self.echo > 0 && self.complaint < patience(timers);
+        self.works = self.echo > 0 && self.reported_silence < path_timeout(timers);
         if !self.is_good() {
             self.bad = now;
         }
@@ -118,7 +118,7 @@ impl Path {
 
     /// Whether the path is fit to carry messages.
     pub fn is_good(&self) -> bool {
-        self.works && self.doubt.is_none()
+        self.works && self.suspect.is_none()
     }
 
     /// Whether the path has been good for `deadtime`.
@@ -127,9 +127,9 @@ impl Path {
     }
 
     /// Records that a segment timed out on this path.
-    pub fn doubt(&mut self, now: Mono) {
+    pub fn suspect(&mut self, now: Mono) {
         self.bad = now;
-        self.doubt.get_or_insert(now);
+        self.suspect.get_or_insert(now);
     }
 
     /// Records that the peer's host reports that nothing listens on this path. Anyone can forge such a report, so it counts only
@@ -140,7 +140,7 @@ impl Path {
     }
 
     /// Clears the refusals, because the peer has been heard on some path.
-    pub fn revive(&mut self) {
+    pub fn clear_refusals(&mut self) {
         self.refused = None;
     }
 
@@ -157,13 +157,13 @@ impl Path {
 
     /// Returns the time at which the path is abandoned unless a datagram arrives.
     pub fn silent_at(&self, timers: &Timers) -> Mono {
-        if self.works { self.heard + patience(timers) } else { Mono::NEVER }
+        if self.works { self.heard + path_timeout(timers) } else { Mono::NEVER }
     }
 
     /// Returns the timestamp, the echo and the echo's hold time for the next datagram on this path. That datagram counts as a
     /// heartbeat.
     pub fn leave(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
-        self.owed = false;
+        self.is_heartbeat_due = false;
         self.keepalive_at = now + timers.keepalive;
         let held = now.since(self.stamp_received_at).as_micros();
         (now.as_nanos().max(1), self.stamp, u32::try_from(held).unwrap_or(u32::MAX))

@@ -43,7 +43,7 @@ pub(crate) struct Peer {
     refused: Option<Incarnation>,
     /// The nonce that a fresh reply must carry. It changes after each use.
     challenge: u64,
-    begun: Option<(PendingHandshake, u64)>,
+    pending_handshake: Option<(PendingHandshake, u64)>,
     last_connect_at: Mono,
     next_connect_at: Mono,
     interval: Duration,
@@ -62,7 +62,7 @@ impl Peer {
             highest: Incarnation(0),
             refused: None,
             challenge: cx.entropy.next_u64(),
-            begun: None,
+            pending_handshake: None,
             last_connect_at: Mono::ZERO,
             next_connect_at: cx.now,
             interval: shared.timers.keepalive,
@@ -74,7 +74,7 @@ impl Peer {
         peer
     }
 
-    fn calls(&self, shared: &LinkShared) -> bool {
+    fn is_local_initiator(&self, shared: &LinkShared) -> bool {
         shared.me < self.id
     }
 
@@ -83,13 +83,13 @@ impl Peer {
         if now < self.next_connect_at {
             return;
         }
-        let said = if self.calls(shared) {
+        let handshake_packet = if self.is_local_initiator(shared) {
             HandshakePacket::Call { nonce: self.challenge }
         } else {
             HandshakePacket::Knock
         };
         for (path, to) in self.addresses.iter().enumerate() {
-            shared.send_handshake(self.id, path, *to, &said);
+            shared.send_handshake(self.id, path, *to, &handshake_packet);
         }
         self.last_connect_at = now;
         self.wait(now, shared);
@@ -106,10 +106,10 @@ impl Peer {
         cx: &mut Cx<'_>,
         shared: &mut LinkShared,
         path: usize,
-        said: &HandshakePacket,
+        handshake_packet: &HandshakePacket,
     ) {
         let Some(&to) = self.addresses.get(path) else { return };
-        match (said, self.calls(shared)) {
+        match (handshake_packet, self.is_local_initiator(shared)) {
             (HandshakePacket::Knock, true) => {
                 self.next_connect_at =
                     self.next_connect_at.min(self.last_connect_at + shared.timers.keepalive);
@@ -131,8 +131,8 @@ impl Peer {
                 shared.handshakes += 1;
                 let context =
                     HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
-                if let Some((begun, noise)) = shared.secret.begin(cx.entropy, context, own) {
-                    self.begun = Some((begun, *token));
+                if let Some((pending_handshake, noise)) = shared.secret.begin(cx.entropy, context, own) {
+                    self.pending_handshake = Some((pending_handshake, *token));
                     shared.send_handshake(
                         self.id,
                         path,
@@ -164,10 +164,12 @@ impl Peer {
                 }
             }
             (HandshakePacket::Accept { token, noise }, true) => {
-                let Some((begun, _)) = self.begun.take_if(|(_, pending_token)| pending_token == token) else {
+                let Some((pending_handshake, _)) =
+                    self.pending_handshake.take_if(|(_, pending_token)| pending_token == token)
+                else {
                     return;
                 };
-                let Some((keys, peer_hello)) = begun.finish(noise) else { return };
+                let Some((keys, peer_hello)) = pending_handshake.finish(noise) else { return };
                 if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
                     let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
@@ -243,7 +245,7 @@ impl Peer {
         }
         let Some(association) = &mut self.association else { return };
         if let Err(cause) = association.handle(cx, shared, path, body) {
-            self.over(cx, shared, cause);
+            self.close_association(cx, shared, cause);
         }
     }
 
@@ -252,32 +254,34 @@ impl Peer {
         if let Some(association) = &mut self.association
             && let Err(cause) = association.refused(cx.now, path)
         {
-            self.over(cx, shared, cause);
+            self.close_association(cx, shared, cause);
         }
     }
 
-    fn over(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
-        let (why, farewell) = match cause {
+    fn close_association(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
+        let (why, close_notice) = match cause {
             CloseCause::Silent(silent) => {
-                (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::Unheard))
+                (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::TimedOut))
             }
             CloseCause::Closed => {
-                ("its host is reachable, but the daemon has exited".into(), Some(CloseReason::Unheard))
+                ("its host is reachable, but the daemon has exited".into(), Some(CloseReason::TimedOut))
             }
-            CloseCause::Breach => ("the peer violated the link protocol".into(), Some(CloseReason::Breach)),
-            CloseCause::Said(CloseReason::Closing) => ("the peer closed the connection".into(), None),
-            CloseCause::Said(CloseReason::Unheard) => {
+            CloseCause::Violation => {
+                ("the peer violated the link protocol".into(), Some(CloseReason::Violation))
+            }
+            CloseCause::ClosedByPeer(CloseReason::Closing) => ("the peer closed the connection".into(), None),
+            CloseCause::ClosedByPeer(CloseReason::TimedOut) => {
                 ("the peer receives no heartbeats from this node".into(), None)
             }
-            CloseCause::Said(CloseReason::Removed) => {
+            CloseCause::ClosedByPeer(CloseReason::Removed) => {
                 ("this node is not in the peer's configuration".into(), None)
             }
-            CloseCause::Said(CloseReason::Breach) => {
+            CloseCause::ClosedByPeer(CloseReason::Violation) => {
                 ("the peer reports that this node violated the link protocol".into(), None)
             }
         };
-        if let Some(farewell) = farewell {
-            self.part(cx.now, shared, farewell);
+        if let Some(close_notice) = close_notice {
+            self.send_close(cx.now, shared, close_notice);
         }
         if self.association.take().is_some() {
             shared.event(LinkEvent::Down { peer: self.id, why });
@@ -288,10 +292,10 @@ impl Peer {
     }
 
     /// Tells the peer that its association and any candidate have ended.
-    pub fn part(&mut self, now: Mono, shared: &mut LinkShared, why: CloseReason) {
+    pub fn send_close(&mut self, now: Mono, shared: &mut LinkShared, why: CloseReason) {
         for association in [&mut self.association, &mut self.candidate].into_iter().flatten() {
-            if let Some(bytes) = association.farewell(now, why) {
-                shared.part(now, self.id, &self.addresses, &bytes);
+            if let Some(bytes) = association.close_notice(now, why) {
+                shared.send_close(now, self.id, &self.addresses, &bytes);
             }
         }
     }
@@ -315,7 +319,7 @@ impl Peer {
         if let Some(association) = &mut self.association
             && let Err(cause) = association.tick(cx, shared)
         {
-            self.over(cx, shared, cause);
+            self.close_association(cx, shared, cause);
         }
         self.call(cx.now, shared);
     }
@@ -326,9 +330,9 @@ impl Peer {
     }
 
     pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {
-        let said = self.association.as_mut()?.poll(now, scratch)?;
+        let handshake_packet = self.association.as_mut()?.poll(now, scratch)?;
         self.changed();
-        Some(said)
+        Some(handshake_packet)
     }
 
     /// Changes the peer's addresses.

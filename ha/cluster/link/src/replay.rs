@@ -13,13 +13,13 @@ pub(crate) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    fn place(number: u64) -> (usize, u64) {
+    fn bit_position(number: u64) -> (usize, u64) {
         ((number / 64) as usize % WORDS, 1 << (number % 64))
     }
 
     /// Whether `number` is known not to have been received yet.
     pub fn is_new(&self, number: u64) -> bool {
-        let (word, bit) = Self::place(number);
+        let (word, bit) = Self::bit_position(number);
         number >= self.end || (self.end - number <= WINDOW_SIZE - 64 && self.seen[word] & bit == 0)
     }
 
@@ -32,7 +32,7 @@ impl ReplayWindow {
             (first..=new).for_each(|word| self.seen[word as usize % WORDS] = 0);
             self.end = number.saturating_add(1);
         }
-        let (word, bit) = Self::place(number);
+        let (word, bit) = Self::bit_position(number);
         self.seen[word] |= bit;
     }
 }

@@ -78,8 +78,14 @@ impl LinkShared {
     }
 
     /// Queues a handshake datagram.
-    pub fn send_handshake(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &HandshakePacket) {
-        let mut bytes = wire::plain(self.me, peer, said);
+    pub fn send_handshake(
+        &mut self,
+        peer: NodeId,
+        path: usize,
+        to: SocketAddr,
+        handshake_packet: &HandshakePacket,
+    ) {
+        let mut bytes = wire::plain(self.me, peer, handshake_packet);
         let code = self.secret.code(&bytes);
         bytes.extend(code);
         self.queue(Datagram { path, to, bytes });
@@ -96,7 +102,7 @@ impl LinkShared {
     }
 
     /// Sends a close notification on every path now, and repeats it for `deadtime`.
-    pub fn part(&mut self, now: Mono, peer: NodeId, to: &[SocketAddr], bytes: &[u8]) {
+    pub fn send_close(&mut self, now: Mono, peer: NodeId, to: &[SocketAddr], bytes: &[u8]) {
         let datagrams: Vec<_> = to
             .iter()
             .enumerate()
@@ -142,7 +148,7 @@ impl LinkShared {
     }
 
     /// Whether there is space for more received messages.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.event_bytes <= EVENT_BYTES_MAX
     }
 }

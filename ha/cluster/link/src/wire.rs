@@ -93,8 +93,19 @@ pub(crate) enum HandshakePacket {
 /// The parts of a datagram that can be read without a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
-    Plain { from: NodeId, to: NodeId, said: HandshakePacket, covered: &'a [u8], code: [u8; TAG_BYTES] },
-    Sealed { index: u32, number: u64, head: &'a [u8], sealed: &'a [u8] },
+    Plain {
+        from: NodeId,
+        to: NodeId,
+        handshake_packet: HandshakePacket,
+        covered: &'a [u8],
+        code: [u8; TAG_BYTES],
+    },
+    Sealed {
+        index: u32,
+        number: u64,
+        head: &'a [u8],
+        sealed: &'a [u8],
+    },
 }
 
 /// Parses a datagram. Returns `None` if it is not in this protocol's format.
@@ -112,7 +123,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
         return Some(Packet::Sealed { index, number, head: &bytes[..SEALED_HEADER_BYTES], sealed: r.0 });
     }
     let (from, to) = (NodeId(r.u32()?), NodeId(r.u32()?));
-    let said = match kind {
+    let handshake_packet = match kind {
         KNOCK => HandshakePacket::Knock,
         CALL => HandshakePacket::Call { nonce: r.u64()? },
         READY => HandshakePacket::Ready { nonce: r.u64()?, token: r.u64()?, association: r.u64()? },
@@ -123,13 +134,13 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     };
     let code = r.take()?;
     r.0.is_empty().then_some(())?;
-    Some(Packet::Plain { from, to, said, covered: &bytes[..bytes.len() - TAG_BYTES], code })
+    Some(Packet::Plain { from, to, handshake_packet, covered: &bytes[..bytes.len() - TAG_BYTES], code })
 }
 
 /// Encodes a handshake datagram without its authentication code, which the caller appends.
-pub(crate) fn plain(from: NodeId, to: NodeId, said: &HandshakePacket) -> Vec<u8> {
+pub(crate) fn plain(from: NodeId, to: NodeId, handshake_packet: &HandshakePacket) -> Vec<u8> {
     let mut b = Vec::with_capacity(9 + 8 + NOISE_MESSAGE_BYTES + TAG_BYTES);
-    let kind = match said {
+    let kind = match handshake_packet {
         HandshakePacket::Knock => KNOCK,
         HandshakePacket::Call { .. } => CALL,
         HandshakePacket::Ready { .. } => READY,
@@ -140,7 +151,7 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &HandshakePacket) -> Vec<u8>
     b.push(kind);
     b.extend(from.0.to_le_bytes());
     b.extend(to.0.to_le_bytes());
-    match said {
+    match handshake_packet {
         HandshakePacket::Knock => {}
         HandshakePacket::Call { nonce: number } | HandshakePacket::Outdated { latest: number } => {
             b.extend(number.to_le_bytes());
@@ -171,11 +182,11 @@ pub(crate) enum CloseReason {
     /// The peer is stopping.
     Closing = 1,
     /// The peer has not heard from us for `deadtime`.
-    Unheard = 2,
+    TimedOut = 2,
     /// The peer's configuration no longer lists us.
     Removed = 3,
     /// We violated the protocol.
-    Breach = 4,
+    Violation = 4,
 }
 
 /// A selective acknowledgement of segments.
@@ -195,8 +206,8 @@ pub(crate) struct DatagramBody<'a> {
     pub stamp: u64,
     pub echo: u64,
     pub held_us: u32,
-    pub farewell: Option<CloseReason>,
-    pub there: SelectiveAck,
+    pub close_notice: Option<CloseReason>,
+    pub sack: SelectiveAck,
     pub segment: Option<(u64, &'a [u8])>,
 }
 
@@ -206,19 +217,19 @@ impl<'a> DatagramBody<'a> {
         let mut r = FieldReader(bytes);
         let (stamp, echo, held_us, next) = (r.u64()?, r.u64()?, r.u32()?, r.u64()?);
         let flags = r.u8()?;
-        let farewell = match flags & BYE {
+        let close_notice = match flags & BYE {
             0 => None,
             _ => Some(match r.u8()? {
                 1 => CloseReason::Closing,
-                2 => CloseReason::Unheard,
+                2 => CloseReason::TimedOut,
                 3 => CloseReason::Removed,
-                4 => CloseReason::Breach,
+                4 => CloseReason::Violation,
                 _ => return None,
             }),
         };
         let len = usize::from(flags & ACK_WORDS_MASK);
-        let mut there = SelectiveAck { next, words: [0; ACK_WORDS_MAX], len };
-        for word in there.words.get_mut(..len)? {
+        let mut sack = SelectiveAck { next, words: [0; ACK_WORDS_MAX], len };
+        for word in sack.words.get_mut(..len)? {
             *word = r.u64()?;
         }
         let segment = match flags & SEGMENT {
@@ -229,26 +240,28 @@ impl<'a> DatagramBody<'a> {
         if flags & SEGMENT != 0 && segment.is_none() {
             return None;
         }
-        Some(DatagramBody { stamp, echo, held_us, farewell, there, segment })
+        Some(DatagramBody { stamp, echo, held_us, close_notice, sack, segment })
     }
 
     /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
         let segment_bytes = self.segment.map_or(0, |(_, bytes)| 8 + bytes.len());
-        let words = self.there.len.min(BODY_BYTES_MAX.saturating_sub(BODY_MIN + segment_bytes) / 8);
+        let words = self.sack.len.min(BODY_BYTES_MAX.saturating_sub(BODY_MIN + segment_bytes) / 8);
         let flag = |on, flag| if on { flag } else { 0 };
         out.clear();
         out.extend(self.stamp.to_le_bytes());
         out.extend(self.echo.to_le_bytes());
         out.extend(self.held_us.to_le_bytes());
-        out.extend(self.there.next.to_le_bytes());
-        out.push(words as u8 | flag(self.farewell.is_some(), BYE) | flag(self.segment.is_some(), SEGMENT));
-        out.extend(self.farewell.map(|reason| reason as u8));
-        self.there.words[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));
+        out.extend(self.sack.next.to_le_bytes());
+        out.push(
+            words as u8 | flag(self.close_notice.is_some(), BYE) | flag(self.segment.is_some(), SEGMENT),
+        );
+        out.extend(self.close_notice.map(|reason| reason as u8));
+        self.sack.words[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));
         if let Some((sequence, bytes)) = self.segment {
             out.extend(sequence.to_le_bytes());
             out.extend(bytes);
         }
-        words == self.there.len
+        words == self.sack.len
     }
 }

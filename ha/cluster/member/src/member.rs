@@ -252,9 +252,9 @@ impl ClusterMember {
         Ok(())
     }
 
-    /// Hands over the role of quorum disk master; see [`Engine::give_way`].
+    /// Hands over the role of quorum disk master; see [`Engine::hand_over_master`].
     pub fn hand_over_quorum_disk(&self, timeout: Duration) {
-        if self.engine().is_ok_and(|engine| !engine.give_way(timeout)) {
+        if self.engine().is_ok_and(|engine| !engine.hand_over_master(timeout)) {
             tracing::warn!(
                 "qdiskd: no new master yet; nodes that need the quorum disk's votes must wait for one"
             );

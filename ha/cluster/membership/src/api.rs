@@ -34,7 +34,7 @@ pub trait QuorumJudge {
 
     /// Whether the view that this node judged last contains only itself, and may continue because all other nodes are proven
     /// fenced. Those nodes may have been in later views than this node knows of.
-    fn outlives(&self) -> bool {
+    fn outlives_fenced_peers(&self) -> bool {
         false
     }
 }
@@ -70,7 +70,7 @@ pub struct MembershipConfig {
     /// The timeout for a round of agreement, after which it restarts without the nodes that did not reply (Totem's `consensus`).
     pub consensus: Duration,
     /// How long a round waits for a member's stable storage. A member that takes longer is excluded until it replies.
-    pub storing: Duration,
+    pub persist_timeout: Duration,
     /// How long connectivity may settle before a view change. Nodes that fail or join within this time cause a single change.
     pub settle: Duration,
     /// The maximum difference between the times at which two nodes notice that a third is lost.

@@ -33,18 +33,18 @@ pub(crate) fn decide(
     promises: &BTreeMap<NodeId, Promise>,
     latest_claimed: Option<ViewId>,
 ) -> ViewDecision {
-    let Some(ground) = ground(participants, promises) else {
+    let Some(base_view) = base_view(participants, promises) else {
         let standing = participants.iter().map(|p| (p.0, MemberStanding::Fresh)).collect();
         return ViewDecision { standing, ..ViewDecision::default() };
     };
-    let missed = latest_claimed.is_some_and(|claimed| claimed > ground.view);
+    let missed = latest_claimed.is_some_and(|claimed| claimed > base_view.view);
     let mut standing = BTreeMap::new();
     let mut shortest = u64::MAX;
     for &(id, _) in participants {
         let Some(promise) = promises.get(&id) else { continue };
-        let installed = promise.held.as_ref().filter(|h| h.view == ground.view).map(|h| h.have);
+        let installed = promise.held.as_ref().filter(|h| h.view == base_view.view).map(|h| h.have);
         // A node that accepted the view but did not install it has none of its log.
-        let accepted = promise.attempts.iter().find(|a| a.view == ground.view).map(|a| a.cut);
+        let accepted = promise.attempts.iter().find(|a| a.view == base_view.view).map(|a| a.cut);
         let member_standing = match (&promise.held, installed.or(accepted)) {
             (None, _) => MemberStanding::Fresh,
             (Some(_), None) => MemberStanding::Stale,
@@ -55,10 +55,10 @@ pub(crate) fn decide(
         };
         standing.insert(id, member_standing);
     }
-    let cut = ground.cut.unwrap_or(shortest);
+    let cut = base_view.cut.unwrap_or(shortest);
     // If no participant has state, the missing nodes do not count as lost from this partition.
     let has_state = promises.values().any(|p| p.held.is_some());
-    let before = if has_state { ground.members } else { Vec::new() };
+    let before = if has_state { base_view.members } else { Vec::new() };
     ViewDecision { standing, cut, before }
 }
 
@@ -68,7 +68,7 @@ fn seen(promise: &Promise) -> impl Iterator<Item = &AcceptedView> {
 }
 
 /// Returns the latest quorate view that some node has installed or may have installed.
-fn ground(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promise>) -> Option<BaseView> {
+fn base_view(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promise>) -> Option<BaseView> {
     let installed = promises.values().filter_map(|p| p.held.as_ref()).max_by_key(|h| h.view);
     let latest = installed.map(|h| h.view).unwrap_or_default();
     let mut attempts: BTreeMap<ViewId, _> = BTreeMap::new();
@@ -110,8 +110,8 @@ mod tests {
             attempts: vec![attempt],
             past: Vec::new(),
             knowledge: Vec::new(),
-            wish: 0,
-            informed: true,
+            quorum_request: 0,
+            has_groups: true,
         };
         let promises = two.iter().map(|m| (m.0, promise.clone())).collect();
         let decision = decide(&two, &promises, Some(view(2)));

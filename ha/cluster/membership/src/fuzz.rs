@@ -61,7 +61,7 @@ fn config(me: NodeId) -> MembershipConfig {
         weight: 1,
         stored: PersistedMembership::default(),
         consensus: ms(200),
-        storing: ms(1000),
+        persist_timeout: ms(1000),
         settle: ms(10),
         spread: ms(10),
         silence: ms(50),
@@ -294,15 +294,20 @@ mod tests {
             attempts: vec![attempt.clone()],
             past: vec![attempt],
             knowledge: vec![1, 2],
-            wish: 0,
-            informed: true,
+            quorum_request: 0,
+            has_groups: true,
         };
         let member =
             |&(id, incarnation): &_| Member { id, incarnation, standing: MemberStanding::Continuing };
         let members = lives.iter().map(member).collect();
         let view = View { id: ballot, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
-        let install =
-            Install { view, cut: 3, knowledge: vec![3], wishes: vec![(FAULTY_NODE, 1)], teacher: None };
+        let install = Install {
+            view,
+            cut: 3,
+            knowledge: vec![3],
+            quorum_requests: vec![(FAULTY_NODE, 1)],
+            groups_sender: None,
+        };
         let row = StatusRow {
             node: FAULTY_NODE,
             incarnation: Incarnation(1),
@@ -312,7 +317,7 @@ mod tests {
             settled: true,
             leaves: false,
             waits: false,
-            wish: 1,
+            quorum_request: 1,
             forfeits: None,
             weight: 1,
         };

@@ -25,12 +25,12 @@ pub struct Membership {
     /// This node's partition, cached until a row changes.
     pub(crate) part: Option<Vec<MemberIncarnation>>,
     /// The peers that failed to take part in a round, each with the time until which it counts as unreachable.
-    pub(crate) deaf: BTreeMap<NodeId, Mono>,
+    pub(crate) unresponsive: BTreeMap<NodeId, Mono>,
     /// Since when this node has been in contact with a quorate view that it is not part of.
-    pub(crate) meets: Option<Mono>,
+    pub(crate) joining_since: Option<Mono>,
     pub(crate) view: Option<View>,
-    /// Each member's `wish` counter at the time when the view was judged.
-    pub(crate) wishes: BTreeMap<NodeId, u64>,
+    /// Each member's `quorum_request` counter at the time when the view was judged.
+    pub(crate) quorum_requests: BTreeMap<NodeId, u64>,
     /// Whether the view must be replaced even if its members are unchanged, because one of its links broke or a round froze it.
     pub(crate) broken: bool,
     /// Whether a link within the view was lost and has been re-established.
@@ -49,16 +49,16 @@ pub struct Membership {
     pub(crate) stuck: bool,
     pub(crate) persist_number: u64,
     /// Whether this node continued alone after the others were fenced, and has not met any of them since.
-    pub(crate) unsure: bool,
+    pub(crate) has_continued_alone: bool,
     /// Whether this node must first form a view later than the others' before it merges with them.
-    pub(crate) renews: bool,
+    pub(crate) must_renew_view: bool,
     /// This node's undelivered entries, oldest first.
     pub(crate) pending: VecDeque<(u64, EntryBody)>,
     next_local: u64,
     joined: BTreeSet<String>,
     pub(crate) groups: Groups,
     /// Whether `groups` matches the other members' groups. A new member that has not received them yet has delivered nothing.
-    pub(crate) informed: bool,
+    pub(crate) has_groups: bool,
     pub(crate) outputs: VecDeque<MembershipOutput>,
 }
 
@@ -74,7 +74,7 @@ impl Membership {
             settled: false,
             leaves: false,
             waits: false,
-            wish: 0,
+            quorum_request: 0,
             forfeits: None,
             weight: config.weight,
         };
@@ -84,10 +84,10 @@ impl Membership {
             links: BTreeMap::new(),
             rows: BTreeMap::from([(config.me, row)]),
             part: None,
-            deaf: BTreeMap::new(),
-            meets: None,
+            unresponsive: BTreeMap::new(),
+            joining_since: None,
             view: None,
-            wishes: BTreeMap::new(),
+            quorum_requests: BTreeMap::new(),
             broken: false,
             has_link_reconnected: false,
             interrupted: true,
@@ -100,17 +100,17 @@ impl Membership {
             persists: VecDeque::new(),
             stuck: false,
             persist_number: 0,
-            unsure: false,
-            renews: false,
+            has_continued_alone: false,
+            must_renew_view: false,
             pending: VecDeque::new(),
             next_local: 1,
             joined: BTreeSet::new(),
             groups: Groups::new(),
-            informed: false,
+            has_groups: false,
             outputs: VecDeque::new(),
             config,
         };
-        this.consider(cx);
+        this.evaluate_view(cx);
         this
     }
 
@@ -120,11 +120,11 @@ impl Membership {
         let member = self.view.as_ref().and_then(|v| v.member(peer));
         self.has_link_reconnected |= member.is_some_and(|m| m.incarnation == incarnation);
         // A missing reply may have been lost with the previous link, and the peer responds now.
-        self.deaf.remove(&peer);
+        self.unresponsive.remove(&peer);
         let rows = self.rows.values().cloned().collect();
         self.send(peer, &MembershipMessage::Rows(rows));
         self.publish_reachability();
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Reports that the link to `peer` has ended.
@@ -137,14 +137,14 @@ impl Membership {
             // have lost no link, because the lowest node proposes the next view.
             self.broken = true;
             self.interrupt();
-            self.update_own_row(|row| row.wish += 1);
+            self.update_own_row(|row| row.quorum_request += 1);
         }
         if self.needs(peer) {
             // The round could only time out.
-            self.give_up(cx);
+            self.abandon_round(cx);
         }
         self.publish_reachability();
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Handles a message from `peer`'s link. Its content may be arbitrary.
@@ -156,7 +156,7 @@ impl Membership {
             MembershipMessage::Rows(rows) => {
                 self.merge_rows(peer, rows);
                 if self.is_stranded() {
-                    self.give_up(cx);
+                    self.abandon_round(cx);
                 }
             }
             MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
@@ -183,20 +183,20 @@ impl Membership {
             }),
         }
         self.deliver();
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Runs `then` if `view` is current and not frozen. A message from a view that this node has accepted proves that some node
     /// has installed it, and so that all members have accepted it.
     fn in_view(&mut self, cx: &mut Cx<'_>, view: ViewId, then: impl FnOnce(&mut Self)) {
         self.committed(cx, view);
-        if self.flows() && self.primary.as_ref().is_some_and(|p| p.view == view) {
+        if self.is_flowing() && self.primary.as_ref().is_some_and(|p| p.view == view) {
             then(self);
         }
     }
 
     /// Whether messages flow: the view is quorate, this node takes part in it, and no view change is in progress.
-    fn flows(&self) -> bool {
+    fn is_flowing(&self) -> bool {
         let present = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
         let active = present.is_some() && self.primary.as_ref().map(|p| p.view) == present;
         active
@@ -279,7 +279,7 @@ impl Membership {
                 }
             }
             EntryBody::Groups(groups) => {
-                if !std::mem::replace(&mut self.informed, true) {
+                if !std::mem::replace(&mut self.has_groups, true) {
                     self.groups = groups;
                 }
             }
@@ -320,7 +320,7 @@ impl Membership {
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) {
         if group.len() <= GROUP_BYTES_MAX && self.joined.insert(group.to_owned()) {
             self.offer(EntryBody::Join(group.to_owned()));
-            self.consider(cx);
+            self.evaluate_view(cx);
         }
     }
 
@@ -328,7 +328,7 @@ impl Membership {
     pub fn leave(&mut self, cx: &mut Cx<'_>, group: &str) {
         if self.joined.remove(group) {
             self.offer(EntryBody::Leave(group.to_owned()));
-            self.consider(cx);
+            self.evaluate_view(cx);
         }
     }
 
@@ -350,7 +350,7 @@ impl Membership {
             return Err(BroadcastError::Full);
         }
         self.offer(EntryBody::Message { group: group.to_owned(), bytes });
-        self.consider(cx);
+        self.evaluate_view(cx);
         Ok(())
     }
 
@@ -358,7 +358,7 @@ impl Membership {
         let local = self.next_local;
         self.next_local += 1;
         self.pending.push_back((local, body.clone()));
-        if self.flows() {
+        if self.is_flowing() {
             self.submit(local, body);
             self.deliver();
         }
@@ -378,25 +378,25 @@ impl Membership {
 
     /// Requests that quorum be judged again, because the votes of a node or device have changed.
     pub fn reevaluate_quorum(&mut self, cx: &mut Cx<'_>) {
-        self.update_own_row(|row| row.wish += 1);
-        self.consider(cx);
+        self.update_own_row(|row| row.quorum_request += 1);
+        self.evaluate_view(cx);
     }
 
     /// Reports that this node has lost the basis for the quorum of the current view, or of the view being agreed on. The view
     /// stops immediately on this node and on each node that learns of this, and quorum is judged again.
     pub fn revoke_view_quorum(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
-            self.give_up(cx);
+            self.abandon_round(cx);
         }
         self.broken = true;
         self.interrupt();
         let last = self.promised;
-        self.update_own_row(|row| (row.forfeits, row.wish) = (Some(last), row.wish + 1));
-        self.consider(cx);
+        self.update_own_row(|row| (row.forfeits, row.quorum_request) = (Some(last), row.quorum_request + 1));
+        self.evaluate_view(cx);
     }
 
     /// Ends the current view if one of its members has forfeited it ([`Membership::revoke_view_quorum`]).
-    pub(crate) fn heed(&mut self) {
+    pub(crate) fn check_forfeited_view(&mut self) {
         let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return };
         let row = |m: &Member| self.rows.get(&m.id).filter(|r| r.incarnation == m.incarnation);
         if view.members.iter().filter_map(row).any(|r| r.forfeits >= Some(view.id)) {
@@ -423,7 +423,7 @@ impl Membership {
     pub fn reset(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             // The promise in this round describes state that no longer exists.
-            self.give_up(cx);
+            self.abandon_round(cx);
         }
         self.past = self.seen();
         self.primary = None;
@@ -434,7 +434,7 @@ impl Membership {
             self.join(cx, &group);
         }
         self.update_own_row(|row| row.holds = None);
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Leaves the cluster cleanly, so that the others immediately install a view without this node. This incarnation cannot
@@ -442,7 +442,7 @@ impl Membership {
     pub fn shut_down(&mut self, cx: &mut Cx<'_>) {
         self.interrupt();
         self.update_own_row(|row| row.leaves = true);
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Returns the next action for the node to perform.
@@ -456,8 +456,10 @@ impl Membership {
     /// Sends one acknowledgement for each batch of entries: the end of the log to the sequencer or, from the sequencer, the
     /// stable position to the members.
     fn send_pending_updates(&mut self) {
-        let (me, flows) = (self.config.me, self.flows());
-        let Some(primary) = self.primary.as_mut().filter(|p| p.is_update_pending && flows) else { return };
+        let (me, is_flowing) = (self.config.me, self.is_flowing());
+        let Some(primary) = self.primary.as_mut().filter(|p| p.is_update_pending && is_flowing) else {
+            return;
+        };
         primary.is_update_pending = false;
         let view = primary.view;
         if primary.sequencer == me {
@@ -484,7 +486,7 @@ impl Membership {
 
     /// Whether messages are currently flowing.
     pub fn is_operational(&self) -> bool {
-        !self.interrupted && self.flows()
+        !self.interrupted && self.is_flowing()
     }
 
     /// Whether other nodes report a later quorate view than this node's.

@@ -65,7 +65,7 @@ impl ProposalRound {
 impl Membership {
     /// Returns the latest time at which [`Membership::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let deaf = self.deaf.values().copied().min().unwrap_or(Mono::NEVER);
+        let unresponsive = self.unresponsive.values().copied().min().unwrap_or(Mono::NEVER);
         let own = self.rows.get(&self.config.me);
         let waits = own.is_some_and(|r| r.waits);
         // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
@@ -73,13 +73,15 @@ impl Membership {
         let checks_join_wait = waits
             && stays
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        let join_deadline =
-            self.meets.filter(|_| checks_join_wait).map_or(Mono::NEVER, |since| since + self.config.join);
-        deaf.min(join_deadline).min(self.store_deadline()).min(match &self.phase {
+        let join_deadline = self
+            .joining_since
+            .filter(|_| checks_join_wait)
+            .map_or(Mono::NEVER, |since| since + self.config.join);
+        unresponsive.min(join_deadline).min(self.store_deadline()).min(match &self.phase {
             ViewChangePhase::Operational => Mono::NEVER,
             // A leaving node no longer proposes, and a waiting node does not propose yet.
             ViewChangePhase::Gather { .. } if waits || !stays => Mono::NEVER,
-            ViewChangePhase::Gather { since, members } => *since + self.patience(members),
+            ViewChangePhase::Gather { since, members } => *since + self.proposal_delay(members),
             ViewChangePhase::Proposing(round) => round.until,
             ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. } => *until,
         })
@@ -88,9 +90,9 @@ impl Membership {
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now;
-        let deaf = self.deaf.len();
-        self.deaf.retain(|_, until| *until > now);
-        if self.deaf.len() != deaf {
+        let unresponsive = self.unresponsive.len();
+        self.unresponsive.retain(|_, until| *until > now);
+        if self.unresponsive.len() != unresponsive {
             self.publish_reachability();
         }
         if self.store_deadline() <= now {
@@ -107,11 +109,11 @@ impl Membership {
         };
         if let Some(silent) = late {
             let pause = now + self.config.consensus * 4;
-            self.deaf.extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, pause)));
+            self.unresponsive.extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, pause)));
             self.publish_reachability();
-            self.give_up(cx);
+            self.abandon_round(cx);
         }
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Returns the deadline for this node's write to stable storage in the current round.
@@ -123,18 +125,18 @@ impl Membership {
             ViewChangePhase::Accepted { install, .. } => install.view.id,
         };
         let write = self.persists.iter().find(|(_, ballot, _)| *ballot == now);
-        write.map_or(Mono::NEVER, |&(_, _, since)| since + self.config.storing)
+        write.map_or(Mono::NEVER, |&(_, _, since)| since + self.config.persist_timeout)
     }
 
     /// Tells the other nodes to continue without this one, because its stable storage hangs and it cannot agree to anything.
     fn announce_storage_stall(&mut self, cx: &Cx<'_>) {
-        let ms = self.config.storing.as_millis();
+        let ms = self.config.persist_timeout.as_millis();
         self.log(&format!(
             "[TOTEM] local stable storage has not responded for {ms} ms; this node stays out of the cluster until it does"
         ));
         self.stuck = true;
         self.publish_reachability();
-        self.give_up(cx);
+        self.abandon_round(cx);
     }
 
     /// Extends the round for a while, because a connected member that has not replied has a slow disk. Once the time is up,
@@ -210,7 +212,7 @@ impl Membership {
     }
 
     /// Abandons the current round. Whatever the round froze stays frozen until another round succeeds.
-    pub(crate) fn give_up(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn abandon_round(&mut self, cx: &Cx<'_>) {
         self.leave_round();
         self.failures = self.failures.saturating_add(1);
         self.broken = true;
@@ -224,18 +226,18 @@ impl Membership {
                 break;
             }
             self.persists.pop_front();
-            self.go_on(cx, ballot);
+            self.continue_after_persist(cx, ballot);
         }
         if self.stuck && self.persists.is_empty() {
             self.log("[TOTEM] local stable storage is responding again");
             self.stuck = false;
             self.publish_reachability();
         }
-        self.consider(cx);
+        self.evaluate_view(cx);
     }
 
     /// Sends the promise or acceptance for `ballot`, now that it is on stable storage.
-    fn go_on(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+    fn continue_after_persist(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         let me = self.config.me;
         match &mut self.phase {
             ViewChangePhase::Promised { ballot: now, .. } if *now == ballot => {
@@ -263,8 +265,8 @@ impl Membership {
             attempts: self.attempts.clone(),
             past: self.past.clone(),
             knowledge: cx.judge.knowledge(),
-            wish: self.rows.get(&self.config.me).map_or(0, |r| r.wish),
-            informed: self.informed,
+            quorum_request: self.rows.get(&self.config.me).map_or(0, |r| r.quorum_request),
+            has_groups: self.has_groups,
         }
     }
 
@@ -284,7 +286,7 @@ impl Membership {
 
     /// Publishes the set of peers that this node reaches.
     pub(crate) fn publish_reachability(&mut self) {
-        let reached = |(node, _): &MemberIncarnation| !self.stuck && !self.deaf.contains_key(node);
+        let reached = |(node, _): &MemberIncarnation| !self.stuck && !self.unresponsive.contains_key(node);
         let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
         let holds = self.primary.as_ref().map(|p| p.view);
         let settled = self.view.is_some();
@@ -327,20 +329,20 @@ impl Membership {
     /// Makes a joining node wait until it reaches all members of the existing view, because links come up one at a time. The node
     /// is not counted until then. Otherwise a node with many votes could displace a member that it merely does not reach yet.
     /// Returns true while the node waits.
-    fn look_around(&mut self, now: Mono) -> bool {
+    fn wait_for_view_members(&mut self, now: Mono) -> bool {
         let me = self.config.me;
         let linked = |r: &&StatusRow| self.links.get(&r.node) == Some(&r.incarnation);
         let latest = self.rows.values().filter(linked).filter_map(|r| r.holds).max();
         if self.rows.get(&me).is_some_and(|r| r.holds >= latest) {
-            self.meets = None;
+            self.joining_since = None;
         } else {
-            self.meets.get_or_insert(now);
+            self.joining_since.get_or_insert(now);
         }
         let is_unlinked = |r: &&StatusRow| r.node != me && r.holds == latest && !linked(r);
         let is_reachable = |r: &StatusRow| {
             self.rows.values().filter(linked).any(|by| by.reaches.contains(&(r.node, r.incarnation)))
         };
-        let is_within_join_wait = self.meets.is_some_and(|since| now < since + self.config.join);
+        let is_within_join_wait = self.joining_since.is_some_and(|since| now < since + self.config.join);
         let waits = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
         self.update_own_row(|row| row.waits = waits);
         waits
@@ -369,10 +371,10 @@ impl Membership {
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
         let needs_new_view = |m: &Member| {
             let row = self.rows.get(&m.id);
-            let judged = self.wishes.get(&m.id).copied().unwrap_or(0);
+            let judged = self.quorum_requests.get(&m.id).copied().unwrap_or(0);
             // A stale member has discarded its state.
             let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.holds.is_none());
-            clean || row.is_some_and(|r| r.wish > judged)
+            clean || row.is_some_and(|r| r.quorum_request > judged)
         };
         !members.eq(part.iter().copied()) || view.members.iter().any(needs_new_view)
     }
@@ -382,18 +384,20 @@ impl Membership {
     /// node's state look stale.
     fn renew(&mut self, cx: &Cx<'_>, seen: Epoch) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
-            self.give_up(cx);
+            self.abandon_round(cx);
         }
         if seen > self.promised.epoch {
             self.promised = ViewId { epoch: seen, proposer: u32::MAX };
         }
-        self.renews = true;
+        self.must_renew_view = true;
     }
 
     /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
     /// node's.
     fn is_view_superseded(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
-        let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.unsure) else { return false };
+        let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.has_continued_alone) else {
+            return false;
+        };
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
         let mut seen = others.flat_map(|(_, p)| p.past.iter().chain(&p.attempts));
         seen.any(|attempt| attempt.view >= own)
@@ -403,7 +407,7 @@ impl Membership {
     /// not.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
         let free = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        if free && !self.stuck && !self.renews {
+        if free && !self.stuck && !self.must_renew_view {
             let part = self.compute_partition();
             self.propose(cx, part);
         }
@@ -411,7 +415,7 @@ impl Membership {
 
     /// Returns how long this node waits before it proposes a view of `members`. The lowest node goes first, and the others
     /// propose only if it does not.
-    fn patience(&self, members: &[MemberIncarnation]) -> Duration {
+    fn proposal_delay(&self, members: &[MemberIncarnation]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
         let backoff = self.config.settle * self.failures.min(16);
         // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
@@ -450,7 +454,7 @@ impl Membership {
     }
 
     /// Starts, continues or ends the search for a new view, depending on the current state.
-    pub(crate) fn consider(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn evaluate_view(&mut self, cx: &mut Cx<'_>) {
         let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.leaves);
         if leaves
             || self.stuck
@@ -458,12 +462,12 @@ impl Membership {
         {
             return;
         }
-        if self.renews {
+        if self.must_renew_view {
             self.propose(cx, vec![(self.config.me, self.config.incarnation)]);
             return;
         }
-        self.heed();
-        if self.look_around(cx.now) {
+        self.check_forfeited_view();
+        if self.wait_for_view_members(cx.now) {
             return;
         }
         let part = self.part.take().unwrap_or_else(|| self.compute_partition());
@@ -484,7 +488,7 @@ impl Membership {
         let complete = part.len() >= self.config.nodes;
         let begin = if settled || complete { Mono::ZERO } else { self.started + self.config.join };
         let since = since.max(begin);
-        if cx.now >= since + self.patience(&part) {
+        if cx.now >= since + self.proposal_delay(&part) {
             self.propose(cx, part);
         } else {
             self.phase = ViewChangePhase::Gather { since, members: part };
@@ -521,12 +525,12 @@ impl Membership {
         let reached = |m: &MemberIncarnation| *m == own || self.links.get(&m.0) == Some(&m.1);
         let leaves = self.rows.get(&own.0).is_some_and(|r| r.leaves);
         let fits = members.len() <= NODES_MAX && members.contains(&own) && members.iter().all(reached);
-        let follows = ballot.epoch > self.promised.epoch && self.is_near(ballot.epoch);
+        let follows = ballot.epoch > self.promised.epoch && self.is_plausible_epoch(ballot.epoch);
         if from.0 != ballot.proposer || leaves || self.stuck || self.is_bound(from) || !fits || !follows {
             self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
             return;
         }
-        if self.unsure || self.renews {
+        if self.has_continued_alone || self.must_renew_view {
             self.renew(cx, ballot.epoch);
             self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
             return;
@@ -541,7 +545,7 @@ impl Membership {
 
     /// Returns how long a proposer waits for members. A member whose storage is stuck reports that sooner.
     fn member_reply_timeout(&self) -> Duration {
-        self.config.storing + self.config.consensus
+        self.config.persist_timeout + self.config.consensus
     }
 
     /// Returns how long a member waits for the proposer, which may be waiting for another member's disk.
@@ -549,7 +553,7 @@ impl Membership {
         self.member_reply_timeout() + self.config.consensus
     }
 
-    fn is_near(&self, epoch: Epoch) -> bool {
+    fn is_plausible_epoch(&self, epoch: Epoch) -> bool {
         epoch.0 <= self.promised.epoch.0.saturating_add(MISSED_VIEWS_MAX)
     }
 
@@ -563,13 +567,13 @@ impl Membership {
                 Some(install.view.id).filter(|b| b.proposer == from.0)
             }
         };
-        if promised > self.promised.epoch && self.is_near(promised) {
+        if promised > self.promised.epoch && self.is_plausible_epoch(promised) {
             self.promised = ViewId { epoch: promised, proposer: u32::MAX };
         }
         if present == Some(ballot) {
-            self.give_up(cx);
+            self.abandon_round(cx);
             // The epoch that the refusing node promised may be that of a view that it was in.
-            self.renews |= self.unsure;
+            self.must_renew_view |= self.has_continued_alone;
         }
     }
 
@@ -635,16 +639,16 @@ impl Membership {
         let verdict =
             cx.judge.judge(&QuorumInput { members: &active, left_cleanly, known: &known, continues });
         view.quorate = verdict.quorate;
-        let wishes = promises.iter().map(|(&id, p)| (id, p.wish)).collect();
+        let quorum_requests = promises.iter().map(|(&id, p)| (id, p.quorum_request)).collect();
         let knows = |m: &&Member| {
-            m.standing == MemberStanding::Continuing && promises.get(&m.id).is_some_and(|p| p.informed)
+            m.standing == MemberStanding::Continuing && promises.get(&m.id).is_some_and(|p| p.has_groups)
         };
         let mut active = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
         // A continuing member that does not know the groups yet may learn them as the old view ends, like all continuing members.
         let continuing = active.clone().find(|m| m.standing == MemberStanding::Continuing);
-        let teacher = active.clone().find(knows).or(continuing).map(|m| m.id);
-        let teacher = teacher.filter(|_| !active.all(|m| knows(&m)));
-        Install { view, cut: decision.cut, knowledge: verdict.knowledge, wishes, teacher }
+        let groups_sender = active.clone().find(knows).or(continuing).map(|m| m.id);
+        let groups_sender = groups_sender.filter(|_| !active.all(|m| knows(&m)));
+        Install { view, cut: decision.cut, knowledge: verdict.knowledge, quorum_requests, groups_sender }
     }
 
     pub(crate) fn offered(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
@@ -687,7 +691,7 @@ impl Membership {
         }
         if round.until <= cx.now {
             // This node was paused, and the others may have continued without it. The view would then begin after a later one.
-            self.give_up(cx);
+            self.abandon_round(cx);
             return;
         }
         let members = std::mem::take(&mut round.members);
@@ -709,7 +713,7 @@ impl Membership {
 
     fn install(&mut self, cx: &mut Cx<'_>, install: Install) {
         self.log("[TOTEM] entering RECOVERY state");
-        let Install { view, cut, wishes, teacher, .. } = install;
+        let Install { view, cut, quorum_requests, groups_sender, .. } = install;
         let own = view.member(self.config.me).map(|m| m.standing);
         if view.quorate && own != Some(MemberStanding::Stale) {
             self.step(&view, cut, own == Some(MemberStanding::Continuing));
@@ -718,22 +722,23 @@ impl Membership {
         self.log("[TOTEM] entering OPERATIONAL state");
         self.phase = ViewChangePhase::Operational;
         (self.broken, self.has_link_reconnected, self.failures) = (false, false, 0);
-        self.wishes = wishes.into_iter().collect();
+        self.quorum_requests = quorum_requests.into_iter().collect();
         cx.judge.installed(&view);
         if view.quorate {
             let alone = view.members.len() == 1;
-            let renewed = std::mem::take(&mut self.renews);
-            self.unsure = alone && !renewed && (self.unsure || cx.judge.outlives());
+            let renewed = std::mem::take(&mut self.must_renew_view);
+            self.has_continued_alone =
+                alone && !renewed && (self.has_continued_alone || cx.judge.outlives_fenced_peers());
         }
         self.outputs.push_back(MembershipOutput::View { view: view.clone(), place: self.place() });
-        let flows = view.quorate && own != Some(MemberStanding::Stale);
+        let is_flowing = view.quorate && own != Some(MemberStanding::Stale);
         // A node that accepted the view is reachable after all.
-        self.deaf.retain(|&node, _| view.member(node).is_none());
+        self.unresponsive.retain(|&node, _| view.member(node).is_none());
         self.view = Some(view);
-        if flows {
+        if is_flowing {
             self.interrupted = false;
             self.drop_from_groups(&gone);
-            self.resume(teacher);
+            self.resume(groups_sender);
         }
         self.publish_reachability();
         let own = (self.config.me, self.config.incarnation);
@@ -746,7 +751,7 @@ impl Membership {
             self.broken = true;
             self.interrupt();
         }
-        self.heed();
+        self.check_forfeited_view();
     }
 
     /// Ends the old quorate view's log and starts the new view's.
@@ -758,7 +763,7 @@ impl Membership {
             self.deliver();
         } else {
             self.groups.clear();
-            self.informed = false;
+            self.has_groups = false;
         }
         let incarnations = view.members.iter().filter(|m| m.standing != MemberStanding::Stale);
         let members: Vec<MemberIncarnation> = incarnations.map(|m| (m.id, m.incarnation)).collect();
@@ -777,16 +782,17 @@ impl Membership {
     }
 
     /// Sends the entries that were waiting for a quorate view. If any member does not know the groups, those are sent first.
-    fn resume(&mut self, teacher: Option<NodeId>) {
+    fn resume(&mut self, groups_sender: Option<NodeId>) {
         let me = self.config.me;
-        if let Some(primary) = self.primary.as_mut().filter(|p| teacher.is_some() && p.sequencer == me) {
+        if let Some(primary) = self.primary.as_mut().filter(|p| groups_sender.is_some() && p.sequencer == me)
+        {
             primary.early = Some(Vec::new());
         }
-        if teacher == Some(me) {
+        if groups_sender == Some(me) {
             self.submit(0, EntryBody::Groups(self.groups.clone()));
         }
         // Without a teacher, there are no groups to learn.
-        self.informed |= teacher.is_none();
+        self.has_groups |= groups_sender.is_none();
         for (local, body) in self.pending.clone() {
             self.submit(local, body);
         }

@@ -30,7 +30,8 @@ pub(crate) struct StatusRow {
     /// Whether the node has found an existing view and does not reach all its members yet. It is not counted until it does.
     pub waits: bool,
     /// Increases when the node wants quorum to be judged again.
-    pub wish: u64,
+    #[serde(rename = "wish")]
+    pub quorum_request: u64,
     /// The node has stopped in all views up to this one, and their other members must stop too.
     pub forfeits: Option<ViewId>,
     /// The node's votes.
@@ -67,9 +68,11 @@ pub(crate) struct Promise {
     /// The views seen in earlier incarnations, before a reset, or without taking part.
     pub past: Vec<AcceptedView>,
     pub knowledge: Vec<u8>,
-    pub wish: u64,
+    #[serde(rename = "wish")]
+    pub quorum_request: u64,
     /// Whether the participant knows the groups.
-    pub informed: bool,
+    #[serde(rename = "informed")]
+    pub has_groups: bool,
 }
 
 /// A view to accept.
@@ -79,10 +82,12 @@ pub(crate) struct Install {
     /// The position at which the log is cut, if the view is quorate.
     pub cut: u64,
     pub knowledge: Vec<u8>,
-    /// Each participant's `wish` counter when the view was judged.
-    pub wishes: Vec<(NodeId, u64)>,
+    /// Each participant's `quorum_request` counter when the view was judged.
+    #[serde(rename = "wishes")]
+    pub quorum_requests: Vec<(NodeId, u64)>,
     /// The member that sends the groups to those that do not know them, before any other entry.
-    pub teacher: Option<NodeId>,
+    #[serde(rename = "teacher")]
+    pub groups_sender: Option<NodeId>,
 }
 
 /// An entry of the log.

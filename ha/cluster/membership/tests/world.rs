@@ -139,7 +139,7 @@ impl World {
             weight: 1,
             stored: node.stored.clone(),
             consensus: Duration::from_millis(50),
-            storing: Duration::from_millis(200),
+            persist_timeout: Duration::from_millis(200),
             settle: Duration::from_millis(5),
             spread: Duration::from_millis(5),
             silence: Duration::from_millis(20),

@@ -22,7 +22,7 @@
 //!    device (`ha_quorum::disk`).
 //!
 //! The device is a voter like the nodes. Whatever the holder stores for a view that needs the device, the device must persist
-//! before the holder replies ([`crate::NodeOutput::Remember`]), and each new holder starts from that state ([`crate::Node::recall`]).
+//! before the holder replies ([`crate::NodeOutput::StoreRecord`]), and each new holder starts from that state ([`crate::Node::recall`]).
 //! The next partition therefore knows the last epoch, whose votes count, and that its own state is stale.
 //!
 //! *The versions of cluster.conf* that have been issued are propagated in the same way ([`HighestVersion`]). A partition that never
@@ -103,7 +103,7 @@ pub(crate) struct Arbiter {
     /// Whether this node has not been in a quorate view since it started or discarded its state.
     begins: bool,
     /// Whether the last verdict relies on all other nodes being fenced.
-    outlives: bool,
+    outlives_fenced_peers: bool,
     /// The fence races of all participants in the pending view.
     offered: Vec<FenceRace>,
     /// The member that must discard its state in the current view.
@@ -131,7 +131,7 @@ impl Arbiter {
             alone: false,
             may_fence: false,
             begins: true,
-            outlives: false,
+            outlives_fenced_peers: false,
             offered: Vec::new(),
             loser: None,
             holds: false,
@@ -222,7 +222,7 @@ impl QuorumJudge for Arbiter {
         let decision = judged(device.is_some());
         let needed = decision.quorate && device.is_some() && !judged(false).quorate;
         (self.may_fence, self.begins) = (decision.may_fence && !decision.quorate, !case.continues);
-        self.outlives = decision.outlives;
+        self.outlives_fenced_peers = decision.outlives_fenced_peers;
         // Count only each participant's report of its own race, so a restarted node's race does not count.
         let own = |(id, k): &(NodeId, ArbiterState)| k.races.iter().copied().find(|f| f.by == *id);
         let races = all.iter().filter_map(own).collect();
@@ -253,8 +253,8 @@ impl QuorumJudge for Arbiter {
         }
     }
 
-    fn outlives(&self) -> bool {
-        self.outlives
+    fn outlives_fenced_peers(&self) -> bool {
+        self.outlives_fenced_peers
     }
 }
 

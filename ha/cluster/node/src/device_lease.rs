@@ -16,9 +16,9 @@ pub(crate) struct QuorumDeviceLease {
     /// The writes to stable storage that the device must also persist, oldest first, each with a deadline. A device that misses
     /// one counts as lost.
     waiting: VecDeque<(u64, Mono)>,
-    /// The last write that is on stable storage, and in `told` the last one that was reported as complete.
+    /// The last write that is on stable storage, and in `last_reported` the last one that was reported as complete.
     stored: u64,
-    told: u64,
+    last_reported: u64,
     /// The last write that the device has persisted.
     remembered: u64,
 }
@@ -45,8 +45,8 @@ impl QuorumDeviceLease {
     pub fn stored(&mut self, number: u64) -> Option<u64> {
         self.stored = self.stored.max(number);
         let last = self.waiting.front().map_or(u64::MAX, |first| first.0 - 1).min(self.stored);
-        let has_advanced = last > self.told;
-        self.told = self.told.max(last);
+        let has_advanced = last > self.last_reported;
+        self.last_reported = self.last_reported.max(last);
         has_advanced.then_some(last)
     }
 

@@ -192,19 +192,19 @@ pub(crate) struct Groups {
     me: NodeId,
     all: BTreeMap<String, JoinedGroup>,
     /// The pending operations, in request order.
-    wishes: VecDeque<(String, PendingGroupOp)>,
+    pending_ops: VecDeque<(String, PendingGroupOp)>,
     /// The incarnations that may still cause damage, as all members have agreed.
     feared: BTreeMap<NodeId, NodeIncarnation>,
     /// The number and total size of this node's undelivered messages.
-    flight: (usize, usize),
+    in_flight: (usize, usize),
     news: Vec<(String, GroupEvent)>,
 }
 
 impl Groups {
     /// Creates an empty set of groups.
     pub fn new(me: NodeId) -> Self {
-        let (all, wishes, feared, news) = Default::default();
-        Groups { me, all, wishes, feared, flight: (0, 0), news }
+        let (all, pending_ops, feared, news) = Default::default();
+        Groups { me, all, pending_ops, feared, in_flight: (0, 0), news }
     }
 
     /// Joins a group. Its events follow.
@@ -219,7 +219,7 @@ impl Groups {
             return Err(GroupJoinError::TooMany);
         }
         self.all.insert(group.to_owned(), JoinedGroup::default());
-        self.wishes.push_back((group.to_owned(), PendingGroupOp::Join));
+        self.pending_ops.push_back((group.to_owned(), PendingGroupOp::Join));
         Ok(())
     }
 
@@ -240,22 +240,22 @@ impl Groups {
         let waits = |(name, operation): &(String, PendingGroupOp)| {
             name == group && *operation == PendingGroupOp::Join
         };
-        if self.wishes.iter().any(waits) {
+        if self.pending_ops.iter().any(waits) {
             // The join was never announced.
             self.drop_pending_group_ops(group);
             self.all.remove(group);
         } else {
-            self.wishes.push_back((group.to_owned(), PendingGroupOp::Leave));
+            self.pending_ops.push_back((group.to_owned(), PendingGroupOp::Leave));
         }
     }
 
     fn drop_pending_group_ops(&mut self, group: &str) {
-        let flight = &mut self.flight;
-        self.wishes.retain(|(name, operation)| {
+        let in_flight = &mut self.in_flight;
+        self.pending_ops.retain(|(name, operation)| {
             if let PendingGroupOp::Send(bytes) = operation
                 && name == group
             {
-                *flight = (flight.0.saturating_sub(1), flight.1.saturating_sub(bytes.len()));
+                *in_flight = (in_flight.0.saturating_sub(1), in_flight.1.saturating_sub(bytes.len()));
             }
             name != group
         });
@@ -263,19 +263,21 @@ impl Groups {
 
     /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
     pub fn next_op(&mut self, admitted: bool) -> Option<(String, PendingGroupOp)> {
-        let waits =
-            self.wishes.front().is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
-        if waits { None } else { self.wishes.pop_front() }
+        let waits = self
+            .pending_ops
+            .front()
+            .is_none_or(|(_, operation)| !admitted && *operation == PendingGroupOp::Join);
+        if waits { None } else { self.pending_ops.pop_front() }
     }
 
     /// Requeues an operation that the membership layer has no capacity for yet.
     pub fn wait(&mut self, operation: (String, PendingGroupOp)) {
-        self.wishes.push_front(operation);
+        self.pending_ops.push_front(operation);
     }
 
     /// Whether no operation is pending.
-    pub fn is_told(&self) -> bool {
-        self.wishes.is_empty()
+    pub fn has_no_pending_ops(&self) -> bool {
+        self.pending_ops.is_empty()
     }
 
     /// Queues a message in its wire format.
@@ -286,24 +288,24 @@ impl Groups {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(GroupSendError::TooLong(message.len()));
         }
-        let (count, bytes) = (self.flight.0 + 1, self.flight.1 + message.len() + 1);
+        let (count, bytes) = (self.in_flight.0 + 1, self.in_flight.1 + message.len() + 1);
         if count > IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES_MAX {
             return Err(GroupSendError::Full);
         }
-        self.flight = (count, bytes);
-        self.wishes.push_back((group.to_owned(), PendingGroupOp::Send([&[VERSION], message].concat())));
+        self.in_flight = (count, bytes);
+        self.pending_ops.push_back((group.to_owned(), PendingGroupOp::Send([&[VERSION], message].concat())));
         Ok(())
     }
 
     /// Handles a delivered message. Returns false if its version is unknown.
     pub fn delivered(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) -> bool {
         if from == self.me {
-            let (count, waiting) = self.flight;
-            self.flight = (count.saturating_sub(1), waiting.saturating_sub(bytes.len()));
+            let (count, waiting) = self.in_flight;
+            self.in_flight = (count.saturating_sub(1), waiting.saturating_sub(bytes.len()));
         }
         let known = bytes.first() == Some(&VERSION);
-        let hears = |g: &&JoinedGroup| g.hears(self.me) && g.members.contains_key(&from);
-        if known && self.all.get(group).filter(hears).is_some() {
+        let receives_events = |g: &&JoinedGroup| g.receives_events(self.me) && g.members.contains_key(&from);
+        if known && self.all.get(group).filter(receives_events).is_some() {
             let bytes = Bytes::from(bytes).slice(1..);
             self.news.push((group.to_owned(), GroupEvent::Message { from, bytes }));
         }
@@ -329,7 +331,7 @@ impl Groups {
         let new = if joined.contains(&self.me) { all } else { joined };
         known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.alive(id)?))));
         let joined = joined.iter().filter_map(|id| known.members.get(id).cloned()).collect();
-        known.tell((self.me, group, place), (joined, left), (&[], &self.feared), &mut self.news);
+        known.emit_event((self.me, group, place), (joined, left), (&[], &self.feared), &mut self.news);
     }
 
     /// Handles a possible change in the fencing state.
@@ -344,7 +346,12 @@ impl Groups {
             let left: Vec<NodeIncarnation> =
                 group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
             group.members.retain(|_, incarnation| !left.contains(incarnation));
-            group.tell((self.me, name, place), (Vec::new(), left), (&fenced, &self.feared), &mut self.news);
+            group.emit_event(
+                (self.me, name, place),
+                (Vec::new(), left),
+                (&fenced, &self.feared),
+                &mut self.news,
+            );
         }
     }
 
@@ -352,7 +359,7 @@ impl Groups {
     /// epoch.
     pub fn act(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> NodeIncarnation) {
         for (name, group) in &mut self.all {
-            let now = now.filter(|_| group.hears(self.me) && !group.holds);
+            let now = now.filter(|_| group.receives_events(self.me) && !group.holds);
             if group.active == now {
                 continue;
             }
@@ -387,13 +394,13 @@ impl Groups {
 
     /// Prepares to rejoin without state. Undelivered messages are lost, and groups that were being left are dropped.
     pub fn reset(&mut self) {
-        self.flight = (0, 0);
+        self.in_flight = (0, 0);
         self.feared.clear();
         self.all.retain(|_, group| !group.parts);
         for group in self.all.values_mut() {
             *group = JoinedGroup { ended: group.ended, ..JoinedGroup::default() };
         }
-        self.wishes = self.all.keys().map(|name| (name.clone(), PendingGroupOp::Join)).collect();
+        self.pending_ops = self.all.keys().map(|name| (name.clone(), PendingGroupOp::Join)).collect();
     }
 
     /// Tells the users to release their resources and leave, because the node is about to leave the cluster.
@@ -412,20 +419,20 @@ impl Groups {
 
 impl JoinedGroup {
     /// Whether the user still wants events, and this node is a member.
-    fn hears(&self, me: NodeId) -> bool {
+    fn receives_events(&self, me: NodeId) -> bool {
         !(self.parts || self.ended) && self.members.contains_key(&me)
     }
 
     /// Emits the membership change, followed by `Harmless` for everything in `fenced` and for each departed member that is not in
     /// `feared`.
-    fn tell(
+    fn emit_event(
         &self,
         (me, name, place): (NodeId, &str, u64),
         (joined, left): (Vec<NodeIncarnation>, Vec<NodeIncarnation>),
         (fenced, feared): (&[NodeIncarnation], &BTreeMap<NodeId, NodeIncarnation>),
         events: &mut Vec<(String, GroupEvent)>,
     ) {
-        if !self.hears(me) {
+        if !self.receives_events(me) {
             return;
         }
         if !(joined.is_empty() && left.is_empty()) {
@@ -456,12 +463,12 @@ mod tests {
     const PLACE: u64 = 7;
 
     #[derive(Clone, Default)]
-    struct Known {
+    struct FakeFencing {
         alive: BTreeMap<NodeId, NodeIncarnation>,
         feared: BTreeMap<NodeId, NodeIncarnation>,
     }
 
-    impl Fencing for Known {
+    impl Fencing for FakeFencing {
         fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
             self.alive.get(&node).cloned()
         }
@@ -474,10 +481,10 @@ mod tests {
         NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(epoch) }
     }
 
-    impl Known {
-        fn all() -> Known {
+    impl FakeFencing {
+        fn all() -> FakeFencing {
             let alive = [ME, OTHER, THIRD].map(|id| (id, life(id, 1))).into();
-            Known { alive, ..Known::default() }
+            FakeFencing { alive, ..FakeFencing::default() }
         }
 
         /// Marks the node as lost, so that it may still write.
@@ -497,7 +504,7 @@ mod tests {
     }
 
     /// Joins node `me` to the group as the last member of `all`.
-    fn comes(known: &Known, me: NodeId, all: &[NodeId]) -> Groups {
+    fn join_as_last_member(known: &FakeFencing, me: NodeId, all: &[NodeId]) -> Groups {
         let mut groups = Groups::new(me);
         groups.fenced(known, PLACE);
         groups.join("g").unwrap();
@@ -513,13 +520,13 @@ mod tests {
 
     #[test]
     fn joining_member_sees_the_same_pending_fences() {
-        let mut known = Known::all();
-        let mut old = comes(&known, ME, &[ME, OTHER]);
+        let mut known = FakeFencing::all();
+        let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
         known.lose(OTHER);
         old.fenced(&known, PLACE);
         old.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(news(&mut old), [members(&[ME], &[], &[OTHER], &[life(OTHER, 1)])]);
-        let mut new = comes(&known, THIRD, &[ME, THIRD]);
+        let mut new = join_as_last_member(&known, THIRD, &[ME, THIRD]);
         old.changed(&known, PLACE, "g", &[ME, THIRD], (&[THIRD], &[]));
         assert_eq!(news(&mut old), [members(&[ME, THIRD], &[THIRD], &[], &[life(OTHER, 1)])]);
         known.feared.clear();
@@ -533,13 +540,13 @@ mod tests {
 
     #[test]
     fn fenced_incarnation_is_excluded_while_its_node_still_runs() {
-        let mut known = Known::all();
-        let mut old = comes(&known, ME, &[ME, OTHER]);
+        let mut known = FakeFencing::all();
+        let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
         // The node is being fenced manually, and is still running.
         known.feared.insert(OTHER, life(OTHER, 1));
         old.fenced(&known, PLACE);
         assert_eq!(news(&mut old), []);
-        known = Known { feared: BTreeMap::new(), ..known };
+        known = FakeFencing { feared: BTreeMap::new(), ..known };
         known.alive.remove(&OTHER);
         old.fenced(&known, PLACE);
         assert_eq!(
@@ -559,8 +566,8 @@ mod tests {
 
     #[test]
     fn cleanly_leaving_member_needs_no_fencing() {
-        let known = Known::all();
-        let mut groups = comes(&known, ME, &[ME, OTHER]);
+        let known = FakeFencing::all();
+        let mut groups = join_as_last_member(&known, ME, &[ME, OTHER]);
         groups.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(
             news(&mut groups),
@@ -570,7 +577,7 @@ mod tests {
 
     #[test]
     fn send_limits_are_enforced_and_unknown_versions_are_rejected() {
-        let mut groups = comes(&Known::all(), ME, &[ME, OTHER]);
+        let mut groups = join_as_last_member(&FakeFencing::all(), ME, &[ME, OTHER]);
         assert_eq!(groups.send("h", b"1"), Err(GroupSendError::NoMember));
         let long = vec![0; MESSAGE_BYTES_MAX + 1];
         assert_eq!(groups.send("g", &long), Err(GroupSendError::TooLong(long.len())));
@@ -594,7 +601,7 @@ mod tests {
         groups.send("g", b"1").unwrap();
         groups.part("g");
         assert!(
-            groups.is_empty() && groups.is_told() && groups.flight == (0, 0),
+            groups.is_empty() && groups.has_no_pending_ops() && groups.in_flight == (0, 0),
             "the join was never announced"
         );
         groups.join("g").unwrap();
@@ -602,21 +609,21 @@ mod tests {
         assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)));
         groups.part("g");
         assert_eq!(groups.join("g"), Err(GroupJoinError::Joined("g".into())));
-        let wishes = [groups.next_op(false), groups.next_op(false), groups.next_op(false)];
+        let pending_ops = [groups.next_op(false), groups.next_op(false), groups.next_op(false)];
         assert_eq!(
-            wishes[..2],
+            pending_ops[..2],
             [
                 Some(("g".into(), PendingGroupOp::Send(vec![VERSION, b'1']))),
                 Some(("g".into(), PendingGroupOp::Leave))
             ]
         );
-        assert_eq!(wishes[2], None);
+        assert_eq!(pending_ops[2], None);
     }
 
     #[test]
     fn evicted_node_rejoins_after_all_groups_are_released() {
-        let known = Known::all();
-        let mut groups = comes(&known, ME, &[ME]);
+        let known = FakeFencing::all();
+        let mut groups = join_as_last_member(&known, ME, &[ME]);
         let own = || life(ME, 1);
         let now = Some((Epoch(1), Epoch(3)));
         groups.act(now, own);

@@ -40,13 +40,13 @@ enum LeaveStage {
     /// The node is not leaving.
     In,
     /// The node waits for the users of its groups to release their resources and leave.
-    Parting,
+    LeavingGroups,
     /// The node waits for the others to agree that its votes no longer count.
-    Resigns(Mono),
+    Resigning(Mono),
     /// The node waits for the others to agree that it need not be fenced.
     Asked(Mono),
     /// The node has announced that it is leaving, and waits for that message to arrive.
-    Going(Mono),
+    Announcing(Mono),
     /// The node has left.
     Gone,
 }
@@ -87,7 +87,7 @@ pub struct Node {
     is_new: bool,
     /// Peers that refuse this incarnation, because they have seen a later one.
     refused_by: BTreeSet<NodeId>,
-    tally: CounterTracker,
+    counter_tracker: CounterTracker,
     outputs: VecDeque<NodeOutput>,
 }
 
@@ -100,7 +100,7 @@ fn fence_cx(cx: &Cx<'_>) -> ha_fence::Cx {
 }
 
 /// Whether `group` is one of the node's internal groups.
-fn is_own(group: &str) -> bool {
+fn is_internal_group(group: &str) -> bool {
     group == FENCE_GROUP || group == CONFIGURATION_GROUP
 }
 
@@ -151,7 +151,7 @@ impl Node {
             weight: conf.node(me).map_or(0, |n| n.votes),
             stored: stored.clone(),
             consensus: timing.consensus,
-            storing: timing.storing,
+            persist_timeout: timing.persist_timeout,
             settle: timing.settle,
             spread: timing.timers.keepalive,
             silence: timing.timers.deadtime,
@@ -193,14 +193,14 @@ impl Node {
             leave_stage: LeaveStage::In,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
-            tally: CounterTracker::default(),
+            counter_tracker: CounterTracker::default(),
             outputs: VecDeque::new(),
         };
         node.log(timing.budget().to_string());
-        if let Some(reason) = node.conf.timers.rare() {
+        if let Some(reason) = node.conf.timers.keepalive_note() {
             node.log(format!("heartbeat: WARN: {reason}"));
         }
-        node.go_on(cx);
+        node.process_outputs(cx);
         node
     }
 
@@ -208,18 +208,18 @@ impl Node {
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, from: SocketAddr, bytes: &[u8]) {
         self.check_leases(cx);
         self.links.handle_datagram(&mut link_cx(cx), path, from, bytes);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Reports that the host at `to` refuses datagrams from the local address `path` because nothing listens there.
-    pub fn unheard(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
+    pub fn port_unreachable(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.check_leases(cx);
         self.links.refused(&mut link_cx(cx), path, to);
         if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to))
         {
             self.fence.expect(*node, SlowStartReason::Boots);
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Reports that an [`NodeOutput::Persist`] is durable.
@@ -227,7 +227,7 @@ impl Node {
         self.check_leases(cx);
         let number = self.hold.stored(number);
         self.stored(cx, number);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     fn stored(&mut self, cx: &Cx<'_>, number: Option<u64>) {
@@ -241,10 +241,10 @@ impl Node {
 
     /// Reports the result of an [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
-        self.tally.answered(id, result.is_ok());
+        self.counter_tracker.answered(id, result.is_ok());
         self.check_leases(cx);
         self.fence.device_done(fence_cx(cx), id, result);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Sets the IDs of the disks that this node has logged in to.
@@ -252,16 +252,16 @@ impl Node {
         if self.fence.set_disks(disks) {
             self.check_leases(cx);
             self.fence.tick(fence_cx(cx));
-            self.go_on(cx);
+            self.process_outputs(cx);
         }
     }
 
     /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
     pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, reason: String) {
-        self.tally.answered(id, false);
+        self.counter_tracker.answered(id, false);
         self.check_leases(cx);
         self.fence.unused_storage_unreachable(fence_cx(cx), id, reason);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Handles expired timers.
@@ -270,7 +270,7 @@ impl Node {
         if self.links.next_deadline() <= cx.now {
             self.links.tick(&mut link_cx(cx));
             // Process lost links before the membership timers.
-            self.go_on(cx);
+            self.process_outputs(cx);
         }
         if self.membership.next_deadline() <= cx.now {
             self.member(cx, |m, cx| m.tick(cx));
@@ -281,17 +281,17 @@ impl Node {
         if self.configuration.next_deadline() <= cx.now {
             self.configuration.tick(cx.now);
         }
-        if let Some(away) = self.last_man.given_up(cx.now) {
+        if let Some(away) = self.last_man.no_longer_expected(cx.now) {
             self.give_up(cx, &away);
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Returns the latest time at which [`Node::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let leave_deadline = match self.leave_stage {
-            LeaveStage::Resigns(until) | LeaveStage::Asked(until) | LeaveStage::Going(until) => until,
-            LeaveStage::In | LeaveStage::Parting | LeaveStage::Gone => Mono::NEVER,
+            LeaveStage::Resigning(until) | LeaveStage::Asked(until) | LeaveStage::Announcing(until) => until,
+            LeaveStage::In | LeaveStage::LeavingGroups | LeaveStage::Gone => Mono::NEVER,
         };
         if self.leave_stage == LeaveStage::Gone {
             return self.links.next_deadline();
@@ -317,17 +317,17 @@ impl Node {
     pub fn refused(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
         self.evict("the storage rejects this node, so it has been fenced; discarding its state");
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Confirms that all state from before [`NodeEvent::Evicted`] has been discarded. The node rejoins without it once the users of
     /// its groups have confirmed the same.
-    pub fn gave_up(&mut self, cx: &mut Cx<'_>) {
+    pub fn confirm_state_discarded(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
         if std::mem::take(&mut self.holds) {
             self.rejoin(cx);
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Leaves the cluster. All users of the cluster must have stopped, except for group members, which receive
@@ -335,10 +335,10 @@ impl Node {
     /// need not be fenced. [`NodeEvent::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
-        if !matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_)) {
+        if !matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigning(_)) {
             return;
         }
-        self.leave_stage = LeaveStage::Parting;
+        self.leave_stage = LeaveStage::LeavingGroups;
         self.groups.end("this node is leaving the cluster");
         let waits: Vec<&str> = self.groups.used().collect();
         if !waits.is_empty() {
@@ -347,7 +347,7 @@ impl Node {
                 waits.join(", ")
             ));
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Requests a clean leave, now that this node holds no resources.
@@ -366,9 +366,9 @@ impl Node {
     pub fn resign(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
-            self.leave_stage = LeaveStage::Resigns(cx.now + LEAVE_TIMEOUT);
+            self.leave_stage = LeaveStage::Resigning(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.force_view_proposal(cx));
-            self.go_on(cx);
+            self.process_outputs(cx);
         } else {
             self.leave(cx);
         }
@@ -388,7 +388,7 @@ impl Node {
     fn depart(&mut self, cx: &mut Cx<'_>) {
         if matches!(self.leave_stage, LeaveStage::Asked(_)) {
             self.log(format!("[CMAN] {} is leaving the cluster", self.name(self.me)));
-            self.leave_stage = LeaveStage::Going(cx.now + LEAVE_TIMEOUT);
+            self.leave_stage = LeaveStage::Announcing(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.shut_down(cx));
         }
     }
@@ -398,7 +398,7 @@ impl Node {
         self.check_leases(cx);
         self.arbiter.quorum.set_expected(expected)?;
         self.member(cx, |m, cx| m.reevaluate_quorum(cx));
-        self.go_on(cx);
+        self.process_outputs(cx);
         Ok(())
     }
 
@@ -406,7 +406,7 @@ impl Node {
     pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.check_leases(cx);
         let result = self.fence.request_by_operator(fence_cx(cx), node);
-        self.go_on(cx);
+        self.process_outputs(cx);
         result
     }
 
@@ -414,7 +414,7 @@ impl Node {
     pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.check_leases(cx);
         let result = self.fence.request(fence_cx(cx), node);
-        self.go_on(cx);
+        self.process_outputs(cx);
         result
     }
 
@@ -422,7 +422,7 @@ impl Node {
     pub fn acknowledge(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), FenceRefusal> {
         self.check_leases(cx);
         let result = self.fence.acknowledge(fence_cx(cx), node);
-        self.go_on(cx);
+        self.process_outputs(cx);
         result
     }
 
@@ -443,12 +443,12 @@ impl Node {
         self.outputs.push_back(NodeOutput::Log(text));
     }
 
-    fn tell(&mut self, event: NodeEvent) {
+    fn emit_event(&mut self, event: NodeEvent) {
         self.outputs.push_back(NodeOutput::Event(event));
     }
 
     /// Routes outputs between the components until none has any left.
-    fn go_on(&mut self, cx: &mut Cx<'_>) {
+    fn process_outputs(&mut self, cx: &mut Cx<'_>) {
         while self.leave_stage != LeaveStage::Gone {
             if let Some(event) = self.links.poll_event() {
                 self.linked(cx, event);
@@ -478,19 +478,20 @@ impl Node {
         let before = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
         if before != Some(quorate) {
             self.log(log_lines::quorum(quorate, &reason));
-            self.tell(NodeEvent::Quorum { quorate, why: reason });
+            self.emit_event(NodeEvent::Quorum { quorate, why: reason });
         }
     }
 
     /// Advances a leaving node to its next stage, if possible. Returns whether anything changed.
     fn advance_leave_stage(&mut self, cx: &mut Cx<'_>) -> bool {
-        let is_flushed = self.groups.is_told() || self.evicted || !self.membership.is_operational();
+        let is_flushed =
+            self.groups.has_no_pending_ops() || self.evicted || !self.membership.is_operational();
         match self.leave_stage {
-            LeaveStage::Parting if self.groups.used().next().is_none() && is_flushed => {
+            LeaveStage::LeavingGroups if self.groups.used().next().is_none() && is_flushed => {
                 self.request_clean_leave(cx);
                 true
             }
-            LeaveStage::Resigns(until) if until <= cx.now => {
+            LeaveStage::Resigning(until) if until <= cx.now => {
                 self.log(
                     "[CMAN] timed out waiting for the other members to agree; they may still expect this node's votes"
                         .into(),
@@ -506,12 +507,12 @@ impl Node {
                 self.depart(cx);
                 true
             }
-            LeaveStage::Going(until) if until <= cx.now || self.links.is_flushed() => {
+            LeaveStage::Announcing(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
                 self.leave_stage = LeaveStage::Gone;
                 let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
                 self.outputs.extend(self.start.left(others).map(NodeOutput::Mark));
-                self.tell(NodeEvent::Left);
+                self.emit_event(NodeEvent::Left);
                 true
             }
             _ => false,
@@ -538,11 +539,11 @@ impl Node {
         }
     }
 
-    /// Checks that every fence device works. [`NodeEvent::Drilled`] follows.
+    /// Checks that every fence device works. [`NodeEvent::DrillFinished`] follows.
     pub fn drill(&mut self, cx: &mut Cx<'_>) -> Result<(), FenceRefusal> {
         self.check_leases(cx);
         let result = self.fence.drill(fence_cx(cx));
-        self.go_on(cx);
+        self.process_outputs(cx);
         result
     }
 }

@@ -54,7 +54,8 @@ pub struct StartupRecord {
     /// The last state that the node saw.
     pub last: LastPeerState,
     /// The number of consecutive incarnations that ended uncleanly while alone, counting this one as if it ended now.
-    pub falls: u32,
+    #[serde(rename = "falls")]
+    pub unclean_shutdowns: u32,
     /// The nodes that were separated from this one by a clean leave on either side, and that it has not met since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub parted: BTreeSet<NodeId>,
@@ -66,9 +67,10 @@ pub struct StartupRecord {
 impl StartupRecord {
     /// Returns how long a starting node waits, in addition to the usual delay, before it fences its peer. With `None`, it waits
     /// until the peer joins or an operator confirms that it is off.
-    pub(crate) fn patience(&self, is_lower: bool) -> Option<Duration> {
-        let backoff = RESTART_BACKOFF_RANGE.0 * 2u32.pow(self.falls.saturating_sub(2).min(10));
-        let backoff = if self.falls < 2 { Duration::ZERO } else { backoff.min(RESTART_BACKOFF_RANGE.1) };
+    pub(crate) fn max_wait(&self, is_lower: bool) -> Option<Duration> {
+        let backoff = RESTART_BACKOFF_RANGE.0 * 2u32.pow(self.unclean_shutdowns.saturating_sub(2).min(10));
+        let backoff =
+            if self.unclean_shutdowns < 2 { Duration::ZERO } else { backoff.min(RESTART_BACKOFF_RANGE.1) };
         match self.last {
             LastPeerState::Nothing | LastPeerState::Race => None,
             LastPeerState::Alone => Some(backoff),
@@ -84,20 +86,21 @@ pub(crate) struct StartupState {
     before: StartupRecord,
     now: StartupRecord,
     /// The number of consecutive unclean shutdowns before this incarnation.
-    falls: u32,
+    unclean_shutdowns: u32,
     /// Whether the node has not been in a quorate view since it started.
     begins: bool,
 }
 
 impl StartupState {
     pub fn new(before: StartupRecord) -> StartupState {
-        let falls = if before.last == LastPeerState::Alone { before.falls } else { 0 };
-        StartupState { now: before.clone(), before, falls, begins: true }
+        let unclean_shutdowns =
+            if before.last == LastPeerState::Alone { before.unclean_shutdowns } else { 0 };
+        StartupState { now: before.clone(), before, unclean_shutdowns, begins: true }
     }
 
-    /// See [`StartupRecord::patience`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
-    pub fn patience(&self, is_lower: bool) -> Option<Duration> {
-        self.before.patience(is_lower).filter(|_| self.begins)
+    /// See [`StartupRecord::max_wait`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
+    pub fn max_wait(&self, is_lower: bool) -> Option<Duration> {
+        self.before.max_wait(is_lower).filter(|_| self.begins)
     }
 
     /// Records a new view. Returns the mark to persist, if it has changed.
@@ -105,10 +108,11 @@ impl StartupState {
         let last = last?;
         self.begins = false;
         if last == LastPeerState::Both {
-            self.falls = 0;
+            self.unclean_shutdowns = 0;
         }
-        let falls = if last == LastPeerState::Alone { self.falls.saturating_add(1) } else { 0 };
-        self.keep(StartupRecord { last, falls, ..self.now.clone() })
+        let unclean_shutdowns =
+            if last == LastPeerState::Alone { self.unclean_shutdowns.saturating_add(1) } else { 0 };
+        self.keep(StartupRecord { last, unclean_shutdowns, ..self.now.clone() })
     }
 
     /// Records that nodes have joined or left.
@@ -134,7 +138,7 @@ impl StartupState {
 
     /// Records that this node is leaving `others` cleanly.
     pub fn left(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
-        let mut record = StartupRecord { falls: 0, ..self.now.clone() };
+        let mut record = StartupRecord { unclean_shutdowns: 0, ..self.now.clone() };
         record.parted.extend(others);
         self.keep(record)
     }
@@ -164,40 +168,40 @@ mod tests {
     #[test]
     fn startup_wait_depends_on_last_peer_state() {
         let never = StartupRecord::default();
-        assert_eq!(never.patience(true), None);
+        assert_eq!(never.max_wait(true), None);
         let both = next(&never, &[LastPeerState::Both], false);
-        assert_eq!([true, false].map(|lower| both.patience(lower)), [Some(20 * S), Some(40 * S)]);
-        assert_eq!(next(&both, &[LastPeerState::Race], false).patience(true), None);
-        assert_eq!(next(&both, &[LastPeerState::Race], true).patience(true), None);
+        assert_eq!([true, false].map(|lower| both.max_wait(lower)), [Some(20 * S), Some(40 * S)]);
+        assert_eq!(next(&both, &[LastPeerState::Race], false).max_wait(true), None);
+        assert_eq!(next(&both, &[LastPeerState::Race], true).max_wait(true), None);
         let alone = next(&both, &[LastPeerState::Both, LastPeerState::Race, LastPeerState::Alone], false);
-        assert_eq!(alone.patience(false), Some(Duration::ZERO));
+        assert_eq!(alone.max_wait(false), Some(Duration::ZERO));
         // The node restarts repeatedly, and is alone each time.
         let mut record = alone;
         let backoffs = [60, 120, 240, 480, 960, 1920, 3600, 3600];
         for seconds in backoffs {
             record = next(&record, &[LastPeerState::Alone], false);
-            assert_eq!(record.patience(true), Some(seconds * S));
+            assert_eq!(record.max_wait(true), Some(seconds * S));
         }
         assert_eq!(
-            next(&record, &[LastPeerState::Alone], true).patience(true),
+            next(&record, &[LastPeerState::Alone], true).max_wait(true),
             Some(Duration::ZERO),
             "a clean shutdown resets the backoff"
         );
-        assert_eq!(next(&record, &[LastPeerState::Both, LastPeerState::Alone], false).falls, 1);
+        assert_eq!(next(&record, &[LastPeerState::Both, LastPeerState::Alone], false).unclean_shutdowns, 1);
     }
 
     #[test]
     fn startup_fencing_is_disabled_after_a_view_with_the_peer() {
         let mut start =
             StartupState::new(StartupRecord { last: LastPeerState::Alone, ..StartupRecord::default() });
-        assert!(start.patience(true).is_some());
+        assert!(start.max_wait(true).is_some());
         assert_eq!(start.viewed(None), None);
-        assert!(start.patience(true).is_some());
+        assert!(start.max_wait(true).is_some());
         assert_eq!(
             start.viewed(Some(LastPeerState::Both)),
             Some(StartupRecord { last: LastPeerState::Both, ..StartupRecord::default() })
         );
         assert_eq!(start.viewed(Some(LastPeerState::Both)), None);
-        assert_eq!(start.patience(true), None);
+        assert_eq!(start.max_wait(true), None);
     }
 }

@@ -27,7 +27,7 @@ pub struct Timing {
     /// The timeout for a round of agreement.
     pub consensus: Duration,
     /// The timeout for a write to stable storage during a round.
-    pub storing: Duration,
+    pub persist_timeout: Duration,
     /// How long connectivity may settle before a view change.
     pub settle: Duration,
     /// How long a newly started node waits for others.
@@ -53,7 +53,7 @@ impl Timing {
         Timing {
             timers: Timers { keepalive, warntime, deadtime },
             consensus,
-            storing: consensus.max(PERSIST_TIMEOUT),
+            persist_timeout: consensus.max(PERSIST_TIMEOUT),
             settle: SETTLE_DELAY,
             join: ms(given.initdead).unwrap_or((deadtime * 2).min(JOIN_WAIT_MAX)),
             post_fail_delay,
@@ -128,7 +128,8 @@ mod tests {
             times("<heartbeat keepalive=\"1\" deadtime=\"30\" initdead=\"60\"/>"),
             [1000, 15_000, 30_000, 60_000]
         );
-        let rare = "<heartbeat keepalive=\"900ms\" deadtime=\"1\" warntime=\"950ms\" initdead=\"2\"/>";
-        assert_eq!(times(rare), [250, 950, 1000, 2000]);
+        let keepalive_note =
+            "<heartbeat keepalive=\"900ms\" deadtime=\"1\" warntime=\"950ms\" initdead=\"2\"/>";
+        assert_eq!(times(keepalive_note), [250, 950, 1000, 2000]);
     }
 }

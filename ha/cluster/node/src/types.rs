@@ -60,7 +60,7 @@ pub enum NodeOutput {
     Mark(StartupRecord),
     /// Replace the record on the quorum device, which this node holds, then call `remembered` with the number. The record has at
     /// most [`ha_quorum::disk::RECORD_PAYLOAD_MAX`] bytes.
-    Remember {
+    StoreRecord {
         /// The number to pass to `remembered`.
         number: u64,
         /// The record to write.
@@ -170,7 +170,7 @@ pub enum NodeEvent {
         epoch: Epoch,
     },
     /// The other nodes have continued without this one. It must release everything that it holds in the cluster (services, locks,
-    /// mounts) and then call [`crate::Node::gave_up`]. Until then, it takes part in nothing.
+    /// mounts) and then call [`crate::Node::confirm_state_discarded`]. Until then, it takes part in nothing.
     Evicted {
         /// A human-readable reason.
         why: String,
@@ -183,7 +183,7 @@ pub enum NodeEvent {
         news: GroupEvent,
     },
     /// The results of a finished fence drill.
-    Drilled(Vec<DrillCheck>),
+    DrillFinished(Vec<DrillCheck>),
     /// The node has left the cluster, and all reachable nodes know. This incarnation cannot rejoin.
     Left,
 }

@@ -107,7 +107,7 @@ struct World {
     now: Mono,
     random: SeededRandom,
     machines: BTreeMap<NodeId, SimHost>,
-    flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
+    in_flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
     /// Pending requests to the power switch, each with the requesting node.
     runs: Vec<(NodeId, FenceRun)>,
     /// The power switch is currently not responding.
@@ -158,7 +158,7 @@ impl World {
             now: Mono::from_nanos(1_000_000_000),
             random: SeededRandom::new(1),
             machines: BTreeMap::new(),
-            flight: VecDeque::new(),
+            in_flight: VecDeque::new(),
             runs: Vec::new(),
             stuck: false,
             stored: BTreeMap::new(),
@@ -208,7 +208,7 @@ impl World {
         }
         while let Some(datagram) = machine.node.poll_datagram(&mut cx) {
             if self.mute != Some(id) {
-                self.flight.push_back((self.now + MS, address(id), datagram.to, datagram.bytes));
+                self.in_flight.push_back((self.now + MS, address(id), datagram.to, datagram.bytes));
             }
         }
         for word in words {
@@ -240,8 +240,8 @@ impl World {
                 self.call(id, |node, cx| node.tick(cx));
             }
         }
-        while self.flight.front().is_some_and(|first| first.0 <= self.now) {
-            let Some((_, from, to, bytes)) = self.flight.pop_front() else { return };
+        while self.in_flight.front().is_some_and(|first| first.0 <= self.now) {
+            let Some((_, from, to, bytes)) = self.in_flight.pop_front() else { return };
             let to = NODES.into_iter().find(|&id| address(id) == to).unwrap();
             if self.machines.get(&to).is_some_and(|m| m.paused <= self.now) {
                 self.call(to, |node, cx| node.handle_datagram(cx, 0, from, &bytes));
@@ -443,7 +443,7 @@ fn node_that_leaves_a_group_during_eviction_can_rejoin() {
     let [first, others @ ..] = NODES;
     world.call(first, |node, cx| node.refused(cx));
     world.call(first, |node, cx| node.part(cx, GROUP));
-    world.call(first, |node, cx| node.gave_up(cx));
+    world.call(first, |node, cx| node.confirm_state_discarded(cx));
     world.until(|w| w.machines[&first].node.is_active() && w.machines[&first].node.is_usable(first));
     let end = world.now + Duration::from_secs(5);
     world.until(|w| w.now > end);
@@ -465,7 +465,7 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
         |node, cx| node.join(cx, "other").unwrap(),
         |node, cx| node.released(cx, GROUP),
         |node, cx| node.part(cx, "other"),
-        |node, cx| node.gave_up(cx),
+        |node, cx| node.confirm_state_discarded(cx),
         |node, cx| node.set_expected(cx, 1).unwrap(),
         |node, cx| node.found(cx, Addresses::new()),
     ];

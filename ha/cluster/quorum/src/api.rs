@@ -46,10 +46,12 @@ pub struct VoterHistory {
     /// The voters of later views that were accepted and may have been installed.
     pub attempts: Vec<Voters>,
     /// The manual override of the expected votes, which lasts until the next quorate view.
-    pub by_hand: Option<ExpectedOverride>,
+    #[serde(rename = "by_hand")]
+    pub manual_override: Option<ExpectedOverride>,
     /// The nodes that have no stored state although others do. They are new or have lost their storage, so until there is quorum
     /// again they cannot report which views they took part in.
-    pub forgot: BTreeSet<NodeId>,
+    #[serde(rename = "forgot")]
+    pub stateless_nodes: BTreeSet<NodeId>,
 }
 
 /// The configured rules for counting votes.
@@ -81,7 +83,7 @@ pub struct QuorumDecision {
     pub may_fence: bool,
     /// Whether the view has just started and is quorate because the missing node is proven fenced. That node may have been in
     /// later views than any member knows of.
-    pub outlives: bool,
+    pub outlives_fenced_peers: bool,
     /// The encoded state that all members of the view adopt.
     pub knowledge: Vec<u8>,
 }

@@ -94,9 +94,10 @@ mod tests {
             expected: Some(6),
             out: [NodeId(4)].into(),
         };
-        let forgot = [NodeId(3)].into();
-        let by_hand = Some(crate::ExpectedOverride { expected: 5, decides: true });
-        let known = VoterHistory { settled: voters(3), attempts: vec![voters(4)], by_hand, forgot };
+        let stateless_nodes = [NodeId(3)].into();
+        let manual_override = Some(crate::ExpectedOverride { expected: 5, decides: true });
+        let known =
+            VoterHistory { settled: voters(3), attempts: vec![voters(4)], manual_override, stateless_nodes };
         let known = [encode(&known), encode(&VoterHistory { settled: voters(4), ..VoterHistory::default() })];
         for round in 0..2000_u64 {
             let mut input = vec![round as u8];

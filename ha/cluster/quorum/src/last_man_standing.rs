@@ -34,13 +34,13 @@ impl LastManStanding {
         self.away = away;
     }
 
-    /// Returns the time at which [`LastManStanding::given_up`] must be called.
+    /// Returns the time at which [`LastManStanding::no_longer_expected`] must be called.
     pub fn next_deadline(&self) -> Mono {
         self.due.unwrap_or(Mono::NEVER)
     }
 
     /// Returns the nodes that are no longer expected, once, when the window has passed.
-    pub fn given_up(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
+    pub fn no_longer_expected(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
         self.due.take_if(|due| *due <= now).map(|_| self.away.clone())
     }
 }
@@ -59,9 +59,9 @@ mod tests {
         last.viewed(at(1), true, ids(&[4]));
         last.viewed(at(5), true, ids(&[3, 4]));
         last.viewed(at(7), true, ids(&[3]));
-        assert_eq!((last.next_deadline(), last.given_up(at(14))), (at(15), None));
-        assert_eq!(last.given_up(at(15)), Some(ids(&[3])));
-        assert_eq!((last.next_deadline(), last.given_up(at(99))), (Mono::NEVER, None));
+        assert_eq!((last.next_deadline(), last.no_longer_expected(at(14))), (at(15), None));
+        assert_eq!(last.no_longer_expected(at(15)), Some(ids(&[3])));
+        assert_eq!((last.next_deadline(), last.no_longer_expected(at(99))), (Mono::NEVER, None));
 
         last.viewed(at(100), true, ids(&[2]));
         last.viewed(at(101), false, ids(&[1, 2]));

@@ -9,7 +9,7 @@
 //!
 //! Neither of two nodes is a majority. The remaining node may fence ([`QuorumDecision::may_fence`]), and becomes quorate only once its
 //! peer is proven fenced, so there are never two quorate partitions. The same applies to a node that starts alone, whatever its
-//! stored state, because its peer may have continued without it and outlived it ([`QuorumDecision::outlives`]).
+//! stored state, because its peer may have continued without it and outlived it ([`QuorumDecision::outlives_fenced_peers`]).
 //!
 //! A node that leaves permanently has its votes removed by a view that it is still a member of ([`Quorum::resign`]). The previous
 //! majority thus agrees to the change, and the last node stays quorate.

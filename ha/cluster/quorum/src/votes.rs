@@ -28,7 +28,7 @@ pub struct Quorum {
     /// The nodes that have been proven fenced since they were last members.
     fenced: BTreeSet<NodeId>,
     /// The nodes that have been absent for so long that they are no longer expected ([`crate::LastManStanding`]).
-    given_up: BTreeSet<NodeId>,
+    no_longer_expected: BTreeSet<NodeId>,
     /// This node, if it is leaving permanently.
     resigned: Option<NodeId>,
     present: Vec<NodeId>,
@@ -70,8 +70,17 @@ impl Quorum {
     pub fn new(rules: QuorumRules, stored: &[u8]) -> Self {
         let known = decode(stored).unwrap_or_default();
         let (fenced, present) = (BTreeSet::new(), Vec::new());
-        let given_up = BTreeSet::new();
-        Quorum { rules, known, device: false, fenced, given_up, resigned: None, present, quorate: false }
+        let no_longer_expected = BTreeSet::new();
+        Quorum {
+            rules,
+            known,
+            device: false,
+            fenced,
+            no_longer_expected,
+            resigned: None,
+            present,
+            quorate: false,
+        }
     }
 
     /// Returns this node's encoded state, for a view's proposer and for stable storage.
@@ -84,11 +93,12 @@ impl Quorum {
         let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
         let has_history = known.settled.generation > 0 || !known.attempts.is_empty();
         // Use only each node's report about itself, because another node may have missed the view that readmitted it.
-        let forgot = |(id, bytes): &(NodeId, Vec<u8>)| {
+        let stateless_nodes = |(id, bytes): &(NodeId, Vec<u8>)| {
             let own = decode(bytes).unwrap_or_default();
-            (own == VoterHistory::default() || own.forgot.contains(id)).then_some(*id)
+            (own == VoterHistory::default() || own.stateless_nodes.contains(id)).then_some(*id)
         };
-        known.forgot = case.known.iter().filter_map(forgot).filter(|_| has_history).collect();
+        known.stateless_nodes =
+            case.known.iter().filter_map(stateless_nodes).filter(|_| has_history).collect();
         let voters = self.voters(&known);
         let missing = |id: &&NodeId| !case.members.contains(id);
         let complete = !self.rules.votes.keys().any(|id| missing(&id));
@@ -103,25 +113,30 @@ impl Quorum {
         let enough = survives || counts && self.has_enough_votes(&known, case.members, device);
         // A device's votes alone do not form a quorate view.
         let quorate = !case.members.is_empty() && enough;
-        let outlives = quorate && is_incomplete_start && survives;
+        let outlives_fenced_peers = quorate && is_incomplete_start && survives;
         if !quorate {
-            return QuorumDecision { quorate, may_fence: alone, outlives, knowledge: encode(&known) };
+            return QuorumDecision {
+                quorate,
+                may_fence: alone,
+                outlives_fenced_peers,
+                knowledge: encode(&known),
+            };
         }
         let next = self.next(&known, &voters, case, device);
         known.attempts.push(next);
         let surplus = known.attempts.len().saturating_sub(ATTEMPTS_MAX);
         known.attempts.drain(..surplus);
-        QuorumDecision { quorate, may_fence: true, outlives, knowledge: encode(&known) }
+        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, knowledge: encode(&known) }
     }
 
     /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
     /// others must be numerous enough that no agreement could have been reached without one of them.
     fn has_enough_votes(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
-        let silent = |id: &NodeId| !members.contains(id) || known.forgot.contains(id);
-        let by_hand = decision(known);
-        let has_stateless_members = !known.forgot.is_empty() && by_hand.is_none();
+        let silent = |id: &NodeId| !members.contains(id) || known.stateless_nodes.contains(id);
+        let manual_override = decision(known);
+        let has_stateless_members = !known.stateless_nodes.is_empty() && manual_override.is_none();
         let enough = |v: &Voters| {
-            let counted = Voters { expected: by_hand.or(v.expected), ..v.clone() };
+            let counted = Voters { expected: manual_override.or(v.expected), ..v.clone() };
             let silent: Vec<NodeId> = v.votes.keys().copied().filter(silent).collect();
             let tie = self.rules.auto_tie_breaker;
             let count = VoteCount::of(&counted, members, device);
@@ -153,13 +168,13 @@ impl Quorum {
         let all: Vec<VoterHistory> = others.chain([self.known.clone()]).collect();
         let settled =
             all.iter().map(|k| &k.settled).max_by_key(|v| v.generation).cloned().unwrap_or_default();
-        let by_hand = self.known.by_hand.or(all.iter().find_map(|k| k.by_hand));
-        let forgot = self.known.forgot.clone();
+        let manual_override = self.known.manual_override.or(all.iter().find_map(|k| k.manual_override));
+        let stateless_nodes = self.known.stateless_nodes.clone();
         let mut attempts: Vec<Voters> = all.into_iter().flat_map(|k| k.attempts).collect();
         attempts.retain(|v| v.generation > settled.generation);
         attempts.sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
         attempts.dedup();
-        VoterHistory { settled, attempts, by_hand, forgot }
+        VoterHistory { settled, attempts, manual_override, stateless_nodes }
     }
 
     /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
@@ -179,8 +194,8 @@ impl Quorum {
     fn next(&self, known: &VoterHistory, voters: &Voters, case: &QuorumInput<'_>, holds: bool) -> Voters {
         let generations = known.attempts.iter().map(|v| v.generation);
         let latest = generations.fold(known.settled.generation, u64::max);
-        let by_hand = known.by_hand.map(|h| h.expected);
-        let lowered = by_hand.is_some_and(|expected| expected < self.all_votes());
+        let manual_override = known.manual_override.map(|h| h.expected);
+        let lowered = manual_override.is_some_and(|expected| expected < self.all_votes());
         let mut out = known.settled.out.clone();
         if self.rules.lower || self.rules.two_node {
             out.extend(self.fenced.iter().chain(case.left_cleanly));
@@ -188,7 +203,7 @@ impl Quorum {
         if lowered {
             out.extend(self.rules.votes.keys());
         }
-        out.extend(&self.given_up);
+        out.extend(&self.no_longer_expected);
         out.retain(|id| !case.members.contains(id));
         out.extend(self.resigned);
         let mut votes: BTreeMap<_, _> =
@@ -199,7 +214,7 @@ impl Quorum {
         let device = if gone && !holds { 0 } else { self.rules.device };
         let same = votes == voters.votes && device == voters.device;
         let all = votes.values().fold(device, |sum, &v| sum.saturating_add(v));
-        let expected = by_hand.or(voters.expected.filter(|_| same)).map(|expected| expected.max(all));
+        let expected = manual_override.or(voters.expected.filter(|_| same)).map(|expected| expected.max(all));
         Voters { generation: latest + 1, votes, device, expected, out }
     }
 
@@ -216,8 +231,9 @@ impl Quorum {
             return None;
         }
         let is_even = votes.len() > 1 && votes.values().fold(0, |sum: u32, &v| sum.wrapping_add(v)) % 2 == 0;
-        let stays =
-            |id: &NodeId| out.contains(id) && !self.given_up.contains(id) && self.resigned != Some(*id);
+        let stays = |id: &NodeId| {
+            out.contains(id) && !self.no_longer_expected.contains(id) && self.resigned != Some(*id)
+        };
         let has_one_vote = |id: &NodeId| rules.votes.get(id) == Some(&1);
         before.votes.keys().copied().find(|id| is_even && stays(id) && has_one_vote(id)).map(|id| (id, 1))
     }
@@ -232,7 +248,7 @@ impl Quorum {
     /// Reports that the view has been installed, with or without the device's votes.
     pub fn installed(&mut self, members: &[NodeId], quorate: bool, device: bool) {
         self.fenced.retain(|id| !members.contains(id));
-        self.given_up.retain(|id| quorate && !members.contains(id));
+        self.no_longer_expected.retain(|id| quorate && !members.contains(id));
         (self.present, self.quorate, self.device) = (members.to_vec(), quorate, device);
         if quorate && let Some(latest) = self.known.attempts.pop() {
             self.known = VoterHistory { settled: latest, ..VoterHistory::default() };
@@ -269,8 +285,8 @@ impl Quorum {
 
     /// Stops expecting the nodes in `away` once a quorate view agrees. Returns true if quorum must be judged again.
     pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
-        self.given_up = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
-        self.quorate && !self.given_up.is_empty()
+        self.no_longer_expected = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
+        self.quorate && !self.no_longer_expected.is_empty()
     }
 
     /// Marks this node as leaving permanently, so that the views that it proposes omit its votes. Returns false if no other
@@ -301,7 +317,7 @@ impl Quorum {
             return Err(ExpectedVotesError { total: all });
         }
         let present_votes = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
-        self.known.by_hand =
+        self.known.manual_override =
             Some(ExpectedOverride { expected: expected.max(present_votes), decides: !self.quorate });
         Ok(())
     }
@@ -343,7 +359,7 @@ impl Quorum {
                     "; node {id} has no vote because the cluster continued without it, so its data may be outdated"
                 ));
             }
-            for id in &self.known.forgot {
+            for id in &self.known.stateless_nodes {
                 why.push_str(&format!(
                     "; node {id} has no stored state, and too few other nodes know the last agreed membership"
                 ));
@@ -359,7 +375,7 @@ impl Quorum {
 
 /// Returns the expected votes that an operator has set, knowing that the other nodes are off.
 fn decision(known: &VoterHistory) -> Option<u32> {
-    known.by_hand.filter(|h| h.decides).map(|h| h.expected)
+    known.manual_override.filter(|h| h.decides).map(|h| h.expected)
 }
 
 /// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.

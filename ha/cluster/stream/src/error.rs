@@ -18,13 +18,13 @@ pub enum SecureStreamError {
          `plinthd`, the cluster key (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `touch \
          /etc/cluster/{0}.plain` on this node to allow plaintext until it can"
     )]
-    Unanswered(String),
+    ClosedWithoutReply(String),
     /// The first bytes match no supported protocol.
     #[error("unknown protocol: the connection started with {0:02x?}, which is neither Plinth nor DRBD")]
     Foreign([u8; 4]),
     /// The keys differ.
     #[error("{0} has a different cluster key; copy /etc/cluster/key from one node to the other")]
-    OtherKey(String),
+    KeyMismatch(String),
     /// The peer uses an unsupported protocol version.
     #[error(
         "{0} uses encryption protocol version {1}, but this node uses version {ours}; install the same Plinth release on both nodes",

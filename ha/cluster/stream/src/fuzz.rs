@@ -8,7 +8,7 @@ use ha_link::ClusterKey;
 use crate::records::{Opener, Sealer};
 use crate::{Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, StreamHandshake};
 
-fn card(node: u32) -> NodeIdentity {
+fn node_identity(node: u32) -> NodeIdentity {
     let (cluster, incarnation, epoch) = ("fuzz".to_owned(), Incarnation(7), Epoch(9));
     NodeIdentity {
         life: NodeIncarnation { cluster, node: NodeId(node), incarnation, epoch },
@@ -20,7 +20,7 @@ fn card(node: u32) -> NodeIdentity {
 pub(crate) fn terms(own: u32) -> HandshakeParams {
     HandshakeParams {
         key: ClusterKey([3; 32]),
-        own: card(own),
+        own: node_identity(own),
         peer: (NodeId(3 - own), format!("node{}", 3 - own)),
         ended: None,
         ciphers: vec![Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305],

@@ -53,8 +53,12 @@ impl HandshakeParams {
     }
 
     fn encode_payload(&self, ciphers: Vec<Cipher>, refusal: Option<&SecureStreamError>) -> Vec<u8> {
-        HandshakePayload { card: self.own.clone(), ciphers, refusal: refusal.map(ToString::to_string) }
-            .encode()
+        HandshakePayload {
+            node_identity: self.own.clone(),
+            ciphers,
+            refusal: refusal.map(ToString::to_string),
+        }
+        .encode()
     }
 
     /// Checks that the peer is the expected node, in an incarnation that may still act.
@@ -62,10 +66,10 @@ impl HandshakeParams {
         if let Some(reason) = &remote.refusal {
             return Err(SecureStreamError::Refused(self.name(), reason.clone()));
         }
-        let life = &remote.card.life;
+        let life = &remote.node_identity.life;
         if (&life.cluster, life.node) != (&self.own.life.cluster, self.peer.0) {
             let wanted = format!("{} ({}/{})", self.peer.1, self.own.life.cluster, self.peer.0);
-            return Err(SecureStreamError::OtherNode { found: remote.card.to_string(), wanted });
+            return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), wanted });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
@@ -242,7 +246,7 @@ impl StreamHandshake {
         }
         match (std::mem::replace(&mut self.stage, HandshakeStage::Over), kind) {
             (_, KIND_REFUSED) => Err(match body.first() {
-                Some(&REFUSED_WRONG_KEY) => SecureStreamError::OtherKey(params.name()),
+                Some(&REFUSED_WRONG_KEY) => SecureStreamError::KeyMismatch(params.name()),
                 Some(&REFUSED_VERSION) => SecureStreamError::Version(params.name(), version),
                 _ => malformed(),
             }),
@@ -293,13 +297,13 @@ fn answered(
     body: &[u8],
 ) -> Result<HandshakeStep, SecureStreamError> {
     let malformed = || SecureStreamError::Malformed(params.name());
-    let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::OtherKey(params.name()))?;
+    let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::KeyMismatch(params.name()))?;
     let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
     if payload.refusal.is_some() {
         return params.check(&payload).map(|()| HandshakeStep::More);
     }
     let chosen = payload.ciphers.first().copied().filter(|cipher| params.ciphers.contains(cipher));
-    let mut stream = establish(noise, payload.card.clone(), chosen.ok_or_else(malformed)?, true);
+    let mut stream = establish(noise, payload.node_identity.clone(), chosen.ok_or_else(malformed)?, true);
     match params.check(&payload) {
         Ok(()) => Ok(HandshakeStep::Met(Box::new(stream))),
         Err(error) => {
@@ -322,7 +326,7 @@ fn called(
     // This verifies the key before any work with ephemeral keys.
     let Some(payload) = read(&mut noise, body) else {
         let refused = message(KIND_REFUSED, &[REFUSED_WRONG_KEY]);
-        return Ok(Err(HandshakeStep::Failed(SecureStreamError::OtherKey(params.name()), refused)));
+        return Ok(Err(HandshakeStep::Failed(SecureStreamError::KeyMismatch(params.name()), refused)));
     };
     let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
     let cipher = payload.ciphers.iter().copied().find(|cipher| params.ciphers.contains(cipher));
@@ -331,7 +335,7 @@ fn called(
     let own_payload = params.encode_payload(cipher.iter().copied().collect(), cipher.as_ref().err());
     let response = message(KIND_RESPONSE, &write(&mut noise, &own_payload).ok_or_else(malformed)?);
     Ok(match cipher {
-        Ok(cipher) => Ok((establish(noise, payload.card, cipher, false), response)),
+        Ok(cipher) => Ok((establish(noise, payload.node_identity, cipher, false), response)),
         Err(error) => Err(HandshakeStep::Failed(error, response)),
     })
 }

@@ -37,7 +37,7 @@ impl std::fmt::Display for NodeIdentity {
 /// The payload of one handshake message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HandshakePayload {
-    pub card: NodeIdentity,
+    pub node_identity: NodeIdentity,
     pub ciphers: Vec<Cipher>,
     pub refusal: Option<String>,
 }
@@ -58,8 +58,8 @@ impl HandshakePayload {
             out.extend(len.to_be_bytes());
             out.extend(&value[..usize::from(len)]);
         };
-        put(TAG_INCARNATION, self.card.life.to_string().as_bytes());
-        let name = self.card.name.as_bytes();
+        put(TAG_INCARNATION, self.node_identity.life.to_string().as_bytes());
+        let name = self.node_identity.name.as_bytes();
         put(TAG_NAME, &name[..name.len().min(NAME_BYTES_MAX)]);
         put(TAG_CIPHERS, &self.ciphers.iter().map(|cipher| cipher.code()).collect::<Vec<u8>>());
         put(TAG_HIGHEST_VERSION, &[VERSION]);
@@ -85,6 +85,6 @@ impl HandshakePayload {
                 _ => {}
             }
         }
-        Some(HandshakePayload { card: NodeIdentity { life: life?, name }, ciphers, refusal })
+        Some(HandshakePayload { node_identity: NodeIdentity { life: life?, name }, ciphers, refusal })
     }
 }

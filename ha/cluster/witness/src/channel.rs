@@ -48,7 +48,7 @@ pub enum ChannelError {
     #[error("the peer has a different key for cluster {0}")]
     WrongKey(String),
     #[error("a frame failed authentication or was replayed")]
-    Unsealed,
+    AuthenticationFailed,
     #[error("malformed message")]
     Malformed,
     #[error("the connection was refused for an unknown reason")]
@@ -76,7 +76,7 @@ impl ChannelError {
     }
 
     /// Returns the last frame to send before closing the connection for this fault.
-    pub fn farewell(&self) -> Option<Vec<u8>> {
+    pub fn refusal_frame(&self) -> Option<Vec<u8>> {
         self.code().map(|code| frame(&[code]))
     }
 }
@@ -126,7 +126,7 @@ impl std::fmt::Debug for ChannelCipher {
 
 impl ChannelCipher {
     fn new(noise: HandshakeState) -> Result<ChannelCipher, ChannelError> {
-        noise.into_transport_mode().map(ChannelCipher).map_err(|_| ChannelError::Unsealed)
+        noise.into_transport_mode().map(ChannelCipher).map_err(|_| ChannelError::AuthenticationFailed)
     }
 
     /// Encrypts `message` into a frame.
@@ -135,7 +135,7 @@ impl ChannelCipher {
             return Err(ChannelError::TooLong(message.len(), MESSAGE_BYTES_MAX));
         }
         let mut sealed = vec![0; message.len() + TAG_BYTES];
-        let n = self.0.write_message(message, &mut sealed).map_err(|_| ChannelError::Unsealed)?;
+        let n = self.0.write_message(message, &mut sealed).map_err(|_| ChannelError::AuthenticationFailed)?;
         Ok(frame(&sealed[..n]))
     }
 
@@ -143,7 +143,7 @@ impl ChannelCipher {
     pub fn open(&mut self, frames: &mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError> {
         let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + TAG_BYTES)? else { return Ok(None) };
         let mut message = vec![0; sealed.len()];
-        let n = self.0.read_message(&sealed, &mut message).map_err(|_| ChannelError::Unsealed)?;
+        let n = self.0.read_message(&sealed, &mut message).map_err(|_| ChannelError::AuthenticationFailed)?;
         message.truncate(n);
         Ok(Some(message))
     }
@@ -169,9 +169,10 @@ impl ClientHandshake {
         if cluster.len() > NAME_BYTES_MAX {
             return Err(ChannelError::TooLong(cluster.len(), NAME_BYTES_MAX));
         }
-        let mut noise = handshake(key, entropy, &prologue(cluster), true).ok_or(ChannelError::Unsealed)?;
+        let mut noise =
+            handshake(key, entropy, &prologue(cluster), true).ok_or(ChannelError::AuthenticationFailed)?;
         let mut first = [0; NOISE_MESSAGE_BYTES];
-        let n = noise.write_message(&[], &mut first).map_err(|_| ChannelError::Unsealed)?;
+        let n = noise.write_message(&[], &mut first).map_err(|_| ChannelError::AuthenticationFailed)?;
         let body = [MAGIC, cluster.as_bytes(), &first[..n]].concat();
         Ok((ClientHandshake { noise, cluster: cluster.to_owned() }, frame(&body)))
     }
@@ -184,7 +185,7 @@ impl ClientHandshake {
         let payload_len = self
             .noise
             .read_message(reply, &mut [0; NOISE_MESSAGE_BYTES])
-            .map_err(|_| ChannelError::Unsealed)?;
+            .map_err(|_| ChannelError::AuthenticationFailed)?;
         if payload_len == 0 { ChannelCipher::new(self.noise) } else { Err(ChannelError::Malformed) }
     }
 }
@@ -200,12 +201,13 @@ pub fn accept(
     let (name, first) = body.split_at(at);
     let name = std::str::from_utf8(name).map_err(|_| ChannelError::Foreign)?;
     let key = keys.get(name).ok_or_else(|| ChannelError::UnknownCluster(name.to_owned()))?;
-    let mut noise = handshake(key, entropy, &prologue(name), false).ok_or(ChannelError::Unsealed)?;
+    let mut noise =
+        handshake(key, entropy, &prologue(name), false).ok_or(ChannelError::AuthenticationFailed)?;
     // This verifies the key before any work with ephemeral keys.
     let read = noise.read_message(first, &mut [0; NOISE_MESSAGE_BYTES]);
     read.map_err(|_| ChannelError::WrongKey(name.to_owned()))?;
     let mut second = [0; NOISE_MESSAGE_BYTES];
-    let n = noise.write_message(&[], &mut second).map_err(|_| ChannelError::Unsealed)?;
+    let n = noise.write_message(&[], &mut second).map_err(|_| ChannelError::AuthenticationFailed)?;
     Ok((name.to_owned(), ChannelCipher::new(noise)?, frame(&second[..n])))
 }
 
@@ -255,7 +257,11 @@ mod tests {
         let (mut client, mut server, _) = meet("two", 2, 1).unwrap();
         let (a, b) = (client.seal(b"ask").unwrap(), client.seal(b"again").unwrap());
         assert_eq!(opened(&mut server, &a), Ok(Some(b"ask".to_vec())));
-        assert_eq!(opened(&mut server, &a), Err(ChannelError::Unsealed), "a replayed frame is rejected");
+        assert_eq!(
+            opened(&mut server, &a),
+            Err(ChannelError::AuthenticationFailed),
+            "a replayed frame is rejected"
+        );
         assert_eq!(opened(&mut server, &b), Ok(Some(b"again".to_vec())));
         let reply = server.seal(b"answer").unwrap();
         assert_eq!(opened(&mut client, &reply), Ok(Some(b"answer".to_vec())));
@@ -269,11 +275,11 @@ mod tests {
         let client_error = |error: ChannelError| {
             let (handshake_state, _) =
                 ClientHandshake::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
-            handshake_state.finish(&body(&error.farewell().unwrap())).unwrap_err()
+            handshake_state.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
         };
         assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
         assert_eq!(client_error(ChannelError::Foreign), ChannelError::Foreign);
-        assert_eq!(ChannelError::Unsealed.farewell(), None);
+        assert_eq!(ChannelError::AuthenticationFailed.refusal_frame(), None);
     }
 
     #[test]
@@ -281,7 +287,7 @@ mod tests {
         let (mut client, _, first) = meet("one", 1, 1).unwrap();
         let request = client.seal(b"fence").unwrap();
         let (_, mut server, _) = accept(&body(&first), &keys(), &mut SeededRandom::new(2)).unwrap();
-        assert_eq!(opened(&mut server, &request), Err(ChannelError::Unsealed));
+        assert_eq!(opened(&mut server, &request), Err(ChannelError::AuthenticationFailed));
     }
 
     #[test]

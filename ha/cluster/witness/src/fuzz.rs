@@ -138,8 +138,8 @@ pub fn fuzz_witness(input: &[u8]) {
         );
         match request {
             WitnessRequest::Vote(claim) => world.ask(claim),
-            WitnessRequest::LetGo { by, .. } => world.let_go(by),
-            WitnessRequest::Remember { by, number, memory } => {
+            WitnessRequest::ReleaseVote { by, .. } => world.let_go(by),
+            WitnessRequest::StoreRecord { by, number, memory } => {
                 let _ = world.lease.remember(world.now, by, number % 16, memory);
             }
             WitnessRequest::Fence { .. } => {}
@@ -168,7 +168,7 @@ mod tests {
                 let (number, handover_ms) = (random.below(16), random.below(500) as u32);
                 let claim = VoteRequest { by, number, lease_ms, handover_ms, holds: false };
                 let bytes = match random.below(10) {
-                    0 => WitnessRequest::LetGo { by, number }.encode(),
+                    0 => WitnessRequest::ReleaseVote { by, number }.encode(),
                     1 => vec![7],
                     2..5 => Vec::new(),
                     _ => WitnessRequest::Vote(claim).encode(),

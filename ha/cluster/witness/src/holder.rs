@@ -31,7 +31,7 @@ pub enum HolderAction {
     /// Request the vote, with [`VoteHolder::claim`].
     Ask,
     /// The vote is no longer useful. Release it at the witness once nothing on this node relies on it.
-    LetGo,
+    ReleaseVote,
 }
 
 /// The meaning of the witness's reply.
@@ -54,7 +54,7 @@ pub struct VoteHolder {
     /// The lease duration while other nodes are present that could take over.
     lease: Duration,
     /// Whether the partition may have other members, which continue for a while without this node.
-    several: bool,
+    has_more_than_two_nodes: bool,
     head_start: Duration,
     side: LocalPartition,
     until: Option<Mono>,
@@ -63,7 +63,7 @@ pub struct VoteHolder {
     /// immediately, it would never reach the next view.
     refused_until: Mono,
     /// The outstanding request and its send time.
-    asked: Option<(Mono, VoteRequest)>,
+    pending_request: Option<(Mono, VoteRequest)>,
 }
 
 impl VoteHolder {
@@ -77,13 +77,13 @@ impl VoteHolder {
         VoteHolder {
             lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
             // With two nodes, the one that takes over is all that is left of the previous holder's partition.
-            several: nodes.len() > 2,
+            has_more_than_two_nodes: nodes.len() > 2,
             head_start: HEAD_START * before.min(HEAD_STARTS_MAX),
             side: LocalPartition::default(),
             until: None,
             due: Mono::ZERO,
             refused_until: Mono::ZERO,
-            asked: None,
+            pending_request: None,
         }
     }
 
@@ -107,7 +107,7 @@ impl VoteHolder {
     /// Returns the next action.
     pub fn next(&self, now: Mono) -> HolderAction {
         match self.side.enough {
-            false if self.until.is_some() => HolderAction::LetGo,
+            false if self.until.is_some() => HolderAction::ReleaseVote,
             false => HolderAction::Wait(Mono::NEVER),
             true if self.due > now => HolderAction::Wait(self.due),
             true => HolderAction::Ask,
@@ -136,32 +136,32 @@ impl VoteHolder {
     /// already open.
     pub fn claim(&mut self, now: Mono, by: IncarnationId) -> VoteRequest {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
-        let handover = if self.several { self.side.handover } else { Duration::ZERO };
+        let handover = if self.has_more_than_two_nodes { self.side.handover } else { Duration::ZERO };
         let (lease_ms, handover_ms) = (ms(self.current_lease_duration()), ms(handover));
         let claim = VoteRequest { by, number: now.as_nanos(), lease_ms, handover_ms, holds: self.holds(now) };
-        self.asked = Some((now, claim));
+        self.pending_request = Some((now, claim));
         claim
     }
 
     /// Reports that the witness did not reply.
     pub fn failed(&mut self, now: Mono) {
-        self.asked = None;
+        self.pending_request = None;
         self.due = now + RETRY_DELAY;
     }
 
     /// Processes the reply to the outstanding request.
     pub fn answered(&mut self, now: Mono, reply: WitnessReply) -> VoteOutcome {
-        let Some((asked, claim)) = self.asked.take() else {
+        let Some((pending_request, claim)) = self.pending_request.take() else {
             return VoteOutcome::Failed("received a reply without a pending request".into());
         };
         let lease = Duration::from_millis(claim.lease_ms.into());
         match reply {
-            WitnessReply::Yours { memory } => {
+            WitnessReply::Granted { memory } => {
                 // Count from before the request, because the witness counts from a later time.
-                let until = asked + lease;
+                let until = pending_request + lease;
                 self.until = Some(until);
                 // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
-                self.due = asked + self.lease / RENEWAL_DIVISOR;
+                self.due = pending_request + self.lease / RENEWAL_DIVISOR;
                 VoteOutcome::Held(until, (!claim.holds).then_some(memory))
             }
             WitnessReply::Taken { by, left_ms } => {
@@ -232,7 +232,7 @@ mod tests {
         if holder.next(at(now)) == HolderAction::Ask {
             let claim = holder.claim(at(now), who(me));
             let reply = match lease.claim(at(now + way), &claim) {
-                Ok(_) => WitnessReply::Yours { memory: Vec::new() },
+                Ok(_) => WitnessReply::Granted { memory: Vec::new() },
                 Err(busy) => {
                     WitnessReply::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
                 }
@@ -322,7 +322,7 @@ mod tests {
         one.side(at(0), side(&[1], true));
         assert!(turn(&mut one, &mut lease, 1, 0, 5));
         one.side(at(20), side(&[1], false));
-        assert_eq!(one.next(at(20)), HolderAction::LetGo);
+        assert_eq!(one.next(at(20)), HolderAction::ReleaseVote);
         one.let_go();
         assert_eq!(one.next(at(20)), HolderAction::Wait(Mono::NEVER));
     }
@@ -337,7 +337,7 @@ mod tests {
         let claim = two.claim(at(2000), who(2));
         assert!(!claim.holds);
         assert_eq!(
-            two.answered(at(2001), WitnessReply::Yours { memory: vec![7] }),
+            two.answered(at(2001), WitnessReply::Granted { memory: vec![7] }),
             VoteOutcome::Held(at(3000), Some(vec![7]))
         );
         assert!(two.claim(at(2999), who(2)).holds && !two.claim(at(3000), who(2)).holds);
@@ -345,7 +345,7 @@ mod tests {
 
     /// A message in flight in the test below.
     #[derive(Clone, Copy)]
-    enum Way {
+    enum InFlightMessage {
         Asked(VoteRequest),
         Answered(Option<NodeId>),
     }
@@ -361,7 +361,7 @@ mod tests {
             let mut random = base::random::SeededRandom::new(seed);
             let mut all = nodes.map(|n| VoteHolder::new(n, &nodes, Duration::from_millis(400)));
             let mut lease = VoteLease::new(at(0), PersistedLease::default());
-            let mut in_flight: [Option<(u64, Way)>; 3] = [None; 3];
+            let mut in_flight: [Option<(u64, InFlightMessage)>; 3] = [None; 3];
             // The requests whose connections were abandoned.
             let mut late: Vec<(u64, VoteRequest)> = Vec::new();
             let mut last = None;
@@ -389,20 +389,20 @@ mod tests {
                     let arrives = now + 1 + random.below(30) * random.below(60);
                     let times_out = random.below(300) == 0;
                     in_flight[n] = match in_flight[n] {
-                        Some((then, Way::Asked(claim))) if times_out => {
+                        Some((then, InFlightMessage::Asked(claim))) if times_out => {
                             late.push((then + random.below(3000), claim));
                             holder.failed(at(now));
                             None
                         }
-                        Some((then, Way::Asked(claim))) if then <= now => {
+                        Some((then, InFlightMessage::Asked(claim))) if then <= now => {
                             let by = lease.claim(at(now), &claim).err().map(|b| b.by.unwrap_or(NodeId(0)));
-                            Some((arrives, Way::Answered(by)))
+                            Some((arrives, InFlightMessage::Answered(by)))
                         }
-                        Some((then, Way::Answered(by))) if then <= now => {
+                        Some((then, InFlightMessage::Answered(by))) if then <= now => {
                             holder.answered(
                                 at(now),
                                 match by {
-                                    None => WitnessReply::Yours { memory: Vec::new() },
+                                    None => WitnessReply::Granted { memory: Vec::new() },
                                     Some(_) => WitnessReply::Taken { by, left_ms: 0 },
                                 },
                             );
@@ -410,7 +410,7 @@ mod tests {
                         }
                         None if holder.next(at(now)) == HolderAction::Ask => {
                             holder.shorten(at(now));
-                            Some((arrives, Way::Asked(holder.claim(at(now), who(n as u32 + 1)))))
+                            Some((arrives, InFlightMessage::Asked(holder.claim(at(now), who(n as u32 + 1)))))
                         }
                         way => way,
                     };

@@ -123,7 +123,7 @@ impl VoteLease {
     /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
     /// handover ends.
     pub fn let_go(&mut self, now: Mono, by: IncarnationId, number: u64) {
-        if self.is_news(by, number)
+        if self.is_newer_request(by, number)
             && let Some(taken) = &mut self.taken
         {
             taken.until = taken.until.min(after(now, taken.handover));
@@ -131,7 +131,7 @@ impl VoteLease {
     }
 
     /// Whether a request comes from the holder's incarnation and is newer than all its earlier requests.
-    fn is_news(&mut self, by: IncarnationId, number: u64) -> bool {
+    fn is_newer_request(&mut self, by: IncarnationId, number: u64) -> bool {
         let holder = |t: &&mut LeaseGrant| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
         let taken = self.taken.as_mut().filter(holder);
         let Some(taken) = taken.filter(|t| t.number < number) else { return false };
@@ -141,7 +141,7 @@ impl VoteLease {
 
     /// Stores the holder's record. Returns false if the sender no longer holds the vote.
     pub fn remember(&mut self, now: Mono, by: IncarnationId, number: u64, memory: Vec<u8>) -> bool {
-        let holds = self.is_news(by, number) && self.taken.is_some_and(|t| t.until > now);
+        let holds = self.is_newer_request(by, number) && self.taken.is_some_and(|t| t.until > now);
         if holds {
             self.kept.memory = memory;
         }

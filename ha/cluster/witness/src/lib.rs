@@ -34,7 +34,7 @@
 //! * *There are three or more nodes.* The members of the holder's view rely on its vote until they notice that it is gone. The
 //!   witness waits for that time after the lease has expired (`handover_ms`).
 //! * *A node was fenced* and does not know it. The storage that refuses it replies with the reason instead of the vote, and the
-//!   node discards its state. The witness persists what the holders last agreed on, such as whose votes count (`Remember`), and
+//!   node discards its state. The witness persists what the holders last agreed on, such as whose votes count (`StoreRecord`), and
 //!   each new holder starts from that.
 
 pub mod channel;

@@ -78,14 +78,16 @@ pub enum WitnessRequest {
     /// Acquire or renew the vote. See [`VoteRequest`].
     Vote(VoteRequest),
     /// Release the vote.
-    LetGo {
+    #[serde(rename = "LetGo")]
+    ReleaseVote {
         /// The holder.
         by: IncarnationId,
         /// The sequence number, as in [`VoteRequest`].
         number: u64,
     },
     /// Store a record for the next holder.
-    Remember {
+    #[serde(rename = "Remember")]
+    StoreRecord {
         /// The holder.
         by: IncarnationId,
         /// The sequence number, as in [`VoteRequest`].
@@ -105,7 +107,8 @@ pub enum WitnessReply {
     /// The storage refuses the requesting node, because that node has been fenced itself.
     Refused(String),
     /// The requesting node holds the vote for the duration that it asked for.
-    Yours {
+    #[serde(rename = "Yours")]
+    Granted {
         /// The record that previous holders have stored.
         memory: Vec<u8>,
     },
@@ -147,8 +150,8 @@ impl WitnessRequest {
             WitnessRequest::Vote(claim) => {
                 (1..=LEASE_MS_MAX).contains(&claim.lease_ms) && claim.handover_ms <= LEASE_MS_MAX
             }
-            WitnessRequest::LetGo { .. } => true,
-            WitnessRequest::Remember { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
+            WitnessRequest::ReleaseVote { .. } => true,
+            WitnessRequest::StoreRecord { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
         })
     }
 }
@@ -189,9 +192,9 @@ mod tests {
     fn maximum_size_messages_fit_and_oversized_ones_are_rejected() {
         let longest = fence(vec!["i".repeat(INITIATOR_BYTES_MAX); INITIATORS_MAX]);
         let claim = VoteRequest { by: WHO, number: 1, lease_ms: 1, handover_ms: 0, holds: false };
-        let memory = WitnessRequest::Remember { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
+        let memory = WitnessRequest::StoreRecord { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
         for request in
-            [longest, memory, WitnessRequest::Vote(claim), WitnessRequest::LetGo { by: WHO, number: 1 }]
+            [longest, memory, WitnessRequest::Vote(claim), WitnessRequest::ReleaseVote { by: WHO, number: 1 }]
         {
             let bytes = request.encode();
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
@@ -203,7 +206,7 @@ mod tests {
             fence(vec!["i".into(); INITIATORS_MAX + 1]),
             fence(vec![String::new()]),
             fence(vec!["i".repeat(INITIATOR_BYTES_MAX + 1)]),
-            WitnessRequest::Remember { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
+            WitnessRequest::StoreRecord { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
             WitnessRequest::Vote(VoteRequest { lease_ms: 0, ..claim }),
             WitnessRequest::Vote(VoteRequest { handover_ms: LEASE_MS_MAX + 1, ..claim }),
         ];

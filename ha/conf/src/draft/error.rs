@@ -1,15 +1,15 @@
 //! The errors of editing a draft.
 
-use crate::diagnostics::shown;
+use crate::diagnostics::quote_value;
 
 /// Why a draft cannot be edited or serialized.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DraftError {
     /// An attribute's name is not valid in XML.
-    #[error("invalid name {}: expected a letter or _, followed by letters, digits, _, - and dots", shown(.0))]
+    #[error("invalid name {}: expected a letter or _, followed by letters, digits, _, - and dots", quote_value(.0))]
     InvalidName(String),
     /// An attribute's value has characters that XML does not allow.
-    #[error("{} contains characters that XML does not allow", shown(.0))]
+    #[error("{} contains characters that XML does not allow", quote_value(.0))]
     InvalidValue(String),
     /// No resource has this ID.
     #[error("Resource '{0}' does not exist")]

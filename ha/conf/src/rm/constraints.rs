@@ -7,7 +7,7 @@ use roxmltree::Node as Xml;
 
 use super::reader::{RmReader, tag};
 use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score, ignored};
-use crate::diagnostics::{place, shown, start};
+use crate::diagnostics::{attribute_offset, quote_value, start};
 
 const ROLES: [(&str, Role); 3] =
     [("Started", Role::Started), ("Promoted", Role::Promoted), ("Master", Role::Promoted)];
@@ -17,7 +17,7 @@ const ACTIONS: [(&str, Role); 2] = [("start", Role::Started), ("promote", Role::
 pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
     reader.children(node, &[]);
     let count = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
-    if !reader.has_room(node, count, CONSTRAINTS_MAX, "constraints") {
+    if !reader.check_limit(node, count, CONSTRAINTS_MAX, "constraints") {
         return;
     }
     match tag(node) {
@@ -33,10 +33,10 @@ fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
         (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;
     let role = reader.choice(node, "role", ROLES);
-    let role = possible(reader, node, "role", role, resource)?;
+    let role = supported_role(reader, node, "role", role, resource)?;
     let expires_unix = node.attribute("expires").map(|text| text.trim().parse());
     if matches!(expires_unix, Some(Err(_))) {
-        reader.wrong(node, "expires", "a time in seconds since 1970");
+        reader.report_invalid_value(node, "expires", "a time in seconds since 1970");
     }
     let expires_unix = expires_unix.transpose().ok()?;
     Some(Location {
@@ -55,14 +55,14 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
         (named(reader, node, "rsc"), named(reader, node, "with-rsc"), score(reader, node));
     let (resource, with, score) = (resources?.start, with?, score?);
     let [role, with_role] = ["rsc-role", "with-rsc-role"].map(|name| reader.choice(node, name, ROLES));
-    let role = possible(reader, node, "rsc-role", role, resource)?;
-    let with_role = possible(reader, node, "with-rsc-role", with_role, with.start)?;
+    let role = supported_role(reader, node, "rsc-role", role, resource)?;
+    let with_role = supported_role(reader, node, "with-rsc-role", with_role, with.start)?;
     let with = if score == Score::ALWAYS { needed(reader, &with) } else { with.start };
     if reader.rm.resources[resource].service == reader.rm.resources[with].service {
         let service = &reader.rm.service_of(with).name;
         let message = format!(
             "both resources belong to {}, which always runs on one node; remove this colocation",
-            shown(service)
+            quote_value(service)
         );
         reader.found.problem(start(node), message);
         return None;
@@ -84,8 +84,8 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
     let order = Order {
         line: reader.line(start(node)),
         needed: needed(reader, &first),
-        first_role: possible(reader, node, "first-action", first_role, first.start)?,
-        then_role: possible(reader, node, "then-action", then_role, then.start)?,
+        first_role: supported_role(reader, node, "first-action", first_role, first.start)?,
+        then_role: supported_role(reader, node, "then-action", then_role, then.start)?,
         first,
         then,
         kind: reader.choice(node, "kind", kinds).unwrap_or(OrderKind::Mandatory),
@@ -109,12 +109,12 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
 pub(super) fn depend(reader: &mut RmReader, node: Xml, service: usize) {
     let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
     for name in reader.found.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
-        let Some(first) = find(reader, place(node, "depend"), name.trim()) else { continue };
-        if !reader.has_room(node, reader.rm.orders.len(), CONSTRAINTS_MAX, "constraints") {
+        let Some(first) = find(reader, attribute_offset(node, "depend"), name.trim()) else { continue };
+        if !reader.check_limit(node, reader.rm.orders.len(), CONSTRAINTS_MAX, "constraints") {
             return;
         }
         let order = Order {
-            line: reader.line(place(node, "depend")),
+            line: reader.line(attribute_offset(node, "depend")),
             needed: needed(reader, &first),
             first,
             first_role: Role::Started,
@@ -134,18 +134,19 @@ fn score(reader: &mut RmReader, node: Xml) -> Option<Score> {
 
 fn named(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usize>> {
     let name = reader.found.required(node, attribute)?;
-    find(reader, place(node, attribute), name)
+    find(reader, attribute_offset(node, attribute), name)
 }
 
 fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
     let Some(resources) = reader.rm.named(name) else {
         let hint = reader.found.hint(name, reader.rm.names.keys().map(String::as_str));
-        reader.found.problem(at, format!("unknown service or resource {}{hint}", shown(name)));
+        reader.found.problem(at, format!("unknown service or resource {}{hint}", quote_value(name)));
         return None;
     };
     let service = reader.rm.service_of(resources.start);
     if service.clone.is_some() && service.name != name {
-        let message = format!("{} is part of a clone; use the clone's id, {}", shown(name), service.name);
+        let message =
+            format!("{} is part of a clone; use the clone's id, {}", quote_value(name), service.name);
         reader.found.problem(at, message);
         return None;
     }
@@ -159,7 +160,7 @@ fn needed(reader: &RmReader, resources: &Range<usize>) -> usize {
 }
 
 /// Returns the role that `attribute` specified, if `resource` supports it.
-fn possible(
+fn supported_role(
     reader: &mut RmReader,
     node: Xml,
     attribute: &str,
@@ -168,9 +169,11 @@ fn possible(
 ) -> Option<Role> {
     let service = reader.rm.service_of(resource);
     if role == Some(Role::Promoted) && service.clone.is_none_or(|clone| clone.promoted_max.is_none()) {
-        let message =
-            format!("{} is never promoted: it is not a clone with promotable=\"1\"", shown(&service.name));
-        reader.found.problem(place(node, attribute), message);
+        let message = format!(
+            "{} is never promoted: it is not a clone with promotable=\"1\"",
+            quote_value(&service.name)
+        );
+        reader.found.problem(attribute_offset(node, attribute), message);
         return None;
     }
     Some(role.unwrap_or(Role::Started))

@@ -40,10 +40,10 @@ pub(super) fn check(reader: &mut RmReader) {
     let (services, events) =
         (sorted(rm.services.len(), &colocation_edges), sorted(2 * rm.resources.len(), &order_edges));
     if let Err(lines) = services {
-        refuse(reader, &lines, "colocations", "none of its services can be placed first");
+        report_cycle(reader, &lines, "colocations", "none of its services can be placed first");
     }
     match events {
-        Err(lines) => refuse(reader, &lines, "orders", "none of its resources can start first"),
+        Err(lines) => report_cycle(reader, &lines, "orders", "none of its resources can start first"),
         Ok(events) => {
             let role = |event: usize| if event.is_multiple_of(2) { Role::Started } else { Role::Promoted };
             reader.rm.events = events.into_iter().map(|event| (event / 2, role(event))).collect();
@@ -51,7 +51,7 @@ pub(super) fn check(reader: &mut RmReader) {
     }
 }
 
-fn refuse(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) {
+fn report_cycle(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) {
     const LISTED_MAX: usize = 10;
     let listed: Vec<String> = lines.iter().take(LISTED_MAX).map(u32::to_string).collect();
     let at = lines.last().map_or(0, |line| reader.begin(*line));

@@ -7,7 +7,7 @@ use roxmltree::Node as Xml;
 use super::reader::{NAME_BYTES_MAX, RmReader, tag};
 use super::resource_types::{CUSTOM_TYPE, RESOURCE_TYPES, ResourceType};
 use super::{DOMAINS_MAX, FailoverDomain, OPS_MAX, Op, Operation, RESOURCES_MAX, ResourceDefinition, Role};
-use crate::diagnostics::{place, shown, start};
+use crate::diagnostics::{attribute_offset, quote_value, start};
 use crate::xml::{elements, named};
 
 /// The resource definitions parsed so far.
@@ -25,11 +25,14 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
     for node in reader.children(section, &["failoverdomain"]) {
         reader.only(node, &[&["name", "ordered", "restricted", "nofailback"]]);
         let Some(name) = reader.name(node, "name") else { continue };
-        if !reader.has_room(node, reader.rm.domains.len(), DOMAINS_MAX, "failover domains") {
+        if !reader.check_limit(node, reader.rm.domains.len(), DOMAINS_MAX, "failover domains") {
             return;
         }
         if reader.rm.domains.iter().any(|domain| domain.name == name) {
-            reader.found.problem(place(node, "name"), format!("duplicate failoverdomain {}", shown(name)));
+            reader.found.problem(
+                attribute_offset(node, "name"),
+                format!("duplicate failoverdomain {}", quote_value(name)),
+            );
         }
         let [ordered, restricted, nofailback] = ["ordered", "restricted", "nofailback"]
             .map(|flag| reader.found.flag(node, flag).unwrap_or_default());
@@ -40,7 +43,10 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
         if restricted && members.is_empty() {
             reader.found.warn(
                 start(node),
-                format!("{} is restricted but has no nodes, so its services can never run", shown(name)),
+                format!(
+                    "{} is restricted but has no nodes, so its services can never run",
+                    quote_value(name)
+                ),
             );
         }
         reader.rm.domains.push(FailoverDomain {
@@ -62,13 +68,16 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
         let Some(host) = reader.rm.host(name) else {
             let hint = reader.near(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
             reader.found.warn(
-                place(node, "name"),
-                format!("{} is ignored: it is not a clusternode{hint}", shown(name)),
+                attribute_offset(node, "name"),
+                format!("{} is ignored: it is not a clusternode{hint}", quote_value(name)),
             );
             continue;
         };
         if members.iter().any(|(other, _)| *other == host) {
-            reader.found.problem(place(node, "name"), format!("{} is already in this domain", shown(name)));
+            reader.found.problem(
+                attribute_offset(node, "name"),
+                format!("{} is already in this domain", quote_value(name)),
+            );
             continue;
         }
         let priority =
@@ -76,9 +85,9 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
         if ordered && priority.is_none() {
             let message = format!(
                 "{} has no priority from 1 (most preferred) to 100, so it ranks after all nodes that have one",
-                shown(name)
+                quote_value(name)
             );
-            reader.found.note(place(node, "priority"), message);
+            reader.found.note(attribute_offset(node, "priority"), message);
         }
         if !ordered && priority.is_some() && members.first().is_some_and(|(_, first)| *first != priority) {
             reader.unused(node, "priority", "the domain does not have ordered=\"1\"");
@@ -102,7 +111,7 @@ pub(super) fn shared<'a, 'i>(
                 start(child),
                 format!(
                     "{} has no effect here: resources can be nested only in a service",
-                    shown(tag(child))
+                    quote_value(tag(child))
                 ),
             );
         }
@@ -125,18 +134,18 @@ pub(super) fn define<'a, 'i>(
         );
         return None;
     }
-    if !reader.has_room(node, element.len() - 1, NAME_BYTES_MAX, "bytes in an element name") {
+    if !reader.check_limit(node, element.len() - 1, NAME_BYTES_MAX, "bytes in an element name") {
         return None;
     }
     let kind = kind_of(reader, node);
     let name = reader.name(node, kind.primary())?;
-    if !reader.has_room(node, index, RESOURCES_MAX, "resources") {
+    if !reader.check_limit(node, index, RESOURCES_MAX, "resources") {
         return None;
     }
     if catalog.index.contains_key(&(element, name)) {
         let message = format!(
             "duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"",
-            shown(name)
+            quote_value(name)
         );
         reader.found.problem(start(node), message);
         return None;
@@ -148,8 +157,8 @@ pub(super) fn define<'a, 'i>(
         if let Some(value) =
             node.attribute(attribute).filter(|value| !catalog.taken.insert((element, attribute, value)))
         {
-            let message = format!("another {element} already has the {attribute} {}", shown(value));
-            reader.found.problem(place(node, attribute), message);
+            let message = format!("another {element} already has the {attribute} {}", quote_value(value));
+            reader.found.problem(attribute_offset(node, attribute), message);
         }
     }
     let (attributes, ops) = (attributes(reader, node, kind), actions(reader, node));
@@ -173,7 +182,7 @@ fn kind_of(reader: &mut RmReader, node: Xml) -> &'static ResourceType {
         let hint = reader.near(tag(node), RESOURCE_TYPES.iter().map(|kind| kind.name));
         let message = format!(
             "{} is not an rgmanager resource type, and is treated as a custom agent{hint}",
-            shown(tag(node))
+            quote_value(tag(node))
         );
         reader.found.warn(start(node), message);
         &CUSTOM_TYPE
@@ -189,8 +198,8 @@ fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(Str
         if !is_known && !name.starts_with("__") {
             let hint = reader.near(name, kind.attributes());
             reader.found.warn(
-                place(node, name),
-                format!("{} has no effect: {} has no such attribute{hint}", shown(name), kind.name),
+                attribute_offset(node, name),
+                format!("{} has no effect: {} has no such attribute{hint}", quote_value(name), kind.name),
             );
         }
         is_known && !name.starts_with("__")
@@ -213,7 +222,7 @@ pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
         let Some(operation) = reader.choice(node, "name", names) else { continue };
         reader.unused(node, "depth", "there is only one check depth");
         let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
-        if reader.has_room(node, ops.len(), OPS_MAX, "actions for one resource") {
+        if reader.check_limit(node, ops.len(), OPS_MAX, "actions for one resource") {
             ops.push(Op { operation, role: Role::Started, interval_ms, timeout_ms, on_fail: None });
         }
     }

@@ -8,7 +8,7 @@ use roxmltree::Node as Xml;
 
 use super::ELEMENTS;
 use super::reader::{RmReader, tag};
-use crate::diagnostics::{shown, start};
+use crate::diagnostics::{quote_value, start};
 use crate::xml::elements;
 
 /// The maximum number of foreign elements that the status lists.
@@ -33,7 +33,7 @@ pub(super) fn is_foreign(element: Xml) -> bool {
 
 pub(super) fn report(reader: &mut RmReader, rm: Xml) {
     for element in elements(rm).filter(|element| is_foreign(*element)) {
-        let name = shown(tag(element));
+        let name = quote_value(tag(element));
         reader.found.warn(start(element), format!("{name} is not run: move it into a service, or remove it"));
         if reader.rm.foreign.len() < LISTED_MAX {
             let listed = (tag(element).chars().take(64).collect(), reader.line(start(element)));

@@ -12,7 +12,7 @@ pub(super) struct IgnoredAttributes {
     why: &'static str,
 }
 
-const fn idle(names: &'static [&'static str], why: &'static str) -> IgnoredAttributes {
+const fn ignored_group(names: &'static [&'static str], why: &'static str) -> IgnoredAttributes {
     IgnoredAttributes { names, matching_values: &[], why }
 }
 
@@ -22,12 +22,12 @@ const OFF: &[&str] = &["0", "no", "off", "false"];
 pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: ON,
-        ..idle(
+        ..ignored_group(
             &["stonith-enabled"],
             "a failed node's services always wait until it is fenced, or until fence_ack_manual confirms that it is off",
         )
     },
-    idle(
+    ignored_group(
         &[
             "stonith-action",
             "stonith-timeout",
@@ -40,9 +40,9 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
         ],
         "fencing is configured in fence_daemon and the fence devices",
     ),
-    idle(&["cluster-recheck-interval"], "each timeout has its own timer"),
-    idle(&["expected-quorum-votes"], "use expected_votes in cman instead"),
-    idle(
+    ignored_group(&["cluster-recheck-interval"], "each timeout has its own timer"),
+    ignored_group(&["expected-quorum-votes"], "use expected_votes in cman instead"),
+    ignored_group(
         &[
             "batch-limit",
             "cluster-delay",
@@ -56,56 +56,56 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
     ),
     IgnoredAttributes {
         matching_values: &["default"],
-        ..idle(&["placement-strategy"], "utilization is not supported")
+        ..ignored_group(&["placement-strategy"], "utilization is not supported")
     },
 ];
 
 pub(super) const META: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: &["stop_start"],
-        ..idle(
+        ..ignored_group(
             &["multiple-active"],
             "a resource that is active more than once is always stopped, and then started once",
         )
     },
     IgnoredAttributes {
         matching_values: &["fencing"],
-        ..idle(&["requires"], "all resources wait for quorum, and for failed nodes to be fenced")
+        ..ignored_group(&["requires"], "all resources wait for quorum, and for failed nodes to be fenced")
     },
     IgnoredAttributes {
         matching_values: OFF,
-        ..idle(&["allow-migrate"], "a resource is always moved by stopping and starting it")
+        ..ignored_group(&["allow-migrate"], "a resource is always moved by stopping and starting it")
     },
 ];
 
 pub(super) const OUTSIDE_CLONES: &[IgnoredAttributes] =
-    &[idle(&["interleave", "notify", "globally-unique"], "it applies only to clones")];
+    &[ignored_group(&["interleave", "notify", "globally-unique"], "it applies only to clones")];
 
 pub(super) const OP: &[IgnoredAttributes] = &[
     IgnoredAttributes {
         matching_values: &["0"],
-        ..idle(&["OCF_CHECK_LEVEL", "depth"], "there is only one monitor depth")
+        ..ignored_group(&["OCF_CHECK_LEVEL", "depth"], "there is only one monitor depth")
     },
     IgnoredAttributes {
         matching_values: &["0", "0s"],
-        ..idle(
+        ..ignored_group(
             &["start-delay", "interval-origin"],
             "monitor intervals always count from the resource's start",
         )
     },
     IgnoredAttributes {
         matching_values: ON,
-        ..idle(&["record-pending"], "pending operations are always shown")
+        ..ignored_group(&["record-pending"], "pending operations are always shown")
     },
 ];
 
 pub(super) const LOCATION: &[IgnoredAttributes] = &[IgnoredAttributes {
     matching_values: &["always"],
-    ..idle(&["resource-discovery"], "resources are always probed on all nodes")
+    ..ignored_group(&["resource-discovery"], "resources are always probed on all nodes")
 }];
 
 pub(super) fn names(table: &[IgnoredAttributes]) -> impl Iterator<Item = &'static str> {
-    table.iter().flat_map(|idle| idle.names.iter().copied())
+    table.iter().flat_map(|ignored_group| ignored_group.names.iter().copied())
 }
 
 /// Checks the attributes of `node` that are not in `known`. Those listed in `tables` get a note that they have no effect, and all
@@ -113,11 +113,11 @@ pub(super) fn names(table: &[IgnoredAttributes]) -> impl Iterator<Item = &'stati
 pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: &[&[IgnoredAttributes]]) {
     let others: Vec<&str> = tables.iter().flat_map(|table| names(table)).collect();
     reader.allow_only_attributes(node, known, &others);
-    for idle in tables.iter().flat_map(|table| table.iter()) {
-        for name in idle.names {
+    for ignored_group in tables.iter().flat_map(|table| table.iter()) {
+        for name in ignored_group.names {
             let value = node.attribute(*name).unwrap_or_default().trim();
-            if !idle.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
-                reader.unused(node, name, idle.why);
+            if !ignored_group.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
+                reader.unused(node, name, ignored_group.why);
             }
         }
     }

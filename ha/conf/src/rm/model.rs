@@ -164,9 +164,9 @@ pub enum Sequence {
     /// A resource.
     One(usize),
     /// Sequentially: each item waits for the previous one.
-    InTurn(Vec<Sequence>),
+    Sequential(Vec<Sequence>),
     /// Concurrently: no item waits for another.
-    AtOnce(Vec<Sequence>),
+    Concurrent(Vec<Sequence>),
 }
 
 impl Sequence {
@@ -174,7 +174,9 @@ impl Sequence {
     pub fn flat(&self) -> Vec<usize> {
         match self {
             Sequence::One(resource) => vec![*resource],
-            Sequence::InTurn(all) | Sequence::AtOnce(all) => all.iter().flat_map(Sequence::flat).collect(),
+            Sequence::Sequential(all) | Sequence::Concurrent(all) => {
+                all.iter().flat_map(Sequence::flat).collect()
+            }
         }
     }
 }

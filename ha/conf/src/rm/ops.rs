@@ -5,7 +5,7 @@ use roxmltree::Node as Xml;
 use super::Operation::{Demote, Monitor, Promote, Start, Stop};
 use super::reader::RmReader;
 use super::{OnFail, Op, Role, ignored};
-use crate::diagnostics::{place, shown, start};
+use crate::diagnostics::{attribute_offset, quote_value, start};
 
 /// OCF actions other than those in [`super::Operation`]. Plinth never calls them.
 const UNUSED_ACTIONS: &[&str] = &[
@@ -39,7 +39,7 @@ pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
     reader.children(node, &[]);
     let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     if matches!(on_fail, Some(OnFail::Ignore | OnFail::Demote)) {
-        reader.wrong(
+        reader.report_invalid_value(
             node,
             "on-fail",
             "restart, block, stop, standby or fence, because the default must suit all operations",
@@ -83,7 +83,7 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     let name = reader.found.required(node, "name")?;
     if UNUSED_ACTIONS.contains(&name) {
         reader.found.note(
-            place(node, "name"),
+            attribute_offset(node, "name"),
             format!("op {name} has no effect: agents are never called with this action"),
         );
         return None;
@@ -102,13 +102,13 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     let on_fail = reader.choice(node, "on-fail", ON_FAIL_VALUES);
     match (operation, role, on_fail) {
         (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
-        (Stop, ..) => reader.wrong(
+        (Stop, ..) => reader.report_invalid_value(
             node,
             "on-fail",
             "fence or block, because a resource that failed to stop may still be running",
         ),
         (Demote, _, Some(OnFail::Ignore)) => {
-            reader.wrong(
+            reader.report_invalid_value(
                 node,
                 "on-fail",
                 "restart, because a resource that failed to demote may still be promoted",
@@ -118,9 +118,9 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
         (.., Some(OnFail::Demote)) => {
             let message = format!(
                 "on-fail is {}, which applies only to promote, and to monitor with role=\"Promoted\"",
-                shown("demote")
+                quote_value("demote")
             );
-            reader.found.problem(place(node, "on-fail"), message);
+            reader.found.problem(attribute_offset(node, "on-fail"), message);
         }
         _ => {}
     }

@@ -8,7 +8,7 @@ use super::{
     CloneSettings, FAIL_COUNT_MAX, INSTANCES_MAX, Meta, OPS_MAX, Resource, Score, Sequence, Service, ignored,
     ops,
 };
-use crate::diagnostics::{place, start};
+use crate::diagnostics::{attribute_offset, start};
 
 /// Meta attributes for which `rm` can set a default.
 pub(super) const DEFAULTS: &[&str] = &["resource-stickiness", "migration-threshold", "failure-timeout"];
@@ -42,8 +42,11 @@ pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stic
     let branch = |resource| Branch { resource, sequence: Sequence::One(resource) };
     let service = Service {
         name: node.attribute("id").unwrap_or_default().to_owned(),
-        start: Sequence::InTurn(staged(&reader.rm.resources, resources.clone().map(branch).collect())),
-        stop: Sequence::InTurn(staged(&reader.rm.resources, resources.clone().rev().map(branch).collect())),
+        start: Sequence::Sequential(staged(&reader.rm.resources, resources.clone().map(branch).collect())),
+        stop: Sequence::Sequential(staged(
+            &reader.rm.resources,
+            resources.clone().rev().map(branch).collect(),
+        )),
         resources,
         priority: reader.score(node, "priority").unwrap_or_default(),
         clone,
@@ -78,14 +81,14 @@ fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
         }
     }
     if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {
-        reader.declare(place(node, "id"), id, begin..reader.rm.resources.len());
+        reader.declare(attribute_offset(node, "id"), id, begin..reader.rm.resources.len());
     }
 }
 
 fn id<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     let id = reader.name(node, "id")?;
     if !crate::xml::is_name(id) {
-        reader.wrong(node, "id", "a letter or _, followed by letters, digits, _, - and dots");
+        reader.report_invalid_value(node, "id", "a letter or _, followed by letters, digits, _, - and dots");
     }
     Some(id)
 }
@@ -105,15 +108,15 @@ pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
                 let message = format!(
                     "migration-threshold is treated as INFINITY: at most {FAIL_COUNT_MAX} failures are counted"
                 );
-                reader.found.note(place(node, "migration-threshold"), message);
+                reader.found.note(attribute_offset(node, "migration-threshold"), message);
             }
-            _ => reader.wrong(node, "migration-threshold", "a number of 0 or more, or INFINITY"),
+            _ => reader.report_invalid_value(node, "migration-threshold", "a number of 0 or more, or INFINITY"),
         }
         count
     });
     let stickiness = reader.score(node, "resource-stickiness");
     if stickiness.is_some_and(|score| score < Score::ZERO) {
-        reader.wrong(node, "resource-stickiness", "0 or more");
+        reader.report_invalid_value(node, "resource-stickiness", "0 or more");
     }
     let (managed, maintenance) =
         (reader.found.flag(node, "is-managed"), reader.found.flag(node, "maintenance"));
@@ -136,7 +139,7 @@ fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, fir
             if parameters.replace(reader.parameters(child)).is_some() {
                 reader.found.problem(start(child), "duplicate params element; merge it into the first one");
             }
-        } else if reader.has_room(child, ops.len(), OPS_MAX, "ops for one resource") {
+        } else if reader.check_limit(child, ops.len(), OPS_MAX, "ops for one resource") {
             ops.extend(ops::op(reader, child));
         }
     }
@@ -169,7 +172,11 @@ fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
     let parts: Vec<&str> = agent.split(':').collect();
     if !matches!(parts[..], ["ocf", _, _] | ["lsb" | "systemd" | "service", _]) || !parts.iter().all(is_plain)
     {
-        reader.wrong(node, "agent", "ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME");
+        reader.report_invalid_value(
+            node,
+            "agent",
+            "ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME",
+        );
     }
     Some(agent)
 }
@@ -188,7 +195,7 @@ fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
             .map(|flag| reader.found.flag(node, flag));
     let (node_max, promotable) = (node_max.unwrap_or(1), promotable.unwrap_or(tag(node) == "master"));
     if node_max > 1 && unique == Some(false) {
-        reader.wrong(
+        reader.report_invalid_value(
             node,
             "clone-node-max",
             "1, because instances on one node cannot be told apart unless they are globally-unique",

@@ -6,7 +6,7 @@ use std::ops::Range;
 use roxmltree::Node as Xml;
 
 use super::{RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
-use crate::diagnostics::{Diagnostics, place, shown, start};
+use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::xml::elements;
 
 /// The maximum total size of one agent's parameters. It is limited because each `ref` holds a copy.
@@ -39,7 +39,7 @@ impl RmReader {
     }
 
     /// Checks that a list of `count` items can take `node` without exceeding `max`.
-    pub fn has_room(&mut self, node: Xml, count: usize, max: usize, what: &str) -> bool {
+    pub fn check_limit(&mut self, node: Xml, count: usize, max: usize, what: &str) -> bool {
         if count >= max {
             self.found.problem(start(node), format!("more than {max} {what}"));
         }
@@ -49,8 +49,8 @@ impl RmReader {
     /// Checks the limits for adding a resource to the service whose first resource is `first`.
     pub fn check_resource_limits(&mut self, node: Xml, first: usize) -> bool {
         let count = self.rm.resources.len();
-        self.has_room(node, count, RESOURCES_MAX, "resources")
-            && self.has_room(node, count - first, SERVICE_RESOURCES_MAX, "resources in one service")
+        self.check_limit(node, count, RESOURCES_MAX, "resources")
+            && self.check_limit(node, count - first, SERVICE_RESOURCES_MAX, "resources in one service")
     }
 
     /// Reports attributes that are not in `known` as errors.
@@ -64,7 +64,7 @@ impl RmReader {
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
             let hint = self.found.hint(a.name(), accepted());
-            let summary = format!("{} has no attribute {}{hint}", tag(node), shown(a.name()));
+            let summary = format!("{} has no attribute {}{hint}", tag(node), quote_value(a.name()));
             let names =
                 if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { String::new() };
             self.found.problem_with_list(a.range().start, summary, &names);
@@ -88,8 +88,11 @@ impl RmReader {
         for child in bad {
             let expected =
                 if known.is_empty() { "no child elements".into() } else { list(known.iter().copied(), "or") };
-            let message =
-                format!("unexpected element {} in {}; expected {expected}", shown(tag(child)), tag(node));
+            let message = format!(
+                "unexpected element {} in {}; expected {expected}",
+                quote_value(tag(child)),
+                tag(node)
+            );
             self.found.problem(start(child), message);
         }
         good
@@ -101,7 +104,7 @@ impl RmReader {
         if name.len() > NAME_BYTES_MAX {
             let message =
                 format!("{attribute} is {} bytes long; the maximum is {NAME_BYTES_MAX}", name.len());
-            self.found.problem(place(node, attribute), message);
+            self.found.problem(attribute_offset(node, attribute), message);
             return None;
         }
         Some(name)
@@ -110,7 +113,7 @@ impl RmReader {
     /// Registers `name` for `resources`.
     pub fn declare(&mut self, at: usize, name: &str, resources: Range<usize>) {
         if self.rm.names.insert(name.to_owned(), resources).is_some() {
-            self.found.problem(at, format!("duplicate name {}: names must be unique", shown(name)));
+            self.found.problem(at, format!("duplicate name {}: names must be unique", quote_value(name)));
         }
     }
 
@@ -124,7 +127,7 @@ impl RmReader {
             return Vec::new();
         }
         for a in node.attributes().filter(|a| a.value().chars().any(char::is_control)) {
-            let message = format!("{} contains line breaks or control characters", shown(a.name()));
+            let message = format!("{} contains line breaks or control characters", quote_value(a.name()));
             self.found.problem(a.range().start, message);
         }
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
@@ -140,7 +143,7 @@ impl RmReader {
         let value = node.attribute(name)?;
         let index = choices.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
         if index.is_none() {
-            self.wrong(node, name, &list(choices.iter().copied(), "or"));
+            self.report_invalid_value(node, name, &list(choices.iter().copied(), "or"));
         }
         index
     }
@@ -158,7 +161,7 @@ impl RmReader {
     pub fn score(&mut self, node: Xml, name: &str) -> Option<Score> {
         let score = Score::parse(node.attribute(name)?);
         if score.is_none() {
-            self.wrong(node, name, "an integer, INFINITY or -INFINITY");
+            self.report_invalid_value(node, name, "an integer, INFINITY or -INFINITY");
         }
         score
     }
@@ -167,7 +170,7 @@ impl RmReader {
     pub fn duration(&mut self, node: Xml, name: &str) -> Option<u64> {
         let ms = duration_ms(node.attribute(name)?.trim());
         if ms.is_none() {
-            self.wrong(
+            self.report_invalid_value(
                 node,
                 name,
                 "a duration such as \"30\" (seconds), \"500ms\", \"10s\", \"5min\" or \"1h30m\"",
@@ -182,20 +185,23 @@ impl RmReader {
         let host = self.rm.host(name);
         if host.is_none() {
             let hint = self.found.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
-            self.found.problem(place(node, attribute), format!("unknown clusternode {}{hint}", shown(name)));
+            self.found.problem(
+                attribute_offset(node, attribute),
+                format!("unknown clusternode {}{hint}", quote_value(name)),
+            );
         }
         host
     }
 
-    pub fn wrong(&mut self, node: Xml, name: &str, expected: &str) {
-        let value = shown(node.attribute(name).unwrap_or_default());
-        self.found.problem(place(node, name), format!("{name} is {value}; expected {expected}"));
+    pub fn report_invalid_value(&mut self, node: Xml, name: &str, expected: &str) {
+        let value = quote_value(node.attribute(name).unwrap_or_default());
+        self.found.problem(attribute_offset(node, name), format!("{name} is {value}; expected {expected}"));
     }
 
     /// Notes that an attribute has no effect, if it is present.
     pub fn unused(&mut self, node: Xml, name: &str, reason: &str) {
         if node.has_attribute(name) {
-            self.found.note(place(node, name), format!("{name} has no effect: {reason}"));
+            self.found.note(attribute_offset(node, name), format!("{name} has no effect: {reason}"));
         }
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
     }
     stages
         .into_iter()
-        .map(|stage| Sequence::AtOnce(stage.into_iter().map(|b| b.sequence).collect()))
+        .map(|stage| Sequence::Concurrent(stage.into_iter().map(|b| b.sequence).collect()))
         .collect()
 }
 

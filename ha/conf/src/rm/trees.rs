@@ -11,7 +11,7 @@ use super::{
     DEPTH_MAX, FAIL_COUNT_MAX, Meta, Recovery, Resource, ResourceDefinition, RestartLimit, Score, Sequence,
     Service, Subtree, TreeSettings,
 };
-use crate::diagnostics::{place, shown, start};
+use crate::diagnostics::{attribute_offset, quote_value, start};
 use crate::xml::elements;
 
 /// Attributes that describe a resource's position in a tree.
@@ -38,7 +38,7 @@ pub(super) fn service<'a, 'i>(
     node: Xml<'a, 'i>,
 ) -> Option<Xml<'a, 'i>> {
     let first = reader.rm.resources.len();
-    let ParsedSubtree { start: up, stop: down, .. } = grow(reader, catalog, node, &mut Vec::new())?;
+    let ParsedSubtree { start: up, stop: down, .. } = parse_subtree(reader, catalog, node, &mut Vec::new())?;
     let written = catalog.nodes[reader.rm.resources[first].definition?];
     let (name, resources) = (reader.rm.resources[first].name.clone(), first..reader.rm.resources.len());
     // Do not move a running service just to balance the load.
@@ -58,9 +58,9 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
             let hint = reader.near(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
             let message = format!(
                 "failoverdomain {} does not exist, so the service may run on any node{hint}",
-                shown(name)
+                quote_value(name)
             );
-            reader.found.warn(place(node, "domain"), message);
+            reader.found.warn(attribute_offset(node, "domain"), message);
         }
         domain
     });
@@ -99,14 +99,14 @@ fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> Restar
 }
 
 /// Adds `node` below `ancestors`, the first of which is the service.
-fn grow<'a, 'i>(
+fn parse_subtree<'a, 'i>(
     reader: &mut RmReader,
     catalog: &mut DefinitionTable<'a, 'i>,
     node: Xml<'a, 'i>,
     ancestors: &mut Vec<usize>,
 ) -> Option<ParsedSubtree> {
     let resource = reader.rm.resources.len();
-    if !reader.has_room(node, ancestors.len(), DEPTH_MAX, "levels of nested resources")
+    if !reader.check_limit(node, ancestors.len(), DEPTH_MAX, "levels of nested resources")
         || !reader.check_resource_limits(node, ancestors.first().copied().unwrap_or(resource))
     {
         return None;
@@ -118,7 +118,7 @@ fn grow<'a, 'i>(
     children.sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
     ancestors.push(resource);
     let subtrees: Vec<ParsedSubtree> =
-        children.into_iter().filter_map(|child| grow(reader, catalog, child, ancestors)).collect();
+        children.into_iter().filter_map(|child| parse_subtree(reader, catalog, child, ancestors)).collect();
     ancestors.pop();
     let own = Sequence::One(resource);
     if subtrees.is_empty() {
@@ -137,7 +137,7 @@ fn grow<'a, 'i>(
     let (mut up, mut down) = (staged(resources, up), staged(resources, down));
     up.insert(0, own.clone());
     down.push(own);
-    Some(ParsedSubtree { resource, start: Sequence::InTurn(up), stop: Sequence::InTurn(down) })
+    Some(ParsedSubtree { resource, start: Sequence::Sequential(up), stop: Sequence::Sequential(down) })
 }
 
 /// Returns the definition that `node` contains inline or refers to.
@@ -151,7 +151,7 @@ fn resolve<'a, 'i>(
     for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
         let message = format!(
             "{} has no effect together with ref; set it on the {element} in resources",
-            shown(a.name())
+            quote_value(a.name())
         );
         reader.found.warn(a.range().start, message);
     }
@@ -162,14 +162,14 @@ fn resolve<'a, 'i>(
             definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
         let hint = reader.found.hint(name, same_type);
         reader.found.problem(
-            place(node, "ref"),
-            format!("{element} {} is not defined in resources{hint}", shown(name)),
+            attribute_offset(node, "ref"),
+            format!("{element} {} is not defined in resources{hint}", quote_value(name)),
         );
         return None;
     };
     if definitions[index].kind.once && definitions[index].uses > 0 {
-        let message = format!("{element} {} is already in use, and must not run twice", shown(name));
-        reader.found.problem(place(node, "ref"), message);
+        let message = format!("{element} {} is already in use, and must not run twice", quote_value(name));
+        reader.found.problem(attribute_offset(node, "ref"), message);
         return None;
     }
     Some(index)
@@ -184,7 +184,7 @@ fn add(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize])
     let own = format!("{}:{}", written.element, written.name);
     let name = needs.map_or_else(|| own.clone(), |parent| format!("{}/{own}", rm.resources[parent].name));
     if rm.resources[needs.unwrap_or(rm.resources.len())..].iter().any(|other| other.name == name) {
-        reader.found.problem(start(node), format!("{} already appears under this parent", shown(&own)));
+        reader.found.problem(start(node), format!("{} already appears under this parent", quote_value(&own)));
         return None;
     }
     let replaced: Vec<_> = ops.iter().map(|op| op.operation).collect();
@@ -234,9 +234,10 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
         node.attributes().filter(|a| a.name().starts_with("__") && !POSITION_ATTRIBUTES.contains(&a.name()))
     {
         let hint = reader.near(a.name(), POSITION_ATTRIBUTES.iter().copied());
-        reader
-            .found
-            .warn(a.range().start, format!("{} has no effect: unknown attribute{hint}", shown(a.name())));
+        reader.found.warn(
+            a.range().start,
+            format!("{} has no effect: unknown attribute{hint}", quote_value(a.name())),
+        );
     }
     reader.unused(node, "__enforce_timeouts", "an operation that times out always counts as failed");
     for name in ["__max_failures", "__failure_expire_time"] {

@@ -37,7 +37,7 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
             let votes = line.votes.ok_or("can't set votes: specify the number with -v")?;
             let body = NodeVotesRequest { node: line.nodes.first().cloned(), votes };
             let done = request::<SetNodeVotes>(&t.root, &body, LONG_REQUEST_TIMEOUT);
-            done.map(|done| ccs_tool::tell(&done, t)).map_err(|e| failed("can't set votes", &e))
+            done.map(|done| ccs_tool::print_report(&done, t)).map_err(|e| failed("can't set votes", &e))
         }
         CmanOperation::Version => set_version(line, t),
         _ => {
@@ -140,6 +140,6 @@ fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitErro
         return Err(refused(&format!("{} has config_version {version}", path.display())));
     }
     request::<ConfigureCluster>(&t.root, &ConfigureRequest { text }, LONG_REQUEST_TIMEOUT)
-        .map(|done| ccs_tool::tell(&done, t))
+        .map(|done| ccs_tool::print_report(&done, t))
         .map_err(|e| failed("can't set version", &e))
 }

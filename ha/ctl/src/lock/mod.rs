@@ -144,14 +144,14 @@ impl LockArgs {
     }
 
     /// The remaining time to wait for other holders, in milliseconds.
-    fn patience(&self, since: Instant) -> u64 {
+    fn remaining_wait_ms(&self, since: Instant) -> u64 {
         let all = if self.nonblock { Some(Duration::ZERO) } else { self.timeout };
         let left = all.map(|all| all.saturating_sub(since.elapsed()).as_millis());
         left.map_or(FOREVER_MS, |left| u64::try_from(left).map_or(FOREVER_MS, |left| left.min(FOREVER_MS)))
     }
 
     /// Describes what blocks all grants, such as pending fencing. Other holders do not count.
-    fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
+    fn describe_blocker(&self, t: &Terminal<'_>) -> Option<String> {
         let query = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
         let contention =
             tool::request::<api::ExplainContention>(&t.root, &query, SHORT_REQUEST_TIMEOUT).ok()?;
@@ -160,9 +160,10 @@ impl LockArgs {
 
     fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
         match e {
-            CallError::Refused(Failure { kind, message, .. }) if *kind == Failure::BUSY => {
-                ExitError::new(self.conflict_exit_code, self.obstacle(t).unwrap_or_else(|| message.clone()))
-            }
+            CallError::Refused(Failure { kind, message, .. }) if *kind == Failure::BUSY => ExitError::new(
+                self.conflict_exit_code,
+                self.describe_blocker(t).unwrap_or_else(|| message.clone()),
+            ),
             CallError::Refused(Failure { kind, message, .. }) if *kind == api::DEADLOCK => {
                 ExitError::new(self.conflict_exit_code, message.clone())
             }
@@ -180,22 +181,22 @@ impl LockArgs {
         let within = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
         loop {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
-            let (mode, patience_ms, pid) = (self.mode(), self.patience(started), std::process::id());
-            let wanted = TakeLockRequest { lockspace, name, mode, patience_ms, pid };
+            let (mode, timeout_ms, pid) = (self.mode(), self.remaining_wait_ms(started), std::process::id());
+            let wanted = TakeLockRequest { lockspace, name, mode, timeout_ms, pid };
             let request = PolledLockRequest { wanted, pipes, within, writes: self.set_value.is_some() };
             let (reason, limit) = match waiter.ask(&t.root, &request).map_err(|e| self.refused(&e, t))? {
                 PollResult::Held(held) => return Ok(held),
                 PollResult::Waits if is_reported || started.elapsed() < next_check => continue,
                 PollResult::Waits => {
                     next_check = started.elapsed() + DELAY_POLL_INTERVAL;
-                    let Some(reason) = self.obstacle(t) else { continue };
+                    let Some(reason) = self.describe_blocker(t) else { continue };
                     // In this case, the daemon enforces the timeout.
                     (reason, Duration::MAX)
                 }
                 PollResult::Joins(reason) => (reason, JOIN_TIMEOUT),
                 PollResult::Suspended(reason) => (reason, MEMBERSHIP_CHANGE_GRACE),
             };
-            if self.patience(started) == 0 && started.elapsed() >= limit {
+            if self.remaining_wait_ms(started) == 0 && started.elapsed() >= limit {
                 return Err(ExitError::new(EXIT_BUSY, reason));
             }
             if !is_reported && started.elapsed() >= DELAY_REPORT_AFTER {
@@ -251,13 +252,13 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             return Err(ExitError::new(code, format!("{}: {e}", a.command[0])));
         }
     };
-    let Some(CommandExit { code, is_used }) = running.wait().map_err(|e| unavailable(&e))? else {
+    let Some(CommandExit { code, has_descendants }) = running.wait().map_err(|e| unavailable(&e))? else {
         return Err(ExitError::new(
             EXIT_BUSY,
             format!("lock {} was lost, so {} was terminated", a.name, a.command[0]),
         ));
     };
-    if is_used {
+    if has_descendants {
         // Descendants of the command still hold the pipe, and therefore the lock.
         if a.set_value.is_some() {
             t.complain(
@@ -316,8 +317,11 @@ mod tests {
             LockArgs::try_parse_from(all).unwrap()
         };
         let now = Instant::now();
-        assert_eq!(parse(&[]).patience(now), FOREVER_MS);
-        assert_eq!([parse(&["-n"]).patience(now), parse(&["-t", "0"]).patience(now)], [0, 0]);
-        assert!((1..=9000).contains(&parse(&["-w", "9"]).patience(now)));
+        assert_eq!(parse(&[]).remaining_wait_ms(now), FOREVER_MS);
+        assert_eq!(
+            [parse(&["-n"]).remaining_wait_ms(now), parse(&["-t", "0"]).remaining_wait_ms(now)],
+            [0, 0]
+        );
+        assert!((1..=9000).contains(&parse(&["-w", "9"]).remaining_wait_ms(now)));
     }
 }

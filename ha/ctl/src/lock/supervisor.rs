@@ -23,7 +23,7 @@ pub(super) struct CommandExit {
     /// The exit code, as a shell reports it.
     pub code: i32,
     /// Whether processes that the command started are still running and hold the lock.
-    pub is_used: bool,
+    pub has_descendants: bool,
 }
 
 /// A pipe whose write end child processes inherit.
@@ -42,7 +42,7 @@ impl InheritedPipe {
 
 pub(super) struct SupervisedCommand {
     child: Child,
-    heirs: PipeReader,
+    inherited_pipe: PipeReader,
     is_lost: Arc<AtomicBool>,
     watch: Task,
 }
@@ -59,7 +59,7 @@ fn signals() -> io::Result<Signals> {
 }
 
 /// Forwards HUP and TERM. The terminal delivers INT and QUIT to the command directly.
-fn pass_on(mut signals: Signals, process: &OwnedFd) {
+fn forward_signals(mut signals: Signals, process: &OwnedFd) {
     for signal in signals.forever() {
         let signal = match signal {
             SIGHUP => Signal::HUP,
@@ -77,7 +77,7 @@ impl SupervisedCommand {
         command: &mut Command,
         root: &base::Root,
         lock_ref: &HeldLockRef,
-        InheritedPipe { reads: heirs, writes }: InheritedPipe,
+        InheritedPipe { reads: inherited_pipe, writes }: InheritedPipe,
     ) -> io::Result<SupervisedCommand> {
         let (tree, signals) = (ProcessTree::of(&writes, Some(std::process::id()))?, signals()?);
         let mut child = command.spawn()?;
@@ -87,7 +87,7 @@ impl SupervisedCommand {
         let start_watchers = || {
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
-            task::detach("lock-signals", move || pass_on(signals, &process))?;
+            task::detach("lock-signals", move || forward_signals(signals, &process))?;
             task::spawn("lock-watch", move || {
                 watch(&root, &lock_ref);
                 lost_flag.store(true, Ordering::Release);
@@ -100,7 +100,7 @@ impl SupervisedCommand {
             })
         };
         match start_watchers() {
-            Ok(watch) => Ok(SupervisedCommand { child, heirs, is_lost, watch }),
+            Ok(watch) => Ok(SupervisedCommand { child, inherited_pipe, is_lost, watch }),
             Err(e) => {
                 // Without the watcher thread, nothing would terminate the command if the lock were lost.
                 child.kill()?;
@@ -121,9 +121,9 @@ impl SupervisedCommand {
         }
         let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
         // The pipe reports a hangup once no process holds its write end.
-        let mut fds = [PollFd::new(&self.heirs, PollFlags::empty())];
+        let mut fds = [PollFd::new(&self.inherited_pipe, PollFlags::empty())];
         let is_closed = poll(&mut fds, Some(&Timespec::default()))? > 0;
-        Ok(Some(CommandExit { code, is_used: !is_closed }))
+        Ok(Some(CommandExit { code, has_descendants: !is_closed }))
     }
 }
 

@@ -96,7 +96,7 @@ pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
         let resources = snapshot.rm.resources[service.resources.clone()].iter();
         let members = resources.map(|r| (r, running.remove(&*r.name).unwrap_or_default())).collect();
         let (status, group) = (status.get(&*service.name).copied(), group(&snapshot.rm, service));
-        all.push(ListingBuilder { seen: snapshot, service, told: status, members, group }.entry(index));
+        all.push(ListingBuilder { snapshot, service, service_status: status, members, group }.entry(index));
     }
     all.sort_by_key(|entry| entry.service.map(|index| Reverse(snapshot.rm.services[index].priority)));
     // Orphans cannot be identified without a readable configuration.
@@ -148,9 +148,9 @@ fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
 }
 
 struct ListingBuilder<'a> {
-    seen: &'a ServiceSnapshot,
+    snapshot: &'a ServiceSnapshot,
     service: &'a Service,
-    told: Option<&'a ServiceStatus>,
+    service_status: Option<&'a ServiceStatus>,
     members: Vec<(&'a Resource, Vec<&'a InstanceStatus>)>,
     group: Option<&'a str>,
 }
@@ -188,12 +188,12 @@ impl<'a> ListingBuilder<'a> {
             return ((0..count.min(ha_conf::rm::INSTANCES_MAX)).map(unit).collect(), Vec::new());
         }
         let mut nodes: Vec<&str> = all().map(|one| one.node.as_str()).collect();
-        nodes.sort_by_key(|name| (self.seen.node(name).map(|node| node.id), *name));
+        nodes.sort_by_key(|name| (self.snapshot.node(name).map(|node| node.id), *name));
         nodes.dedup();
         let unit = |n| self.unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
         let units = (0..clone.max.max(nodes.len())).map(unit).collect();
         let free =
-            self.seen.rm.hosts.iter().map(|host| host.name.as_str()).filter(|name| !nodes.contains(name));
+            self.snapshot.rm.hosts.iter().map(|host| host.name.as_str()).filter(|name| !nodes.contains(name));
         (units, free.filter(|_| nodes.len() < clone.max).collect())
     }
 
@@ -204,7 +204,7 @@ impl<'a> ListingBuilder<'a> {
         is_in: impl Fn(&InstanceStatus) -> bool,
     ) -> PrimitiveOrGroup {
         let promotable = self.service.clone.is_some_and(|clone| clone.promoted_max.is_some());
-        let rm = &self.seen.rm;
+        let rm = &self.snapshot.rm;
         let member = |(resource, all): &(&Resource, Vec<&InstanceStatus>)| {
             let own: Vec<&InstanceStatus> = all.iter().copied().filter(|one| is_in(one)).collect();
             let is_in_maintenance =
@@ -221,7 +221,7 @@ impl<'a> ListingBuilder<'a> {
                 target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
                 unmanaged: self.is_unmanaged(resource) || own.iter().any(is_in_maintenance),
                 blocked: own.iter().any(is_blocked),
-                ..line(self.seen, &own, promotable)
+                ..line(self.snapshot, &own, promotable)
             }
         };
         let disabled = self.is_off(&self.service.name) || self.group.is_some_and(|id| self.is_off(id));
@@ -230,23 +230,23 @@ impl<'a> ListingBuilder<'a> {
 
     /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports it as disabled if only its
     /// first member is.
-    fn is_switched_off(&self) -> bool {
-        self.told.is_some_and(|status| status.state == ServiceState::Disabled)
+    fn is_service_disabled(&self) -> bool {
+        self.service_status.is_some_and(|status| status.state == ServiceState::Disabled)
             && !self.members[0].0.meta.stopped
     }
 
     fn is_off(&self, id: &str) -> bool {
-        self.is_switched_off() || self.seen.stopped_ids.contains(id)
+        self.is_service_disabled() || self.snapshot.stopped_ids.contains(id)
     }
 
     fn is_disabled(&self, resource: &Resource) -> bool {
-        resource.meta.stopped || self.is_switched_off()
+        resource.meta.stopped || self.is_service_disabled()
     }
 
     fn is_unmanaged(&self, resource: &Resource) -> bool {
         resource.meta.unmanaged
-            || self.seen.rm.policy.maintenance
-            || self.told.is_some_and(|status| status.frozen)
+            || self.snapshot.rm.policy.maintenance
+            || self.service_status.is_some_and(|status| status.frozen)
     }
 }
 
@@ -268,7 +268,7 @@ pub fn on(entries: &[ServiceListing], node: &str) -> Vec<ResourceLine> {
 }
 
 /// Whether the entry has inactive resources, which a listing by node omits.
-pub fn is_lacking(entry: &ServiceListing) -> bool {
+pub fn has_inactive_resources(entry: &ServiceListing) -> bool {
     !entry.lines().all(ResourceLine::is_active)
 }
 

@@ -62,8 +62,10 @@ pub fn text(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
         (true, false) => None,
     };
     if let Some((heading, none)) = section {
-        let mut list =
-            listed(all.iter().filter(|entry| !layout.by_node || entries::is_lacking(entry)), layout.inactive);
+        let mut list = listed(
+            all.iter().filter(|entry| !layout.by_node || entries::has_inactive_resources(entry)),
+            layout.inactive,
+        );
         if list.0.is_empty() {
             list.item(1, none);
         }

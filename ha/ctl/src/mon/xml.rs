@@ -23,21 +23,21 @@ pub fn xml(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
 /// The XML output, with `request` as the command line that it reports.
 pub fn result_xml(snapshot: &ServiceSnapshot, layout: MonitorLayout, request: &str) -> String {
     let status = Element::new("status").with("code", 0).with("message", "OK");
-    result(request).holding(sections(snapshot, layout)).holding([status]).to_string()
+    result(request).with_children(sections(snapshot, layout)).with_children([status]).to_string()
 }
 
 /// The output of `crm_mon -X`.
 pub fn legacy_xml(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
-    Element::new("crm_mon").with("version", VERSION).holding(sections(snapshot, layout)).to_string()
+    Element::new("crm_mon").with("version", VERSION).with_children(sections(snapshot, layout)).to_string()
 }
 
 /// The XML error output for `request` if the status is unavailable.
 pub fn failed_xml(error: &ExitError, request: &str) -> String {
     let message = if error.code == EXIT_NOT_CONNECTED { "Not connected" } else { "Error occurred" };
-    let errors =
-        Element::new("errors").holding([Element::text("error", &format!("crm_mon: {}", error.message))]);
+    let errors = Element::new("errors")
+        .with_children([Element::text("error", &format!("crm_mon: {}", error.message))]);
     let status = Element::new("status").with("code", error.code).with("message", message);
-    result(request).holding([status.holding([errors])]).to_string()
+    result(request).with_children([status.with_children([errors])]).to_string()
 }
 
 fn result(request: &str) -> Element {
@@ -47,15 +47,15 @@ fn result(request: &str) -> Element {
 fn sections(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> impl Iterator<Item = Element> {
     let all = entries(snapshot);
     let nodes = snapshot.status.nodes.iter().map(|one| node(snapshot, &all, one, layout.by_node));
-    let listed = all.iter().filter(|entry| !layout.by_node || entries::is_lacking(entry));
+    let listed = all.iter().filter(|entry| !layout.by_node || entries::has_inactive_resources(entry));
     let histories = snapshot.status.nodes.iter().filter_map(|one| history(snapshot, &all, &one.name));
     let sections = [
         Some(summary(snapshot, &all)),
-        Some(Element::new("nodes").holding(nodes)),
-        Element::new("resources").holding(listed.flat_map(|one| entry(snapshot, one))).filled(),
-        Some(Element::new("node_history").holding(histories)),
-        Element::new("failures").holding(snapshot.status.failures.iter().map(failure)).filled(),
-        bans(snapshot).filled(),
+        Some(Element::new("nodes").with_children(nodes)),
+        Element::new("resources").with_children(listed.flat_map(|one| entry(snapshot, one))).non_empty(),
+        Some(Element::new("node_history").with_children(histories)),
+        Element::new("failures").with_children(snapshot.status.failures.iter().map(failure)).non_empty(),
+        bans(snapshot).non_empty(),
     ];
     sections.into_iter().flatten()
 }
@@ -81,7 +81,7 @@ fn summary(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> Element {
     };
     let (instances, disabled, blocked) = entries::counts(all);
     let change = Element::new("last_change").with("time", time::ctime(status.configured_unix));
-    Element::new("summary").holding([
+    Element::new("summary").with_children([
         Element::new("stack").with("type", STACK_NAME),
         dc,
         Element::new("last_update").with("time", time::ctime(snapshot.now_unix)),
@@ -129,7 +129,7 @@ fn node(
         .with("is_dc", snapshot.status.coordinator.as_ref() == Some(&node.name))
         .with("resources_running", on_node.len())
         .with("type", "member")
-        .holding(on_node.iter().filter(|_| with_resources).map(|line| resource(snapshot, line)))
+        .with_children(on_node.iter().filter(|_| with_resources).map(|line| resource(snapshot, line)))
 }
 
 fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
@@ -143,15 +143,15 @@ fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
         .with("disabled", entry.disabled)
         .with("failed", entry.lines().any(|line| line.failed))
         .with("failure_ignored", false)
-        .maybe("target_role", set.target_role);
-    vec![clone.holding(units)]
+        .with_optional("target_role", set.target_role);
+    vec![clone.with_children(units)]
 }
 
 fn unit(snapshot: &ServiceSnapshot, entry: &ServiceListing, unit: &PrimitiveOrGroup) -> Vec<Element> {
     let members = unit.lines.iter().map(|line| resource(snapshot, line));
     let Some(id) = &unit.group else { return members.collect() };
     let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
-    vec![group.with("managed", !entry.unmanaged).with("disabled", unit.disabled).holding(members)]
+    vec![group.with("managed", !entry.unmanaged).with("disabled", unit.disabled).with_children(members)]
 }
 
 fn resource(snapshot: &ServiceSnapshot, line: &ResourceLine) -> Element {
@@ -164,7 +164,7 @@ fn resource(snapshot: &ServiceSnapshot, line: &ResourceLine) -> Element {
         .with("id", &line.id)
         .with("resource_agent", &line.agent)
         .with("role", line.role)
-        .maybe("target_role", line.target_role)
+        .with_optional("target_role", line.target_role)
         .with("active", line.is_active())
         .with("orphaned", line.orphan)
         .with("blocked", line.blocked)
@@ -172,7 +172,7 @@ fn resource(snapshot: &ServiceSnapshot, line: &ResourceLine) -> Element {
         .with("failed", line.failed)
         .with("failure_ignored", false)
         .with("nodes_running_on", line.nodes.len())
-        .holding(line.nodes.iter().map(node_element))
+        .with_children(line.nodes.iter().map(node_element))
 }
 
 /// The resources that run or have failed on a node, with the retained operations: the last failure, and the start or promotion.
@@ -189,21 +189,24 @@ fn history(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Op
             .with("id", name)
             .with("orphan", on_node.iter().any(|line| line.orphan && line.id == name))
             .with("migration-threshold", entries::threshold(snapshot, name))
-            .maybe("fail-count", failed.map(|one| one.count))
-            .maybe("last-failure", failed.map(|one| time::ctime(one.unix)))
-            .holding(failed.map(|one| {
+            .with_optional("fail-count", failed.map(|one| one.count))
+            .with_optional("last-failure", failed.map(|one| time::ctime(one.unix)))
+            .with_children(failed.map(|one| {
                 operation(one.operation, one.took_ms, one.code)
-                    .maybe("interval", (one.interval_ms > 0).then(|| format!("{}ms", one.interval_ms)))
+                    .with_optional(
+                        "interval",
+                        (one.interval_ms > 0).then(|| format!("{}ms", one.interval_ms)),
+                    )
                     .with("last-rc-change", time::ctime(one.unix))
             }))
-            .holding(
+            .with_children(
                 running
                     .clone()
                     .filter(|one| one.resource == name)
                     .filter_map(|one| role_operation(snapshot, one)),
             )
     });
-    Element::new("node").with("name", node).holding(resources).filled()
+    Element::new("node").with("name", node).with_children(resources).non_empty()
 }
 
 fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
@@ -257,5 +260,5 @@ fn bans(snapshot: &ServiceSnapshot) -> Element {
                 .with("promoted-only", promoted)
                 .with("master_only", promoted)
         });
-    Element::new("bans").holding(bans)
+    Element::new("bans").with_children(bans)
 }

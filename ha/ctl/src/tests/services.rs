@@ -100,7 +100,7 @@ fn errors_are_reported_with_position() {
 
 #[test]
 fn explain_shows_placement_and_failover() {
-    let told = "service:san would run on n2.
+    let service_status = "service:san would run on n2.
 
 Nodes:
   n1, score 1990: n2 has a higher score
@@ -118,7 +118,7 @@ Steps (those of one number go at once):
 If a node died then, and the others kept quorum:
   without n2 it would run on n1
 ";
-    assert_eq!(run(service::run, CONF, "service explain san --config FILE"), super::ok(told));
+    assert_eq!(run(service::run, CONF, "service explain san --config FILE"), super::ok(service_status));
     let out = run(service::run, CONF, "service explain san --config FILE --without n2 --json").1;
     let all: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(all["explanation"]["steps"][0], json!(["fence n2"]));

@@ -148,7 +148,7 @@ impl LockService {
         }
         let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());
         let request =
-            TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: timeout.as_millis() as u64, pid };
+            TakeLockRequest { lockspace, name, mode: Mode::Ex, timeout_ms: timeout.as_millis() as u64, pid };
         let started_at = Instant::now();
         let held = loop {
             match manager.lock(&request) {

@@ -62,7 +62,7 @@ impl LockService {
                 // Use the PID from the socket, because the client may see a different one, for example in a container.
                 polled.wanted.pid = u32::try_from(request.pid).unwrap_or_default();
                 let state = locks.claim(&polled)?;
-                if matches!(state, PolledLockState::Later(_)) {
+                if matches!(state, PolledLockState::Retry(_)) {
                     check_quorum(&**host)?;
                 }
                 Ok(state)

@@ -53,7 +53,7 @@ impl LockService {
 
     /// Describes the members whose lock managers cannot be reached.
     pub fn problems(&self) -> Vec<String> {
-        let unreachable_members = self.running().into_iter().flat_map(|locks| locks.unreached());
+        let unreachable_members = self.running().into_iter().flat_map(|locks| locks.unreachable_members());
         let describe = |(node, error)| {
             format!(
                 "cannot reach the lock manager of node {node}: {error}; check the firewall, and run `plinth status` on that node"

@@ -179,7 +179,7 @@ impl MemberTable {
     }
 
     /// The `synced_members` that may become masters: those that are not leaving, unless all are.
-    pub fn lasting(&self) -> Vec<NodeId> {
+    pub fn eligible_masters(&self) -> Vec<NodeId> {
         let mut all = self.synced_members();
         let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.is_lost && m.leaves);
         if !all.iter().all(leaves) {

@@ -135,7 +135,8 @@ pub enum Message<'a> {
         value: ValueBlock,
     },
     /// From the previous master to the new one: the values of idle resources may have been lost.
-    Doubtful {
+    #[serde(rename = "Doubtful")]
+    ValuesLost {
         /// The affected shard.
         family: u16,
     },
@@ -176,7 +177,8 @@ pub enum Message<'a> {
         waits: LockVersion,
     },
     /// The reply to `Victim`.
-    Judged,
+    #[serde(rename = "Judged")]
+    VictimCancelled,
 }
 
 /// A process that requests locks.

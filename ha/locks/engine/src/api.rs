@@ -56,7 +56,8 @@ pub struct TakeLockRequest {
     /// The requested mode.
     pub mode: Mode,
     /// How long to wait for other holders. 0 means not at all.
-    pub patience_ms: u64,
+    #[serde(rename = "patience_ms")]
+    pub timeout_ms: u64,
     /// The process that owns the lock. The lock is released when it exits.
     pub pid: u32,
 }
@@ -83,7 +84,8 @@ pub enum PolledLockState {
     /// Others hold the lock. Poll with this number in a [`LockPoll`].
     Waits(u64),
     /// The lockspace is not usable yet, for this reason. Repeat the request later.
-    Later(String),
+    #[serde(rename = "Later")]
+    Retry(String),
 }
 
 /// A poll for the result of a lock request.
@@ -92,7 +94,8 @@ pub struct LockPoll {
     /// The number from [`PolledLockState::Waits`].
     pub ticket: u64,
     /// How much longer to wait for other holders.
-    pub patience_ms: u64,
+    #[serde(rename = "patience_ms")]
+    pub timeout_ms: u64,
 }
 
 /// A granted lock.

@@ -50,7 +50,7 @@ impl Driver {
         // If the process in `within` no longer has a claim, the caller stands for itself.
         let party_of = |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.party);
         let (pid, party) = (wanted.pid, polled.within.and_then(party_of).unwrap_or(wanted.pid));
-        let queue_flags = if wanted.patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let queue_flags = if wanted.timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let request = LockRequest {
             name: wanted.name.as_bytes(),
             mode: wanted.mode,
@@ -64,7 +64,7 @@ impl Driver {
             LockReply::Waits(lock) => (lock, None),
         };
         let (lockspace, name) = (wanted.lockspace.clone(), wanted.name.clone());
-        let (writes, queues) = (polled.writes, wanted.patience_ms > 0);
+        let (writes, queues) = (polled.writes, wanted.timeout_ms > 0);
         let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), None);
         let watched = Arc::clone(&is_lost);
         let claim =
@@ -153,24 +153,24 @@ impl LockManager {
         if !self.enter(&wanted.lockspace, 0)? {
             let reason =
                 format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
-            return Ok(PolledLockState::Later(reason));
+            return Ok(PolledLockState::Retry(reason));
         }
         let open = |number| processes::pipe(wanted.pid, number);
         let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
-        let (patience_ms, polled) = (wanted.patience_ms, polled.clone());
+        let (timeout_ms, polled) = (wanted.timeout_ms, polled.clone());
         let ticket = self.ask(move |driver, now| driver.claim(now, &polled, pipes))??;
-        self.poll(LockPoll { ticket, patience_ms })
+        self.poll(LockPoll { ticket, timeout_ms })
     }
 
     /// Polls for a request's result. Blocks for it unless too many callers already do.
     pub fn poll(
         &self,
-        LockPoll { ticket, patience_ms }: LockPoll,
+        LockPoll { ticket, timeout_ms }: LockPoll,
     ) -> Result<PolledLockState, LockManagerError> {
         let permit = self.hears.take();
-        let limit = if permit.is_some() { patience_ms.min(LONG_POLL_MS) } else { 0 };
+        let limit = if permit.is_some() { timeout_ms.min(LONG_POLL_MS) } else { 0 };
         let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
-        if done.is_none() && limit >= patience_ms {
+        if done.is_none() && limit >= timeout_ms {
             self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
             // A cancelled or NOQUEUE request completes as soon as its master receives it.
             done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;

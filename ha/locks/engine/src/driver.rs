@@ -36,10 +36,10 @@ pub(crate) enum DriverInput {
     Call(DriverCall),
     News(String, GroupEvent),
     /// A group no longer accepts messages, or has ended.
-    Parted(String, String),
-    Made(EstablishedLink),
-    NotMade(NodeId, String),
-    Heard {
+    GroupEnded(String, String),
+    Connected(EstablishedLink),
+    ConnectFailed(NodeId, String),
+    Received {
         peer: NodeId,
         number: u64,
         kind: MessageKind,
@@ -63,7 +63,7 @@ pub(crate) struct Driver {
     cluster: Arc<dyn Cluster>,
     links: BTreeMap<NodeId, Link>,
     pub unsent: BTreeMap<NodeId, (VecDeque<Vec<u8>>, usize)>,
-    calling: BTreeMap<NodeId, String>,
+    connecting: BTreeMap<NodeId, String>,
     serial: u64,
     /// The callers that wait for a completion, by the token of their request.
     pub waiting: HashMap<u64, SyncSender<Completion>>,
@@ -90,7 +90,7 @@ impl Driver {
             cluster,
             links: BTreeMap::new(),
             unsent: BTreeMap::new(),
-            calling: BTreeMap::new(),
+            connecting: BTreeMap::new(),
             serial: 0,
             waiting: HashMap::new(),
             watchers: Vec::new(),
@@ -168,21 +168,21 @@ impl Driver {
                 self.dlm.handle_group_event(now, &group_name(&name), &event);
                 self.connect_to_members();
             }
-            DriverInput::Parted(name, reason) => {
+            DriverInput::GroupEnded(name, reason) => {
                 if self.spaces.contains_key(&name) {
                     tracing::error!(lockspace = %name, %reason, "left the lockspace's group; this node has lost its locks in it");
                     self.part(&name);
                 }
             }
-            DriverInput::Made(established) => self.meet(now, established),
-            DriverInput::NotMade(peer, reason) => {
-                let previous = self.calling.remove(&peer);
+            DriverInput::Connected(established) => self.add_link(now, established),
+            DriverInput::ConnectFailed(peer, reason) => {
+                let previous = self.connecting.remove(&peer);
                 if previous.is_some_and(|previous| previous != reason) {
                     tracing::warn!(node = %peer, error = %reason, "cannot reach the node's lock manager");
                 }
                 self.schedule_reconnect(peer, reason);
             }
-            DriverInput::Heard { peer, number, kind, body } => {
+            DriverInput::Received { peer, number, kind, body } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
                     self.hear(now, peer, kind, &body);
                 }
@@ -213,7 +213,10 @@ impl Driver {
             let space = self.spaces.iter().find(|(name, _)| group_name(name) == group);
             let name = space.map(|(name, _)| name.clone()).unwrap_or_default();
             if space.is_some_and(|(_, space)| space.words.try_send(broadcast).is_err()) {
-                self.take(DriverInput::Parted(name, "cannot broadcast to the lockspace's members".into()));
+                self.take(DriverInput::GroupEnded(
+                    name,
+                    "cannot broadcast to the lockspace's members".into(),
+                ));
             }
         }
         self.take_events();
@@ -280,7 +283,7 @@ impl Driver {
         let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
         let wanted: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
         for peer in wanted {
-            if !self.links.contains_key(&peer) && !self.calling.contains_key(&peer) {
+            if !self.links.contains_key(&peer) && !self.connecting.contains_key(&peer) {
                 self.call(peer, String::new(), Duration::ZERO);
             }
         }
@@ -299,26 +302,26 @@ impl Driver {
         let body = move || {
             std::thread::sleep(delay);
             let established = links::connect(&*cluster, peer);
-            let _ = inbox.send(
-                established
-                    .map_or_else(|reason| DriverInput::NotMade(peer, reason.to_string()), DriverInput::Made),
-            );
+            let _ = inbox.send(established.map_or_else(
+                |reason| DriverInput::ConnectFailed(peer, reason.to_string()),
+                DriverInput::Connected,
+            ));
         };
         if task::detach("lock-call", body).is_ok() {
-            self.calling.insert(peer, reason);
+            self.connecting.insert(peer, reason);
         }
     }
 
-    fn meet(&mut self, now: Mono, established: EstablishedLink) {
+    fn add_link(&mut self, now: Mono, established: EstablishedLink) {
         let peer = established.peer;
-        self.calling.remove(&peer);
+        self.connecting.remove(&peer);
         if self.links.contains_key(&peer) {
             self.end(now, peer, "replaced by a newer connection");
         }
         let number = self.number();
         let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
         let on_message =
-            move |kind, body| message_inbox.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
+            move |kind, body| message_inbox.send(DriverInput::Received { peer, number, kind, body }).is_ok();
         let on_close = move |reason| drop(close_inbox.send(DriverInput::Ended { peer, number, why: reason }));
         match established.start(number, on_message, on_close) {
             Ok(link) => {
@@ -341,7 +344,7 @@ impl Driver {
                     self.end(now, peer, &reason.to_string());
                 }
             }
-            MessageKind::Question => {
+            MessageKind::Query => {
                 let Some((number, query)) = body.split_first_chunk::<8>() else { return };
                 // Ignore queries that only a later version knows.
                 let Ok(query) = serde_json::from_slice(query) else { return };
@@ -402,8 +405,8 @@ impl Driver {
     }
 
     /// The members that are not connected, each with the reason.
-    pub fn unreached(&self) -> Vec<(NodeId, String)> {
-        self.calling
+    pub fn unreachable_members(&self) -> Vec<(NodeId, String)> {
+        self.connecting
             .iter()
             .filter(|(_, reason)| !reason.is_empty())
             .map(|(id, reason)| (*id, reason.clone()))

@@ -73,7 +73,7 @@ pub(crate) enum MessageKind {
     Hello = 0,
     /// A frame of the state machine.
     Frame = 1,
-    Question = 2,
+    Query = 2,
     Answer = 3,
 }
 
@@ -264,7 +264,7 @@ fn receive(
             let Some((message, more)) = more.split_at_checked(len) else { break };
             let kind = match message[0] {
                 1 => MessageKind::Frame,
-                2 => MessageKind::Question,
+                2 => MessageKind::Query,
                 3 => MessageKind::Answer,
                 // Ignore message types that only a later version knows.
                 _ => MessageKind::Hello,

@@ -216,7 +216,7 @@ impl Driver {
             for broadcast in outgoing {
                 let Some(member) = weak_member.upgrade() else { return };
                 if let Err(error) = member.send(&broadcast) {
-                    let _ = inbox.send(DriverInput::Parted(group, error.to_string()));
+                    let _ = inbox.send(DriverInput::GroupEnded(group, error.to_string()));
                     return;
                 }
             }
@@ -235,7 +235,7 @@ impl Driver {
                     break;
                 }
             }
-            let _ = inbox.send(DriverInput::Parted(group, "this node has left the cluster".into()));
+            let _ = inbox.send(DriverInput::GroupEnded(group, "this node has left the cluster".into()));
         }))?;
         let (joins, leaves) = (Vec::new(), Vec::new());
         let member = Arc::clone(member);

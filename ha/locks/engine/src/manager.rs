@@ -84,7 +84,7 @@ impl LockManager {
         let me = cluster.me()?;
         let (inbox, inputs) = sync_channel(INPUTS_MAX);
         let link_inbox = inbox.clone();
-        links::listen(&cluster, move |link| link_inbox.send(DriverInput::Made(link)).is_ok())?;
+        links::listen(&cluster, move |link| link_inbox.send(DriverInput::Connected(link)).is_ok())?;
         let driver = Driver::new(me, Arc::clone(&cluster), inbox.clone());
         task::detach("locks", move || driver.run(&inputs))?;
         let (hears, watches) =
@@ -187,26 +187,27 @@ impl LockManager {
 
     /// Takes a lock for a process.
     pub fn lock(&self, lock_request: &TakeLockRequest) -> Result<GrantedLock, LockManagerError> {
-        let TakeLockRequest { lockspace, name, patience_ms, pid, .. } = lock_request;
+        let TakeLockRequest { lockspace, name, timeout_ms, pid, .. } = lock_request;
         self.join(lockspace)?;
         let (pid, owned_request) = (*pid, lock_request.clone());
-        let queue_flags = if *patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let queue_flags = if *timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let token = self.ask(|driver, _| driver.number())?;
-        let done = self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
-            if let Err(e) = driver.watch(pid) {
-                return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
-            }
-            let flags = Flags::VALBLK.with(queue_flags);
-            let request = LockRequest {
-                name: owned_request.name.as_bytes(),
-                mode: owned_request.mode,
-                flags,
-                pid,
-                token,
-            };
-            let space = driver.dlm.lockspace(&owned_request.lockspace).ok_or(LockRefusal::NoMember)?;
-            Ok((token, space.lock(now, &request)?))
-        });
+        let done =
+            self.run_request((lockspace, name), Duration::from_millis(*timeout_ms), move |driver, now| {
+                if let Err(e) = driver.watch(pid) {
+                    return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
+                }
+                let flags = Flags::VALBLK.with(queue_flags);
+                let request = LockRequest {
+                    name: owned_request.name.as_bytes(),
+                    mode: owned_request.mode,
+                    flags,
+                    pid,
+                    token,
+                };
+                let space = driver.dlm.lockspace(&owned_request.lockspace).ok_or(LockRefusal::NoMember)?;
+                Ok((token, space.lock(now, &request)?))
+            });
         if let Err(LockManagerError::Failed(_)) = done {
             // The request may still be granted, and the caller would never release it.
             let space = lockspace.clone();
@@ -229,7 +230,7 @@ impl LockManager {
     ) -> Result<(), LockManagerError> {
         let space = lockspace.to_owned();
         let flags = if timeout.is_zero() { Flags::NOQUEUE } else { Flags::NONE };
-        let done = self.end_of((lockspace, name), timeout, move |driver, now| {
+        let done = self.run_request((lockspace, name), timeout, move |driver, now| {
             let token = driver.number();
             let space = driver.dlm.lockspace(&space).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.convert(now, LockId(lock), (mode, flags), token, None)?))
@@ -238,7 +239,7 @@ impl LockManager {
     }
 
     /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `timeout`.
-    fn end_of(
+    fn run_request(
         &self,
         (lockspace, name): (&str, &str),
         timeout: Duration,

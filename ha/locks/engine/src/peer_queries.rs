@@ -90,7 +90,7 @@ impl Driver {
         let mut blockers = space.waits_for(now);
         blockers.extend(space.change().fencing.into_iter().map(GrantBlocker::Fencing));
         Some(LockspaceWaits {
-            waits_for: blockers.iter().map(obstacle).collect(),
+            waits_for: blockers.iter().map(describe_blocker).collect(),
             contended: names.iter().take(CONTENDED_MAX).map(describe).collect(),
             more: names.len().saturating_sub(CONTENDED_MAX),
             deadlocks: self.diary.deadlocks(&lockspace),
@@ -100,8 +100,8 @@ impl Driver {
     }
 }
 
-fn obstacle(obstacle: &GrantBlocker) -> String {
-    match obstacle {
+fn describe_blocker(describe_blocker: &GrantBlocker) -> String {
+    match describe_blocker {
         GrantBlocker::Quorum => "quorum: this partition has no valid lease".to_owned(),
         GrantBlocker::Answer(node) => format!("the lock report from node {node}"),
         GrantBlocker::Fencing(node) => format!(
@@ -115,7 +115,7 @@ fn told(report: &ha_dlm::ContentionReport, limit: usize) -> ResourceContention {
         master: report.master.0,
         holders: report.holders.iter().take(limit).map(party).collect(),
         waiters: report.waiters.iter().take(limit).map(party).collect(),
-        waits_for: report.waits_for.iter().map(obstacle).collect(),
+        waits_for: report.waits_for.iter().map(describe_blocker).collect(),
         is_partial: false,
         more: report.holders.len().saturating_sub(limit) + report.waiters.len().saturating_sub(limit),
     }

@@ -25,10 +25,10 @@ impl LockManager {
 
     /// This node's lockspaces, followed by those that only other `nodes` have joined. This node does not join them.
     fn lockspaces_of(&self, nodes: &[NodeId]) -> Result<Vec<LockspaceStatus>, LockManagerError> {
-        self.reach(nodes)?;
+        self.connect_to_peers(nodes)?;
         let mut all = self.lockspaces()?;
         let others = nodes.iter().filter(|node| **node != self.me());
-        for reply in self.questions(others.map(|node| (node.0, PeerQuery::Spaces)).collect())? {
+        for reply in self.query_peers(others.map(|node| (node.0, PeerQuery::Spaces)).collect())? {
             let Some(PeerReply::Spaces(mut spaces)) = reply else { continue };
             spaces.retain(|space| all.iter().all(|known| known.name != space.name));
             all.extend(spaces);
@@ -37,7 +37,7 @@ impl LockManager {
     }
 
     /// Connects to the nodes that share no lockspace with this one. A node that has never had a lockspace does not listen.
-    fn reach(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
+    fn connect_to_peers(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
         let mut unconnected = nodes.to_vec();
         let unconnected = self.ask(move |driver, _| {
             unconnected.retain(|node| driver.is_unknown_peer(*node));
@@ -53,7 +53,7 @@ impl LockManager {
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
         while let Ok(link) = receiver.recv_timeout(until.saturating_duration_since(Instant::now())) {
             let Ok(link) = link else { continue };
-            self.inbox.send(DriverInput::Made(link)).map_err(|_| LockFailure::NoReply)?;
+            self.inbox.send(DriverInput::Connected(link)).map_err(|_| LockFailure::NoReply)?;
         }
         Ok(())
     }
@@ -96,7 +96,8 @@ impl LockManager {
         let members = self.lockspaces_of(nodes)?.into_iter().find(is_match).map(|space| space.members);
         for member in members.unwrap_or_default() {
             let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            if let Some(PeerReply::Why(Some(found))) = self.questions(vec![(member, query)])?.pop().flatten()
+            if let Some(PeerReply::Why(Some(found))) =
+                self.query_peers(vec![(member, query)])?.pop().flatten()
             {
                 return self.complete((member, found), lockspace, name);
             }
@@ -113,7 +114,7 @@ impl LockManager {
     ) -> Result<ResourceContention, LockManagerError> {
         if found.master != reporter {
             let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            match self.questions(vec![(found.master, query)])?.pop().flatten() {
+            match self.query_peers(vec![(found.master, query)])?.pop().flatten() {
                 Some(PeerReply::Why(Some(contention))) => found = contention,
                 _ => found.is_partial = true,
             }
@@ -129,7 +130,7 @@ impl LockManager {
             (*node, PeerQuery::Explain { lockspace: space.name.clone() })
         };
         let queries = spaces.iter().flat_map(|space| space.members.iter().map(|node| query(space, node)));
-        let mut replies = self.questions(queries.collect())?.into_iter();
+        let mut replies = self.query_peers(queries.collect())?.into_iter();
         let mut all = Vec::new();
         for space in spaces {
             let mut merged = LockspaceWaits { lockspace: space.name, ..LockspaceWaits::default() };
@@ -176,7 +177,7 @@ impl LockManager {
         let query = |node_parties: &[&mut LockParty]| {
             (node_parties[0].node, PeerQuery::Commands(node_parties.iter().map(|party| party.pid).collect()))
         };
-        let replies = self.questions(parties.chunk_by(is_same_node).map(query).collect())?;
+        let replies = self.query_peers(parties.chunk_by(is_same_node).map(query).collect())?;
         for (node_parties, reply) in parties.chunk_by_mut(is_same_node).zip(replies) {
             if let Some(PeerReply::Commands(commands)) = reply {
                 node_parties.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
@@ -186,7 +187,7 @@ impl LockManager {
     }
 
     /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
-    fn questions(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
+    fn query_peers(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
         let pending: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
             let one = |(node, query): (u32, PeerQuery)| {
                 let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
@@ -196,7 +197,7 @@ impl LockManager {
                 }
                 let body =
                     [&number.to_be_bytes()[..], &serde_json::to_vec(&query).unwrap_or_default()].concat();
-                if driver.say(now, NodeId(node), MessageKind::Question, &body) {
+                if driver.say(now, NodeId(node), MessageKind::Query, &body) {
                     driver.answers.insert(number, sender);
                 }
                 (number, receiver)
@@ -219,7 +220,7 @@ impl LockManager {
     }
 
     /// Members whose lock managers cannot be reached, and why.
-    pub fn unreached(&self) -> Vec<(NodeId, String)> {
-        self.ask(|driver, _| driver.unreached()).unwrap_or_default()
+    pub fn unreachable_members(&self) -> Vec<(NodeId, String)> {
+        self.ask(|driver, _| driver.unreachable_members()).unwrap_or_default()
     }
 }

@@ -62,7 +62,7 @@ pub enum LockSessionEvent {
     Blocks { lock: LockId, token: u64, mode: Mode },
     /// These nodes have failed and are not fenced yet. This is a session's first event if there are any, and precedes any reply
     /// that depends on their failure.
-    Feared(Vec<NodeId>),
+    AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Delivered before any of its locks is granted.
     Harmless(NodeId),
     /// A broadcast from a session of that node. Delivered before any grant of a lock that the sender released after it received
@@ -88,7 +88,7 @@ pub struct Session {
 struct OpenSession {
     lockspace: String,
     is_lost: bool,
-    relies: Weak<AtomicBool>,
+    dependent_guard: Weak<AtomicBool>,
     callback: Callback,
     heard: Vec<LockSessionEvent>,
     /// The requests that the callback has made.
@@ -160,7 +160,7 @@ impl Sessions {
                 if !std::mem::replace(&mut open.is_lost, true) {
                     open.heard.push(LockSessionEvent::Lost);
                 }
-                open.relies.clone()
+                open.dependent_guard.clone()
             })
             .collect()
     }
@@ -228,7 +228,7 @@ impl LockSessionRequest {
 }
 
 fn feared(incarnations: &[NodeIncarnation]) -> LockSessionEvent {
-    LockSessionEvent::Feared(incarnations.iter().map(|incarnation| incarnation.node).collect())
+    LockSessionEvent::AwaitingFence(incarnations.iter().map(|incarnation| incarnation.node).collect())
 }
 
 impl Driver {
@@ -343,7 +343,7 @@ impl LockManager {
         let mut open = OpenSession {
             lockspace: lockspace.to_owned(),
             is_lost: false,
-            relies: Arc::downgrade(&guard),
+            dependent_guard: Arc::downgrade(&guard),
             callback: Box::new(callback),
             heard: Vec::new(),
             next: Vec::new(),

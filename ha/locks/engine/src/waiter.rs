@@ -48,7 +48,7 @@ impl Waiter {
         let mut client = ControlClient::connect(root)?;
         let reply = match self.ticket {
             Some(ticket) => client.request::<PollLock>(
-                &LockPoll { ticket, patience_ms: request.wanted.patience_ms },
+                &LockPoll { ticket, timeout_ms: request.wanted.timeout_ms },
                 DAEMON_REPLY_TIMEOUT,
             ),
             None => client.request::<RequestLock>(request, DAEMON_REPLY_TIMEOUT),
@@ -62,7 +62,7 @@ impl Waiter {
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(sent_at.elapsed()));
                 return Ok(PollResult::Waits);
             }
-            Ok(PolledLockState::Later(reason)) => PollResult::Joins(reason),
+            Ok(PolledLockState::Retry(reason)) => PollResult::Joins(reason),
             Err(CallError::Refused(failure)) if failure.kind == SUSPENDED => {
                 PollResult::Suspended(failure.message)
             }

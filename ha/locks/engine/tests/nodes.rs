@@ -16,7 +16,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn lock(locks: &LockManager, mode: Mode) -> Result<u64, LockManagerError> {
     let (lockspace, name, pid) = ("clvmd".to_owned(), "volume".to_owned(), std::process::id());
-    locks.lock(&TakeLockRequest { lockspace, name, mode, patience_ms: 0, pid }).map(|held| held.lock)
+    locks.lock(&TakeLockRequest { lockspace, name, mode, timeout_ms: 0, pid }).map(|held| held.lock)
 }
 
 #[test]
@@ -68,7 +68,7 @@ impl User {
                         value: Some([7; 32]),
                     });
                 }
-                if !matches!(heard, LockSessionEvent::Feared(_) | LockSessionEvent::Harmless(_)) {
+                if !matches!(heard, LockSessionEvent::AwaitingFence(_) | LockSessionEvent::Harmless(_)) {
                     drop(tell.send(heard.clone()));
                 }
             }
@@ -216,7 +216,7 @@ fn lock_granted_after_its_timeout_is_released() {
     let (one, two) = (nodes.node(1), nodes.node(2));
     let take = |locks: &LockManager, name: &str| {
         let (lockspace, name, pid) = ("clvmd".to_owned(), name.to_owned(), std::process::id());
-        locks.lock(&TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: 0, pid })
+        locks.lock(&TakeLockRequest { lockspace, name, mode: Mode::Ex, timeout_ms: 0, pid })
     };
     for locks in [one, two] {
         locks.join("clvmd").unwrap();

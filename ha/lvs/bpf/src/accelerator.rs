@@ -32,16 +32,16 @@ const ERROR_RETENTION_MS: u64 = 60_000;
 /// network namespace of the thread that opened it.
 pub struct Accelerator {
     maps: Maps,
-    desk: ControlProgram,
+    control_prog: ControlProgram,
     services: ServiceIndex,
-    places: ProgramAttachments,
-    ways: NextHopTracker,
+    attached_interfaces: ProgramAttachments,
+    next_hop_tracker: NextHopTracker,
     sweep: SweepProgress,
     /// Server rows whose connections have yet to be ended. `None` means that the next `end` is the first of a series.
     ///
     /// A table walk takes time proportional to the table's size, and a failed host may be a real server of every service. All
     /// later calls in a series therefore share one walk, which runs before the table is next read.
-    endings: Option<BTreeMap<usize, ExpireScope>>,
+    pending_expiries: Option<BTreeMap<usize, ExpireScope>>,
     /// The most recent packet-processing error, and its time.
     problem: Option<(String, u64)>,
     is_closed: bool,
@@ -61,7 +61,7 @@ fn take_over(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIn
     let Some(program) = attachments::left(hooks)?.into_iter().next() else { return Ok(None) };
     match Maps::of_program(&program, capacity).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
         Ok((services, maps)) => {
-            let (count, entries) = (services.all.len(), maps.board.load(0, GLOBAL_STATE.entries()));
+            let (count, entries) = (services.all.len(), maps.global_state.load(0, GLOBAL_STATE.entries()));
             tracing::info!(
                 services = count,
                 connections = entries,
@@ -79,7 +79,7 @@ fn take_over(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIn
     }
 }
 
-/// Computes the state transition table for [`crate::layout::Board::steps`].
+/// Computes the state transition table for [`crate::layout::GlobalState::steps`].
 fn steps() -> [u64; 96] {
     std::array::from_fn(|event| {
         let direction = if event < 64 { Direction::Inbound } else { Direction::Outbound };
@@ -93,13 +93,13 @@ fn set_clock(maps: &Maps) {
     let [boot, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
     let slept_ms =
         ((boot.tv_sec - awake.tv_sec) * 1_000_000_000 + (boot.tv_nsec - awake.tv_nsec)) / 1_000_000;
-    maps.board.store(0, GLOBAL_STATE.divisor(), 1_000_000);
-    maps.board.store(0, GLOBAL_STATE.ahead(), slept_ms.max(0) as u64);
+    maps.global_state.store(0, GLOBAL_STATE.divisor(), 1_000_000);
+    maps.global_state.store(0, GLOBAL_STATE.ahead(), slept_ms.max(0) as u64);
 }
 
 fn set_timeouts(maps: &Maps, timeouts: Timeouts) {
     for (state, _) in FlowState::ALL {
-        maps.board.store(
+        maps.global_state.store(
             0,
             GLOBAL_STATE.timeouts().nth(state as usize),
             u64::from(timeouts.of(state)) * 1000,
@@ -123,7 +123,7 @@ impl Accelerator {
             (maps, services)
         };
         maps.finish_reclaim()?;
-        maps.board.put(0, GLOBAL_STATE.steps(), &steps());
+        maps.global_state.put(0, GLOBAL_STATE.steps(), &steps());
         set_clock(&maps);
         let (control, attachments, next_hops) = (
             ControlProgram::new(&maps)?,
@@ -133,21 +133,21 @@ impl Accelerator {
         let sweep = SweepProgress::default();
         let mut new = Accelerator {
             maps,
-            desk: control,
+            control_prog: control,
             services,
-            places: attachments,
-            ways: next_hops,
+            attached_interfaces: attachments,
+            next_hop_tracker: next_hops,
             sweep,
-            endings: None,
+            pending_expiries: None,
             problem: None,
             is_closed: false,
         };
         new.set_change_tracking(false);
-        new.look_around(false)?;
+        new.refresh_links(false)?;
         for slot in new.services.all.values().flat_map(|indexed| &indexed.list) {
-            new.ways.follow(&new.maps, *slot, new.services.servers[*slot].1.ip());
+            new.next_hop_tracker.follow(&new.maps, *slot, new.services.servers[*slot].1.ip());
         }
-        new.ways.tend(&new.maps, &new.services)?;
+        new.next_hop_tracker.tend(&new.maps, &new.services)?;
         Ok(new)
     }
 
@@ -165,46 +165,48 @@ impl Accelerator {
         now: Mono,
     ) -> io::Result<TestRunResult> {
         self.settle()?;
-        let program = self.places.program(&self.maps, hook)?;
-        self.maps.board.store(0, GLOBAL_STATE.divisor(), u64::MAX);
-        self.maps.board.store(0, GLOBAL_STATE.ahead(), millis(now));
+        let program = self.attached_interfaces.program(&self.maps, hook)?;
+        self.maps.global_state.store(0, GLOBAL_STATE.divisor(), u64::MAX);
+        self.maps.global_state.store(0, GLOBAL_STATE.ahead(), millis(now));
         let run = program.run(frame, out, repeat);
         set_clock(&self.maps);
         run
     }
 
-    fn look_around(&mut self, attaches: bool) -> io::Result<()> {
-        let links = self.places.tend(&self.ways.kernel, &self.maps, attaches)?;
-        self.ways.look_around(&self.maps, links)
+    fn refresh_links(&mut self, attaches: bool) -> io::Result<()> {
+        let links = self.attached_interfaces.tend(&self.next_hop_tracker.kernel, &self.maps, attaches)?;
+        self.next_hop_tracker.refresh_links(&self.maps, links)
     }
 
     fn set_change_tracking(&mut self, wanted: bool) {
-        self.maps.board.store(0, GLOBAL_STATE.is_watched(), wanted.into());
+        self.maps.global_state.store(0, GLOBAL_STATE.is_change_tracking_on(), wanted.into());
         if !wanted {
             self.maps.take_pending_events();
-            self.maps.board.store(0, GLOBAL_STATE.has_overflowed(), 0);
+            self.maps.global_state.store(0, GLOBAL_STATE.has_overflowed(), 0);
         }
     }
 
     fn at(&self, now: Mono) -> ConnectionAccess<'_> {
-        ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) }
+        ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) }
     }
 
-    /// Ends the connections of the servers queued in `endings`.
+    /// Ends the connections of the servers queued in `pending_expiries`.
     fn settle(&mut self) -> io::Result<()> {
-        if let Some(rows) = &self.endings {
+        if let Some(rows) = &self.pending_expiries {
             self.at(reactor::clock::now()).end(&self.services, rows)?;
         }
-        self.endings = None;
+        self.pending_expiries = None;
         Ok(())
     }
 
     fn leave(&mut self, slots: impl IntoIterator<Item = usize>) {
-        slots.into_iter().for_each(|slot| self.ways.leave(slot, self.services.servers[slot].1.ip()));
+        slots
+            .into_iter()
+            .for_each(|slot| self.next_hop_tracker.leave(slot, self.services.servers[slot].1.ip()));
     }
 
     /// Unwraps the result of a per-packet request. On failure, records the error for the status output and returns `None`.
-    fn noted<T>(&mut self, result: io::Result<T>, now: Mono) -> Option<T> {
+    fn ok_or_record_error<T>(&mut self, result: io::Result<T>, now: Mono) -> Option<T> {
         result.map_err(|e| self.problem = Some((format!("dropped a packet: {}", fault(e)), millis(now)))).ok()
     }
 }
@@ -222,15 +224,15 @@ impl Plane for Accelerator {
 
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let slot = self.services.slots.get(&(*service, server.address));
-        if slot.zip(self.endings.as_ref()).is_some_and(|(slot, rows)| rows.contains_key(slot)) {
+        if slot.zip(self.pending_expiries.as_ref()).is_some_and(|(slot, rows)| rows.contains_key(slot)) {
             self.settle().map_err(fault)?;
         }
         let follow = |slot| {
             // The row may have been reused from a removed server that had no connections.
-            if let Some(rows) = &mut self.endings {
+            if let Some(rows) = &mut self.pending_expiries {
                 rows.remove(&slot);
             }
-            self.ways.follow(&self.maps, slot, server.address.ip());
+            self.next_hop_tracker.follow(&self.maps, slot, server.address.ip());
         };
         self.services.set_server(&self.maps, service, server, follow).map_err(fault)
     }
@@ -253,13 +255,13 @@ impl Plane for Accelerator {
         scope: ExpireScope,
     ) -> Result<(), PlaneError> {
         let Some(&slot) = self.services.slots.get(&(*service, server)) else { return Ok(()) };
-        if let Some(rows) = &mut self.endings {
+        if let Some(rows) = &mut self.pending_expiries {
             if rows.get(&slot) != Some(&ExpireScope::All) {
                 rows.insert(slot, scope);
             }
             return Ok(());
         }
-        self.endings = Some(BTreeMap::new());
+        self.pending_expiries = Some(BTreeMap::new());
         self.at(reactor::clock::now()).end(&self.services, &[(slot, scope)].into()).map_err(fault)
     }
 
@@ -300,13 +302,15 @@ impl Plane for Accelerator {
         let expiry_error = self.settle().err().map(|e| fault(e).0);
         let [entries, capacity, dropped_full] =
             [GLOBAL_STATE.entries(), GLOBAL_STATE.room(), GLOBAL_STATE.dropped_full()]
-                .map(|field| self.maps.board.load(0, field));
+                .map(|field| self.maps.global_state.load(0, field));
         let entry_bytes = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
-        let mut problems = self.places.problems();
-        problems.extend(self.ways.problems().chain(self.problem.iter().map(|(problem, _)| problem.clone())));
+        let mut problems = self.attached_interfaces.problems();
+        problems.extend(
+            self.next_hop_tracker.problems().chain(self.problem.iter().map(|(problem, _)| problem.clone())),
+        );
         problems.extend(expiry_error);
         let (interfaces, memory_bytes) =
-            (self.places.views(), self.maps.fixed_bytes() + entries * entry_bytes);
+            (self.attached_interfaces.views(), self.maps.fixed_bytes() + entries * entry_bytes);
         PathView { interfaces, entries, room: capacity, dropped_full, memory_bytes, problems }
     }
 
@@ -322,7 +326,8 @@ impl Plane for Accelerator {
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
         self.settle().map_err(fault)?;
-        let access = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        let access =
+            ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) };
         access.adopt(&mut self.services, connections).map_err(fault)
     }
 
@@ -332,25 +337,27 @@ impl Plane for Accelerator {
         }
         set_clock(&self.maps);
         self.problem.take_if(|(_, since_ms)| millis(now) > *since_ms + ERROR_RETENTION_MS);
-        let sourceless = self.maps.board.word(0, GLOBAL_STATE.sourceless()).swap(0, AcqRel) as usize;
-        if let Some((_, server)) = self.services.servers.get(sourceless.wrapping_sub(1)) {
+        let source_exhausted_row =
+            self.maps.global_state.word(0, GLOBAL_STATE.source_exhausted_row()).swap(0, AcqRel) as usize;
+        if let Some((_, server)) = self.services.servers.get(source_exhausted_row.wrapping_sub(1)) {
             let problem = format!(
                 "full NAT has no free source address and port for {server}: add a route to the server, or more local addresses"
             );
             self.problem = Some((problem, millis(now)));
         }
         let settled = self.settle();
-        let access = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        let access =
+            ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) };
         // Run every step, even if an earlier step fails.
         let results = [
             settled,
             access.sweep(&self.services, &mut self.sweep),
             self.services.tend(&self.maps),
-            self.look_around(true),
+            self.refresh_links(true),
         ];
         results
             .into_iter()
-            .chain([self.ways.tend(&self.maps, &self.services)])
+            .chain([self.next_hop_tracker.tend(&self.maps, &self.services)])
             .collect::<io::Result<()>>()
             .map_err(fault)
     }
@@ -361,19 +368,19 @@ impl Plane for Accelerator {
 
     fn close(&mut self) -> Result<(), PlaneError> {
         self.is_closed = true;
-        self.places.close().map_err(fault)
+        self.attached_interfaces.close().map_err(fault)
     }
 }
 
 impl Flows for Accelerator {
     fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
         let result = self.settle().and_then(|()| self.at(now).packet(&self.services, packet));
-        self.noted(result, now).unwrap_or(PacketVerdict::Drop)
+        self.ok_or_record_error(result, now).unwrap_or(PacketVerdict::Drop)
     }
 
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
         let result = self.settle().and_then(|()| self.at(now).find(&self.services, tuple));
-        self.noted(result, now)?
+        self.ok_or_record_error(result, now)?
     }
 }
 
@@ -400,7 +407,7 @@ mod tests {
         let syn = build::tcp(client, address, &build::Segment { flags: TcpFlags::SYN, ..Default::default() });
         let frame = [&[0; 12][..], &[8, 0], &syn].concat();
         for (is_reclaiming, entries, finished_runs) in [(1, 0, 1), (0, 1, 2)] {
-            plane.maps.board.store(0, GLOBAL_STATE.is_reclaiming(), is_reclaiming);
+            plane.maps.global_state.store(0, GLOBAL_STATE.is_reclaiming(), is_reclaiming);
             plane.rehearse(ProgramType::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
             let readers = &plane.maps.readers;
             let processors = 0..readers.map.shape().entries as usize;

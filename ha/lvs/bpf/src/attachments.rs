@@ -49,7 +49,7 @@ pub(crate) struct ProgramAttachments {
     inherited: Vec<u32>,
     /// Loaded on demand.
     xdp: Option<Program>,
-    places: BTreeMap<u32, ServedInterface>,
+    attached_interfaces: BTreeMap<u32, ServedInterface>,
     /// The flags of each interface that has a row.
     flags: BTreeMap<u32, u16>,
     /// The current contents of the rows.
@@ -128,7 +128,7 @@ pub fn withdraw() -> io::Result<()> {
 }
 
 /// Returns the reason not to try XDP on this device, if any.
-fn objection(hook: Hook, device: &InterfaceInfo) -> Option<AttachError> {
+fn xdp_skip_reason(hook: Hook, device: &InterfaceInfo) -> Option<AttachError> {
     match (hook, device.kind.as_deref(), device.bus.as_deref()) {
         (Hook::Tc, ..) => Some(AttachError::TcRequested),
         (Hook::Xdp, ..) | (Hook::Auto, None, Some("pci")) => None,
@@ -160,7 +160,7 @@ impl ProgramAttachments {
             names,
             tc,
             xdp: None,
-            places: interfaces,
+            attached_interfaces: interfaces,
             flags,
             rows,
             seen,
@@ -220,7 +220,7 @@ impl ProgramAttachments {
         let addressed: BTreeSet<u32> = addresses.map(|address| address.link).collect();
         let devices: BTreeMap<u32, InterfaceInfo> =
             self.hooks.devices()?.into_iter().map(|one| (one.index, one)).collect();
-        let mut before = std::mem::take(&mut self.places);
+        let mut before = std::mem::take(&mut self.attached_interfaces);
         for link in all.iter().filter(|link| !link.is_loopback) {
             let (Some(device), old) = (devices.get(&link.index), before.remove(&link.index)) else {
                 continue;
@@ -248,7 +248,7 @@ impl ProgramAttachments {
                     "lvs: selected the interface's data path"
                 );
             }
-            self.places.insert(link.index, interface);
+            self.attached_interfaces.insert(link.index, interface);
         }
         self.flags.clear();
         if self.xdp.is_some() {
@@ -265,7 +265,7 @@ impl ProgramAttachments {
 
     /// A NIC has XDP transmit queues while it has a program. A veth has them while its peer has a program or has GRO enabled.
     fn flags_of(&self, device: &InterfaceInfo, senders: Option<&[u32]>) -> u16 {
-        let has_xdp = self.places.get(&device.index).is_some_and(|interface| interface.has_xdp);
+        let has_xdp = self.attached_interfaces.get(&device.index).is_some_and(|interface| interface.has_xdp);
         let can_transmit =
             senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
         let (returns, sends) = if device.kind.as_deref() == Some("veth") {
@@ -310,7 +310,7 @@ impl ProgramAttachments {
         let holder = HookOwner::of(device.xdp);
         let old = if let HookOwner::Plinth(program) = &holder { Some(program) } else { None };
         let refusal = interface.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, reason)| reason);
-        let reason = match (objection(self.hook, device).or(refusal), &holder) {
+        let reason = match (xdp_skip_reason(self.hook, device).or(refusal), &holder) {
             (Some(reason), _) => reason,
             (None, HookOwner::Other(other)) => AttachError::XdpOccupied(other.clone()),
             (None, _) => {
@@ -337,21 +337,22 @@ impl ProgramAttachments {
     pub fn close(&mut self) -> io::Result<()> {
         let own = [Some(&self.tc), self.xdp.as_ref()].map(|program| program.map(|program| program.id));
         detach_all(&self.hooks, |id| own.contains(&Some(id)) || self.inherited.contains(&id))?;
-        self.places.clear();
+        self.attached_interfaces.clear();
         Ok(())
     }
 
     pub fn views(&self) -> Vec<(String, String, Option<String>)> {
-        self.places.values().map(ServedInterface::view).collect()
+        self.attached_interfaces.values().map(ServedInterface::view).collect()
     }
 
     pub fn problems(&self) -> Vec<String> {
         let missing = self.names.iter().filter(|name| {
-            !self.seen.is_empty() && self.places.values().all(|interface| interface.name != **name)
+            !self.seen.is_empty()
+                && self.attached_interfaces.values().all(|interface| interface.name != **name)
         });
         let mut problems: Vec<_> =
             missing.map(|name| format!("Ethernet interface {name} not found")).collect();
-        for (index, interface) in &self.places {
+        for (index, interface) in &self.attached_interfaces {
             if interface.has_xdp && self.flags.get(index).is_none_or(|flags| *flags == 0) {
                 problems.push(format!(
                     "{} cannot transmit with XDP and falls back to tc: run `ethtool -K PEER gro on` for its peer",

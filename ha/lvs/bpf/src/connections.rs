@@ -11,7 +11,7 @@ use lvs_model::{
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::layout::{
-    CONTROL_REQUESTS_MAX, Entry, Flow, Key, LBLC_EXPIRY_MS, Place, Reply, SYNC_TIME_SHIFT, Set,
+    CONTROL_REQUESTS_MAX, Entry, Flow, Key, LBLC_EXPIRY_MS, LblcKey, Reply, SYNC_TIME_SHIFT, Set,
     TEMPLATE_EXTENSION_MS, Work, request, verdict, word,
 };
 use crate::maps::{
@@ -102,7 +102,7 @@ pub(crate) struct SweepProgress {
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionAccess<'a> {
     pub maps: &'a Maps,
-    pub desk: &'a ControlProgram,
+    pub control_prog: &'a ControlProgram,
     pub now_ms: u64,
 }
 
@@ -130,7 +130,7 @@ impl ConnectionAccess<'_> {
     fn delete(self, works: &mut [Work]) -> io::Result<()> {
         works
             .chunks_mut(CONTROL_REQUESTS_MAX)
-            .try_for_each(|works| self.maps.reclaim(|| self.desk.run_request_batch(works)))
+            .try_for_each(|works| self.maps.reclaim(|| self.control_prog.run_request_batch(works)))
     }
 
     /// Returns the record stored under `key`, of whatever kind.
@@ -162,7 +162,7 @@ impl ConnectionAccess<'_> {
         let family = (from >> 32) as usize;
         let Some(map) = self.maps.flows.get(family) else { return Ok(None) };
         let mut next = None;
-        if services.had[family] && self.maps.board.load(0, GLOBAL_STATE.entries()) > 0 {
+        if services.had[family] && self.maps.global_state.load(0, GLOBAL_STATE.entries()) > 0 {
             next = map.batch(from as u32, BATCH_RECORDS, |key, entry| {
                 found.extend(Some(self.flow(padded(key), padded(entry))).filter(Flow::is_or_was_entry));
             })?;
@@ -191,7 +191,7 @@ impl ConnectionAccess<'_> {
         let flags = if packet.tuple.protocol == Protocol::Tcp { packet.flags.0 } else { 0 };
         let request = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
         let request = Work { bytes: packet.bytes, mark: packet.mark, flags, ..request };
-        let mut reply = self.desk.ask(request)?;
+        let mut reply = self.control_prog.ask(request)?;
         for _ in 0..RACE_ATTEMPTS_MAX {
             let removal = match reply.verdict {
                 verdict::EXPIRED => request::REMOVE,
@@ -199,7 +199,7 @@ impl ConnectionAccess<'_> {
                 _ => break,
             };
             self.delete(&mut [work(removal, reply.flow)])?;
-            reply = self.desk.ask(request)?;
+            reply = self.control_prog.ask(request)?;
         }
         if reply.verdict == verdict::DONE && reply.flow.entry.has(word::ONCE) {
             self.delete(&mut [work(request::FINISH, reply.flow)])?;
@@ -226,7 +226,7 @@ impl ConnectionAccess<'_> {
     }
 
     /// Whether the client's next packet would reuse this connection. If the connection is not active, that packet is a SYN.
-    fn goes_on(self, entry: &Entry) -> bool {
+    fn would_be_reused(self, entry: &Entry) -> bool {
         let (state, slot) = (entry.state(), entry.slot());
         match state {
             _ if lvs_table::is_active(state) => true,
@@ -249,7 +249,9 @@ impl ConnectionAccess<'_> {
             Some(flow) => Ok(self.left_ms(&flow)?.and_then(|left_ms| services.connection(&flow, left_ms))),
             None => io::Result::Ok(None),
         };
-        if let Some(connection) = alive(self.entry(tuple, false)?.filter(|flow| self.goes_on(&flow.entry)))? {
+        if let Some(connection) =
+            alive(self.entry(tuple, false)?.filter(|flow| self.would_be_reused(&flow.entry)))?
+        {
             return Ok(PredictedServer::Connection(connection));
         }
         if let Some(persistence) = indexed.service.persistence {
@@ -264,7 +266,7 @@ impl ConnectionAccess<'_> {
         }
         let Some(key) = Key::of(tuple, false) else { return Ok(PredictedServer::Nobody) };
         let request = work(request::PREDICT, self.flow(key, Entry::new_zeroed()));
-        let best = self.desk.ask(Work { service: indexed.row as u32 + 1, ..request })?.scan.best;
+        let best = self.control_prog.ask(Work { service: indexed.row as u32 + 1, ..request })?.scan.best;
         Ok(services
             .servers
             .get(best as usize)
@@ -308,7 +310,7 @@ impl ConnectionAccess<'_> {
     /// Whether the local entry takes precedence over the received entry, `remote`.
     fn stays(self, services: &ServiceIndex, existing: &Flow, remote: &Connection) -> io::Result<bool> {
         let [tcp, tcp_fin, udp] = [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(|state| {
-            (self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize)) / 1000) as u32
+            (self.maps.global_state.load(0, GLOBAL_STATE.timeouts().nth(state as usize)) / 1000) as u32
         });
         let existing = self.left_ms(existing)?.and_then(|left_ms| services.connection(existing, left_ms));
         Ok(existing
@@ -331,7 +333,7 @@ impl ConnectionAccess<'_> {
                     self.flow(key, Entry::adopted(remote, existing.entry.slot(), self.now_ms)),
                 );
                 request.scan.load = existing.entry.word;
-                return Ok(self.desk.ask(request)?.verdict);
+                return Ok(self.control_prog.ask(request)?.verdict);
             }
             let mut removal = [work(request::REMOVE, existing)];
             self.delete(&mut removal)?;
@@ -342,13 +344,13 @@ impl ConnectionAccess<'_> {
         if remote.expires_ms == 0 {
             return Ok(verdict::DONE);
         }
-        let has_capacity =
-            self.maps.board.load(0, GLOBAL_STATE.entries()) < self.maps.board.load(0, GLOBAL_STATE.room());
+        let has_capacity = self.maps.global_state.load(0, GLOBAL_STATE.entries())
+            < self.maps.global_state.load(0, GLOBAL_STATE.room());
         let Some(slot) = services.slot(self.maps, server_key).filter(|_| has_capacity) else {
             return Ok(verdict::DROP);
         };
         Ok(self
-            .desk
+            .control_prog
             .ask(work(request::INSERT, self.flow(key, Entry::adopted(remote, slot, self.now_ms))))?
             .verdict)
     }
@@ -371,7 +373,7 @@ impl ConnectionAccess<'_> {
     }
 
     pub fn changes(self, services: &ServiceIndex) -> ConnectionChanges {
-        let overflowed = self.maps.board.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
+        let overflowed = self.maps.global_state.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
         let (mut connections, mut positions) = (Vec::new(), BTreeMap::new());
         for flow in self.maps.take_pending_events() {
             let is_ended = flow.entry.expires_ms() == 0;
@@ -395,17 +397,22 @@ impl ConnectionAccess<'_> {
     fn is_due(self, entry: &Entry) -> bool {
         let needs_sync =
             entry.word & (word::SHARED | word::ADOPTED | word::PROLONGED) == word::SHARED | word::PROLONGED;
-        let is_watched = || self.maps.board.load(0, GLOBAL_STATE.is_watched()) != 0;
+        let is_change_tracking_on =
+            || self.maps.global_state.load(0, GLOBAL_STATE.is_change_tracking_on()) != 0;
         entry.expires_ms() <= self.now_ms
-            || needs_sync && u64::from(entry.tell_at) <= self.now_ms >> SYNC_TIME_SHIFT && is_watched()
+            || needs_sync
+                && u64::from(entry.next_sync_at) <= self.now_ms >> SYNC_TIME_SHIFT
+                && is_change_tracking_on()
     }
 
     pub fn sweep(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
-        let (entries, capacity) =
-            (self.maps.board.load(0, GLOBAL_STATE.entries()), self.maps.board.load(0, GLOBAL_STATE.room()));
+        let (entries, capacity) = (
+            self.maps.global_state.load(0, GLOBAL_STATE.entries()),
+            self.maps.global_state.load(0, GLOBAL_STATE.room()),
+        );
         let mut is_urgent = entries >= capacity - capacity / 16;
         if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= capacity) {
-            let timeout = |state| self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize));
+            let timeout = |state| self.maps.global_state.load(0, GLOBAL_STATE.timeouts().nth(state as usize));
             let shortest_ms =
                 [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(timeout).into_iter().min();
             let rounds = (shortest_ms.unwrap_or(0) / SWEEP_INTERVAL_MS / 8).clamp(1, SWEEP_BACKOFF_MAX);
@@ -448,10 +455,10 @@ impl ConnectionAccess<'_> {
         let Some(from) = sweep.set_cursor else { return Ok(()) };
         let memories =
             services.all.values().map(|indexed| self.maps.services.load(indexed.row, SERVICE.memory()));
-        let (memories, mut stale): (BTreeSet<u64>, Vec<Place>) = (memories.collect(), Vec::new());
+        let (memories, mut stale): (BTreeSet<u64>, Vec<LblcKey>) = (memories.collect(), Vec::new());
         let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
         sweep.set_cursor = self.maps.sets.batch(from, BATCH_RECORDS / 8, |key, set| {
-            let key: Place = padded(key);
+            let key: LblcKey = padded(key);
             if memories.contains(&key.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
                 sweep.sets[0] += 1;
             } else {

@@ -9,7 +9,7 @@ use lvs_model::{
 };
 use zerocopy::{FromZeros, IntoBytes, transmute};
 
-use crate::layout::{Entry, Flow, Key, Name, Plan, Tally, kind, plan, way, word};
+use crate::layout::{Entry, Flow, Key, Name, Plan, TrafficCounters, kind, plan, way, word};
 use crate::maps::{FAMILIES, key_bytes, padded, words};
 
 pub(crate) fn millis(now: Mono) -> u64 {
@@ -239,16 +239,17 @@ impl Plan {
     }
 }
 
-impl From<Tally> for Counters {
-    fn from(tally: Tally) -> Counters {
-        let Tally { connections, packets: [in_packets, out_packets], bytes: [in_bytes, out_bytes] } = tally;
+impl From<TrafficCounters> for Counters {
+    fn from(tally: TrafficCounters) -> Counters {
+        let TrafficCounters { connections, packets: [in_packets, out_packets], bytes: [in_bytes, out_bytes] } =
+            tally;
         Counters { connections, in_packets, out_packets, in_bytes, out_bytes }
     }
 }
 
-impl From<Counters> for Tally {
-    fn from(c: Counters) -> Tally {
-        Tally {
+impl From<Counters> for TrafficCounters {
+    fn from(c: Counters) -> TrafficCounters {
+        TrafficCounters {
             connections: c.connections,
             packets: [c.in_packets, c.out_packets],
             bytes: [c.in_bytes, c.out_bytes],

@@ -116,7 +116,7 @@ pub(crate) mod plan {
     pub const PERSISTENT: u16 = 16;
 }
 
-/// Number of low bits that [`Entry::tell_at`] drops from a time.
+/// Number of low bits that [`Entry::next_sync_at`] drops from a time.
 pub(crate) const SYNC_TIME_SHIFT: u64 = 8;
 /// The extension for a template that still has connections when it expires.
 pub(crate) const TEMPLATE_EXTENSION_MS: u64 = 60_000;
@@ -139,7 +139,7 @@ record! {
         /// For a template, its serial. For a connection, the serial of the template that it references, or 0.
         serial: u32,
         /// When to announce the entry to other directors again, if it has been extended.
-        tell_at: u32,
+        next_sync_at: u32,
         way: u8,
         /// Nonzero if a newer connection has the same reply tuple.
         is_displaced: u8,
@@ -169,13 +169,13 @@ record! {
         load: u64,
         weight: u64,
         best: u32,
-        best_place: u32,
+        best_index: u32,
         /// The next list index to examine.
         place: u32,
         /// The minimum weight, or the offset for a hash scheduler.
         level: u32,
         /// A server to skip.
-        left_out: u32,
+        skipped_server: u32,
         hashed: u32,
         first_bucket: u32,
         bucket: u32,
@@ -232,7 +232,7 @@ record! {
     }
 
     /// Counters, in the order of [`lvs_model::Counters`].
-    struct Tally {
+    struct TrafficCounters {
         connections: u64,
         packets: [u64; 2],
         bytes: [u64; 2],
@@ -247,7 +247,7 @@ record! {
         /// The key under which lblc and lblcr store the service's destinations.
         memory: u64,
         /// The counters of removed servers at the time of their removal.
-        carried: Tally,
+        carried: TrafficCounters,
     }
 
     /// The next hop. All zeros if only the kernel can determine it.
@@ -278,7 +278,7 @@ record! {
         is_overloaded: u64,
         upper: u64,
         /// The server stops being overloaded when it has fewer connections than this.
-        relief: u64,
+        overload_clear_threshold: u64,
         /// The index of the current element of `sources`, plus 1.
         source: u64,
         /// The director's source address for reaching the server.
@@ -287,7 +287,7 @@ record! {
         /// The last nonzero weight, for mh.
         last_weight: u64,
         /// The sum of the counter stripes when the server's counters were last zeroed.
-        zeroed: Tally,
+        zeroed: TrafficCounters,
         name: Name,
         spare: [u32; 9],
     }
@@ -316,7 +316,7 @@ record! {
     }
 
     /// The key of a destination for lblc and lblcr.
-    struct Place {
+    struct LblcKey {
         memory: u64,
         address: [u32; 4],
     }
@@ -336,13 +336,13 @@ record! {
     }
 
     /// Global state.
-    struct Board {
+    struct GlobalState {
         version: u64,
         room: u64,
         /// The time in ms is the kernel's coarse time in ns divided by this value, plus `ahead`.
         divisor: u64,
         ahead: u64,
-        is_watched: u64,
+        is_change_tracking_on: u64,
         /// The daemon is deleting elements, so packet programs must not insert any; see [`crate::reclaim`].
         is_reclaiming: u64,
         /// Number of firewall mark services in each address family.
@@ -360,7 +360,7 @@ record! {
         /// Nonzero if a change was lost because the ring buffer was full.
         has_overflowed: u64,
         /// The row, plus 1, of the last server for which full NAT found no source.
-        sourceless: u64,
+        source_exhausted_row: u64,
         /// The most recently assigned plan key.
         plans: u64,
     }

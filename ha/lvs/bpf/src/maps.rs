@@ -11,8 +11,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::asm::{MemOperand, R0};
 use crate::layout::{
-    Board, Flow, LAYOUT_VERSION, LINK_ROWS, Link, Name, Place, Plan, Readers, Route, SERVER_ROWS, ServerRow,
-    ServiceRow, Set, Tally,
+    Flow, GlobalState, LAYOUT_VERSION, LINK_ROWS, LblcKey, Link, Name, Plan, Readers, Route, SERVER_ROWS,
+    ServerRow, ServiceRow, Set, TrafficCounters,
 };
 use crate::sys::{Map, MapDefinition, MappedMemory, Program};
 
@@ -33,7 +33,7 @@ const CHANGE_RING_BYTES: u32 = 8 << 20;
 const SPARE_RECORDS: u32 = 4096;
 
 /// Base operands that name fields for [`MappedArray::word`].
-pub(crate) const GLOBAL_STATE: MemOperand<Board> = R0.to();
+pub(crate) const GLOBAL_STATE: MemOperand<GlobalState> = R0.to();
 pub(crate) const READERS: MemOperand<Readers> = R0.to();
 pub(crate) const SERVER: MemOperand<ServerRow> = R0.to();
 pub(crate) const SERVICE: MemOperand<ServiceRow> = R0.to();
@@ -116,11 +116,11 @@ pub(crate) fn padded<T: FromBytes + IntoBytes>(bytes: &[u8]) -> T {
 }
 
 pub(crate) struct Maps {
-    pub board: MappedArray<Board>,
+    pub global_state: MappedArray<GlobalState>,
     pub services: MappedArray<ServiceRow>,
     pub servers: MappedArray<ServerRow>,
     /// [`SERVER_ROWS`] rows for each stripe.
-    pub server_counters: MappedArray<Tally>,
+    pub server_counters: MappedArray<TrafficCounters>,
     pub links: MappedArray<Link>,
     /// One row for each processor.
     pub readers: MappedArray<Readers>,
@@ -132,7 +132,7 @@ pub(crate) struct Maps {
     pub plans: Map,
     pub sets: Map,
     /// A ring buffer of [`Flow`]s to announce to other directors.
-    pub news: Map,
+    pub change_ring: Map,
     /// The ring buffer's consumer page, and its producer page followed by the data.
     ring: [MappedMemory; 2],
     pub stripes: usize,
@@ -195,10 +195,14 @@ impl Maps {
         let events = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
         let page = page_size();
         Ok(Maps {
-            board: MappedArray::new(array("board", size_of::<Board>(), 1)?)?,
+            global_state: MappedArray::new(array("board", size_of::<GlobalState>(), 1)?)?,
             services: MappedArray::new(array("services", size_of::<ServiceRow>(), SERVICES_MAX)?)?,
             servers: MappedArray::new(array("servers", size_of::<ServerRow>(), SERVER_ROWS)?)?,
-            server_counters: MappedArray::new(array("tallies", size_of::<Tally>(), stripes * SERVER_ROWS)?)?,
+            server_counters: MappedArray::new(array(
+                "tallies",
+                size_of::<TrafficCounters>(),
+                stripes * SERVER_ROWS,
+            )?)?,
             links: MappedArray::new(array("links", size_of::<Link>(), LINK_ROWS)?)?,
             readers: MappedArray::new(array(
                 "readers",
@@ -209,12 +213,12 @@ impl Maps {
             routes: [routes("routes4", Family::Inet)?, routes("routes6", Family::Inet6)?],
             names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
             plans: hash("plans", [4, size_of::<Plan>()], (SERVICES_MAX + OLD_PLANS_MAX + 1) as u32)?,
-            sets: hash("sets", [size_of::<Place>(), size_of::<Set>()], SETS_MAX)?,
+            sets: hash("sets", [size_of::<LblcKey>(), size_of::<Set>()], SETS_MAX)?,
             ring: [
                 events.share(0, page, true)?,
                 events.share(page, page + CHANGE_RING_BYTES as usize, false)?,
             ],
-            news: events,
+            change_ring: events,
             stripes,
             has_per_cpu_stripes: processors <= STRIPES_MAX,
         })
@@ -228,8 +232,8 @@ impl Maps {
                 io::Error::new(e.kind(), format!("cannot create BPF map {name}: {e}{}", hint(&e)))
             })
         })?;
-        maps.board.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
-        maps.board.store(0, GLOBAL_STATE.room(), capacity.into());
+        maps.global_state.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
+        maps.global_state.store(0, GLOBAL_STATE.room(), capacity.into());
         Ok(maps)
     }
 
@@ -246,7 +250,7 @@ impl Maps {
                 _ => Err(incompatible("the map layout differs")),
             }
         })?;
-        if maps.board.load(0, GLOBAL_STATE.version()) == LAYOUT_VERSION {
+        if maps.global_state.load(0, GLOBAL_STATE.version()) == LAYOUT_VERSION {
             Ok(maps)
         } else {
             Err(incompatible("the map layout differs"))
@@ -255,7 +259,7 @@ impl Maps {
 
     pub fn all(&self) -> impl Iterator<Item = &Map> {
         let rows = [
-            &self.board.map,
+            &self.global_state.map,
             &self.services.map,
             &self.servers.map,
             &self.server_counters.map,
@@ -266,7 +270,7 @@ impl Maps {
             &self.names,
             &self.plans,
             &self.sets,
-            &self.news,
+            &self.change_ring,
         ])
     }
 

@@ -14,7 +14,7 @@ use crate::conversions::{address, ip};
 use crate::layout::{self, Hop, LINK_ROWS, Route};
 use crate::maps::{FAMILIES, Maps, PREFIXES_MAX, SERVER, padded, words};
 use crate::routes::{ClientRoutes, Prefix, RouteNextHop};
-use crate::services::{ServiceIndex, weigh};
+use crate::services::{ServiceIndex, update_overload};
 
 /// Maximum number of server routes, and of client neighbours, that one call queries.
 const QUERIES_PER_CALL_MAX: usize = 64;
@@ -51,8 +51,8 @@ struct LinksAndNeighbours {
 pub(crate) struct NextHopTracker {
     pub kernel: RtnetlinkSocket,
     socket: Socket,
-    near: LinksAndNeighbours,
-    machines: BTreeMap<IpAddr, ServerHost>,
+    link_state: LinksAndNeighbours,
+    server_hosts: BTreeMap<IpAddr, ServerHost>,
     /// The last host whose route was queried.
     asked: Option<IpAddr>,
     mirrors: [RouteMirror; 2],
@@ -160,21 +160,21 @@ impl NextHopTracker {
         Ok(NextHopTracker {
             kernel,
             socket,
-            near: LinksAndNeighbours::default(),
-            machines: BTreeMap::new(),
+            link_state: LinksAndNeighbours::default(),
+            server_hosts: BTreeMap::new(),
             asked: None,
             mirrors,
         })
     }
 
     /// Refreshes the neighbours and the affected hops. `links` are the interfaces that have a row.
-    pub fn look_around(&mut self, maps: &Maps, links: Vec<Link>) -> io::Result<()> {
+    pub fn refresh_links(&mut self, maps: &Maps, links: Vec<Link>) -> io::Result<()> {
         let links = links.into_iter().map(|link| (link.index, link)).collect();
         let neighbours = self.kernel.neighbours()?.into_iter().map(|one| ((one.link, one.ip), one)).collect();
-        let old = std::mem::replace(&mut self.near, LinksAndNeighbours { links, neighbours });
-        for (ip, host) in &self.machines {
-            if old.hop(host.next(), *ip) != self.near.hop(host.next(), *ip) {
-                host.write(maps, &self.near, *ip);
+        let old = std::mem::replace(&mut self.link_state, LinksAndNeighbours { links, neighbours });
+        for (ip, host) in &self.server_hosts {
+            if old.hop(host.next(), *ip) != self.link_state.hop(host.next(), *ip) {
+                host.write(maps, &self.link_state, *ip);
             }
         }
         Ok(())
@@ -182,18 +182,22 @@ impl NextHopTracker {
 
     /// Starts keeping the next hop in a server's row up to date.
     pub fn follow(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
-        let host = self.machines.entry(ip).or_default();
+        let host = self.server_hosts.entry(ip).or_default();
         if host.slots.is_empty() {
-            host.ask(&self.kernel, &mut self.near, ip);
+            host.ask(&self.kernel, &mut self.link_state, ip);
         }
         if host.slots.insert(slot) {
-            ServerHost { route: host.route, slots: [slot].into() }.write(maps, &self.near, ip);
+            ServerHost { route: host.route, slots: [slot].into() }.write(maps, &self.link_state, ip);
         }
     }
 
     pub fn leave(&mut self, slot: usize, ip: IpAddr) {
-        if self.machines.get_mut(&ip).is_some_and(|host| host.slots.remove(&slot) && host.slots.is_empty()) {
-            self.machines.remove(&ip);
+        if self
+            .server_hosts
+            .get_mut(&ip)
+            .is_some_and(|host| host.slots.remove(&slot) && host.slots.is_empty())
+        {
+            self.server_hosts.remove(&ip);
         }
     }
 
@@ -209,19 +213,20 @@ impl NextHopTracker {
 
     pub fn tend(&mut self, maps: &Maps, services: &ServiceIndex) -> io::Result<()> {
         let from = self.asked.take().map_or(Unbounded, Excluded);
-        for (count, (ip, host)) in (1..=QUERIES_PER_CALL_MAX).zip(self.machines.range_mut((from, Unbounded)))
+        for (count, (ip, host)) in
+            (1..=QUERIES_PER_CALL_MAX).zip(self.server_hosts.range_mut((from, Unbounded)))
         {
-            host.ask(&self.kernel, &mut self.near, *ip);
-            host.write(maps, &self.near, *ip);
+            host.ask(&self.kernel, &mut self.link_state, *ip);
+            host.write(maps, &self.link_state, *ip);
             // Processors that start and end connections concurrently may leave the overload flag wrong.
-            host.slots.iter().for_each(|slot| weigh(maps, *slot));
+            host.slots.iter().for_each(|slot| update_overload(maps, *slot));
             self.asked = (count == QUERIES_PER_CALL_MAX).then_some(*ip);
         }
         FAMILIES.into_iter().try_for_each(|family| self.mirror(maps, family, &services.addresses(family)))
     }
 
     fn mirror(&mut self, maps: &Maps, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<()> {
-        let (mirror, neighbourhood) = (&mut self.mirrors[family as usize], &self.near);
+        let (mirror, neighbourhood) = (&mut self.mirrors[family as usize], &self.link_state);
         mirror.pause = mirror.pause.saturating_sub(1);
         if mirror.pause > 0 {
             return Ok(());

@@ -5,7 +5,7 @@
 //!
 //! - A packet program never deletes an element that another program can have found. It passes the packet to the daemon instead.
 //! - It counts itself in its processor's [`Readers`](crate::layout::Readers) row while it holds pointers, and it inserts nothing while
-//!   [`Board::is_reclaiming`](crate::layout::Board::is_reclaiming) is set.
+//!   [`GlobalState::is_reclaiming`](crate::layout::Board::is_reclaiming) is set.
 //! - The daemon deletes only inside [`Maps::reclaim`], which allows insertions again after every run that overlapped a deletion has ended.
 
 use std::io;
@@ -20,7 +20,7 @@ const READER_TIMEOUT: Duration = Duration::from_secs(10);
 impl Maps {
     /// Runs `delete`, which may delete elements but must not insert any. Established connections are forwarded meanwhile.
     pub fn reclaim<T>(&self, delete: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        self.board.store(0, GLOBAL_STATE.is_reclaiming(), 1);
+        self.global_state.store(0, GLOBAL_STATE.is_reclaiming(), 1);
         self.wait_for_readers()?;
         let deleted = delete();
         self.finish_reclaim().and(deleted)
@@ -29,7 +29,7 @@ impl Maps {
     /// Allows insertions again. A new daemon calls it too, in case the previous one was killed inside [`Self::reclaim`].
     pub fn finish_reclaim(&self) -> io::Result<()> {
         self.wait_for_readers()?;
-        self.board.store(0, GLOBAL_STATE.is_reclaiming(), 0);
+        self.global_state.store(0, GLOBAL_STATE.is_reclaiming(), 0);
         Ok(())
     }
 
@@ -60,10 +60,10 @@ mod tests {
     #[test]
     fn inserts_stay_blocked_until_run_overlapping_deletion_ends_needs_root() {
         let maps = Maps::new(16).unwrap();
-        let [board, readers] =
-            [&maps.board.map, &maps.readers.map].map(|map| map.share(0, 4096, true).unwrap());
+        let [global_state, readers] =
+            [&maps.global_state.map, &maps.readers.map].map(|map| map.share(0, 4096, true).unwrap());
         let is_reclaiming =
-            || board.words()[GLOBAL_STATE.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
+            || global_state.words()[GLOBAL_STATE.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
         let runs = &readers.words()[0];
         let daemon = std::thread::spawn(move || {
             // A program starts running during the deletion.

@@ -55,7 +55,7 @@ fn refusal(reason: String) -> io::Error {
 
 /// Returns a unique number whose low 32 bits are nonzero.
 fn serial(maps: &Maps) -> u64 {
-    maps.board.word(0, GLOBAL_STATE.plans()).fetch_add(2, AcqRel) | 1
+    maps.global_state.word(0, GLOBAL_STATE.plans()).fetch_add(2, AcqRel) | 1
 }
 
 /// Sums a server's counters over all stripes.
@@ -78,13 +78,13 @@ pub(crate) fn is_removed(maps: &Maps, slot: usize) -> bool {
     maps.servers.load(slot, SERVER.service()) == 0
 }
 
-fn take_out(maps: &Maps, slot: usize) {
+fn mark_server_removed(maps: &Maps, slot: usize) {
     maps.servers.store(slot, SERVER.service(), 0);
     maps.servers.store(slot, SERVER.weight(), 0);
 }
 
 impl ServerRow {
-    fn whose(&self) -> RealServerKey {
+    fn real_server_key(&self) -> RealServerKey {
         (
             self.name.key(),
             SocketAddr::new(ip(family(self.is_inet6 != 0), &self.address), u16::from_be(self.port)),
@@ -95,7 +95,7 @@ impl ServerRow {
         let forward = conversions::forward(self.way as u8, (self.way >> 8) as u16);
         let [weight, upper, lower] = [self.weight, self.upper, self.lower].map(|number| number as u32);
         ServerStats {
-            server: Server { address: self.whose().1, forward, weight, upper, lower },
+            server: Server { address: self.real_server_key().1, forward, weight, upper, lower },
             active: (self.load >> 32) as u32,
             // The count is briefly negative if a connection ends while its state changes.
             inactive: (self.load as i32).max(0) as u32,
@@ -111,7 +111,7 @@ pub(crate) fn figures(maps: &Maps, slot: usize) -> ServerStats {
 }
 
 /// Recomputes whether the server is overloaded.
-pub(crate) fn weigh(maps: &Maps, slot: usize) {
+pub(crate) fn update_overload(maps: &Maps, slot: usize) {
     let now = maps.servers.get(slot).figures(Counters::default());
     let is_overloaded = lvs_table::is_overloaded(&now.server, now.is_overloaded, now.active + now.inactive);
     if is_overloaded != now.is_overloaded {
@@ -128,7 +128,7 @@ impl IndexedService {
         let (mut plan, weights, mut wrr) = (Plan::of(&self.service), self.weights(maps), Wrr::default());
         wrr.changed(&weights);
         let member = |row: ServerRow| HashMember {
-            address: row.whose().1,
+            address: row.real_server_key().1,
             weight: row.weight as u32,
             last_weight: row.last_weight as u32,
         };
@@ -184,8 +184,8 @@ impl ServiceIndex {
         let mut found = ServiceIndex::default();
         for row in (0..SERVER_ROWS).map(|slot| maps.servers.get(slot)).take_while(|row| row.is_taken != 0) {
             found.had[row.name.key().family() as usize] = true;
-            found.slots.insert(row.whose(), found.servers.len());
-            found.servers.push(row.whose());
+            found.slots.insert(row.real_server_key(), found.servers.len());
+            found.servers.push(row.real_server_key());
         }
         let mut plans = BTreeSet::new();
         for name in maps.names.keys()? {
@@ -205,7 +205,9 @@ impl ServiceIndex {
         let rows: BTreeSet<usize> = found.all.values().map(|indexed| indexed.row).collect();
         found.free_rows = (0..SERVICES_MAX).filter(|row| !rows.contains(row)).collect();
         let listed: BTreeSet<usize> = found.all.values().flat_map(|indexed| &indexed.list).copied().collect();
-        (0..found.servers.len()).filter(|slot| !listed.contains(slot)).for_each(|slot| take_out(maps, slot));
+        (0..found.servers.len())
+            .filter(|slot| !listed.contains(slot))
+            .for_each(|slot| mark_server_removed(maps, slot));
         found.update_fwmark_counts(maps);
         Ok(found)
     }
@@ -227,7 +229,7 @@ impl ServiceIndex {
         for family in FAMILIES {
             let marks = self.all.range(ServiceKey::Mark { mark: 0, family: Family::Inet }..);
             let count = marks.filter(|(key, _)| key.family() == family).count();
-            maps.board.store(0, GLOBAL_STATE.marks().nth(family as usize), count as u64);
+            maps.global_state.store(0, GLOBAL_STATE.marks().nth(family as usize), count as u64);
         }
     }
 
@@ -321,7 +323,7 @@ impl ServiceIndex {
         maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
         self.forget(maps, &indexed);
         self.update_fwmark_counts(maps);
-        indexed.list.iter().for_each(|slot| take_out(maps, *slot));
+        indexed.list.iter().for_each(|slot| mark_server_removed(maps, *slot));
         indexed.zero(maps);
         Ok(indexed.list)
     }
@@ -399,12 +401,12 @@ impl ServiceIndex {
         });
         store(SERVER.way(), u32::from(way) | u32::from(port) << 8);
         store(
-            SERVER.relief(),
+            SERVER.overload_clear_threshold(),
             if server.lower == 0 { server.upper - server.upper / 4 } else { server.lower },
         );
         store(SERVER.lower(), server.lower);
         store(SERVER.upper(), server.upper);
-        weigh(maps, slot);
+        update_overload(maps, slot);
         store(SERVER.weight(), server.weight);
         if is_new || server.weight > 0 {
             store(SERVER.last_weight(), server.weight);
@@ -416,7 +418,7 @@ impl ServiceIndex {
         }
         if let Err(e) = self.publish(maps, &indexed) {
             if is_new {
-                take_out(maps, slot);
+                mark_server_removed(maps, slot);
                 indexed.carry(maps, slot, u64::wrapping_add);
             }
             return Err(e);
@@ -435,7 +437,7 @@ impl ServiceIndex {
         let Some(index) = indexed.list.iter().position(|listed| *listed == slot) else { return Ok(None) };
         indexed.list.remove(index);
         self.publish(maps, &indexed)?;
-        take_out(maps, slot);
+        mark_server_removed(maps, slot);
         indexed.carry(maps, slot, u64::wrapping_add);
         indexed.move_cursor(maps, |passed| passed - usize::from(index < passed));
         Ok(Some(slot))

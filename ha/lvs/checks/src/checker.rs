@@ -29,7 +29,7 @@ pub struct Checker {
 
 struct CheckerShared {
     rhythm: Mutex<CheckSchedule>,
-    news: Notify,
+    schedule_changed: Notify,
     ends: AtomicBool,
     wake: Box<dyn Fn() + Send + Sync>,
     last_warning_at: Mutex<Option<base::Mono>>,
@@ -39,7 +39,13 @@ impl Checker {
     /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
         let (schedule, changed, ends, last_warning_at) = Default::default();
-        let shared = Arc::new(CheckerShared { rhythm: schedule, news: changed, ends, wake, last_warning_at });
+        let shared = Arc::new(CheckerShared {
+            rhythm: schedule,
+            schedule_changed: changed,
+            ends,
+            wake,
+            last_warning_at,
+        });
         let (runtime, thread_shared) = (runtime()?, shared.clone());
         let thread = task::spawn("lvs-checks", move || {
             service::panics::isolate_thread();
@@ -52,7 +58,7 @@ impl Checker {
     /// Replaces the set of checks. New checks run immediately, and existing checks keep their state.
     pub fn set(&self, checks: &BTreeSet<Check>) {
         self.shared.rhythm().set(checks, now());
-        self.shared.news.notify_one();
+        self.shared.schedule_changed.notify_one();
     }
 
     /// Returns the current state of each check.
@@ -64,7 +70,7 @@ impl Checker {
 impl Drop for Checker {
     fn drop(&mut self) {
         self.shared.ends.store(true, Ordering::SeqCst);
-        self.shared.news.notify_one();
+        self.shared.schedule_changed.notify_one();
         self.thread.take().and_then(Task::join);
     }
 }
@@ -73,7 +79,7 @@ impl Drop for Checker {
 pub fn once(check: &Check) -> CheckOutcome {
     match runtime() {
         Ok(runtime) => runtime.block_on(probe::run(check, 0)),
-        Err(error) => CheckOutcome::Untried(error.to_string()),
+        Err(error) => CheckOutcome::NotRun(error.to_string()),
     }
 }
 
@@ -114,19 +120,21 @@ async fn serve(shared: Arc<CheckerShared>) {
         // The loop is late if any task blocks this thread beyond the next deadline.
         probe.set_oldest(due.and_then(|due| std::time::Instant::now().checked_add(due.since(now()))));
         match due {
-            Some(due) => drop(tokio::time::timeout(due.since(now()), shared.news.notified()).await),
-            None => shared.news.notified().await,
+            Some(due) => {
+                drop(tokio::time::timeout(due.since(now()), shared.schedule_changed.notified()).await)
+            }
+            None => shared.schedule_changed.notified().await,
         }
     }
 }
 
 async fn make(shared: Arc<CheckerShared>, run: DueCheck) {
     let outcome = probe::run(&run.check, run.successes).await;
-    if let CheckOutcome::Untried(reason) = &outcome {
+    if let CheckOutcome::NotRun(reason) = &outcome {
         shared.complain(&run.check, reason);
     }
     let has_changed = shared.rhythm().done(run.id, outcome, now());
-    shared.news.notify_one();
+    shared.schedule_changed.notify_one();
     if has_changed {
         (shared.wake)();
     }

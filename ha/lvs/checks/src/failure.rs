@@ -10,9 +10,9 @@ pub(crate) enum ProbeFailure {
     /// The server is at fault.
     Server(String),
     /// The server is at fault. Includes the text that it sent.
-    Said(String, Vec<u8>),
+    ServerReply(String, Vec<u8>),
     /// The director is at fault, so there is no verdict.
-    Own(String),
+    DirectorSide(String),
 }
 
 pub(crate) type ProbeResult<T = ()> = Result<T, ProbeFailure>;
@@ -21,8 +21,8 @@ pub(crate) fn fail<T>(message: impl Into<String>) -> ProbeResult<T> {
     Err(ProbeFailure::Server(message.into()))
 }
 
-pub(crate) fn said<T>(what: &str, text: &[u8]) -> ProbeResult<T> {
-    Err(ProbeFailure::Said(what.into(), text.into()))
+pub(crate) fn fail_with_reply<T>(what: &str, text: &[u8]) -> ProbeResult<T> {
+    Err(ProbeFailure::ServerReply(what.into(), text.into()))
 }
 
 /// Returns the start of a server's text, made safe for a terminal. `secrets` are masked, because servers echo what they receive.
@@ -42,7 +42,7 @@ pub(crate) fn reason(error: &io::Error) -> String {
 
 /// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.
 pub(crate) fn own(what: &str, error: impl Into<io::Error>) -> ProbeFailure {
-    ProbeFailure::Own(format!("{what}: {}", reason(&error.into())))
+    ProbeFailure::DirectorSide(format!("{what}: {}", reason(&error.into())))
 }
 
 impl From<io::Error> for ProbeFailure {
@@ -50,7 +50,7 @@ impl From<io::Error> for ProbeFailure {
         use libc::{EADDRINUSE, EADDRNOTAVAIL, EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
         match error.raw_os_error() {
             Some(EMFILE | ENFILE | ENOMEM | ENOBUFS | EAGAIN | EADDRNOTAVAIL | EADDRINUSE) => {
-                ProbeFailure::Own(reason(&error))
+                ProbeFailure::DirectorSide(reason(&error))
             }
             _ => ProbeFailure::Server(reason(&error)),
         }

@@ -30,7 +30,7 @@ pub enum CheckOutcome {
     /// The server failed the check.
     Failed(String),
     /// The director could not run the check.
-    Untried(String),
+    NotRun(String),
 }
 
 /// A check that is due to run now.
@@ -48,7 +48,7 @@ struct ScheduledCheck {
     check: Arc<Check>,
     health: CheckHealth,
     /// The time of the last or next regular run. `None` until the first run has finished.
-    beat: Option<Mono>,
+    regular_run_at: Option<Mono>,
     successes: u32,
     failures: u32,
     falls: usize,
@@ -61,7 +61,7 @@ pub struct CheckSchedule {
     ids: BTreeMap<Arc<Check>, u64>,
     entries: BTreeMap<u64, ScheduledCheck>,
     waiting: BTreeSet<(Mono, u64)>,
-    under_way: BTreeSet<u64>,
+    in_flight_runs: BTreeSet<u64>,
     last_id: u64,
 }
 
@@ -71,7 +71,7 @@ impl CheckSchedule {
         self.ids.retain(|check, _| checks.contains(&**check));
         self.entries.retain(|_, entry| checks.contains(&*entry.check));
         self.waiting.retain(|(_, id)| self.entries.contains_key(id));
-        self.under_way.retain(|id| self.entries.contains_key(id));
+        self.in_flight_runs.retain(|id| self.entries.contains_key(id));
         for check in checks {
             if !self.ids.contains_key(check) {
                 self.last_id += 1;
@@ -80,7 +80,7 @@ impl CheckSchedule {
                 let entry = ScheduledCheck {
                     check,
                     health,
-                    beat: None,
+                    regular_run_at: None,
                     successes: 0,
                     failures: 0,
                     falls: 0,
@@ -98,23 +98,23 @@ impl CheckSchedule {
         self.due().filter(|due| *due <= now)?;
         let (_, id) = self.waiting.pop_first()?;
         let entry = self.entries.get(&id)?;
-        self.under_way.insert(id);
+        self.in_flight_runs.insert(id);
         Some(DueCheck { id, check: entry.check.clone(), successes: entry.successes })
     }
 
     /// When [`CheckSchedule::take`] will next return a check, unless a run finishes first.
     pub fn due(&self) -> Option<Mono> {
-        self.waiting.first().map(|(due, _)| *due).filter(|_| self.under_way.len() < IN_FLIGHT_MAX)
+        self.waiting.first().map(|(due, _)| *due).filter(|_| self.in_flight_runs.len() < IN_FLIGHT_MAX)
     }
 
     /// Whether the run is in flight and its result is still wanted.
     pub fn is_run_in_flight(&self, id: u64) -> bool {
-        self.under_way.contains(&id)
+        self.in_flight_runs.contains(&id)
     }
 
     /// Records the result of a run. Returns whether the verdict or the weight changed.
     pub fn done(&mut self, id: u64, outcome: CheckOutcome, now: Mono) -> bool {
-        let Some(entry) = self.entries.get_mut(&id).filter(|_| self.under_way.remove(&id)) else {
+        let Some(entry) = self.entries.get_mut(&id).filter(|_| self.in_flight_runs.remove(&id)) else {
             return false;
         };
         let before = (entry.health.is_up, entry.health.weight);
@@ -140,7 +140,7 @@ impl ScheduledCheck {
     fn count(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
         self.forget(now);
         match outcome {
-            CheckOutcome::Untried(reason) => {
+            CheckOutcome::NotRun(reason) => {
                 self.health.why = Some(format!("not checked: {reason}"));
                 true
             }
@@ -212,15 +212,17 @@ impl ScheduledCheck {
     /// Returns the time of the next regular run. Missed runs are skipped, so that the check keeps its phase.
     fn next_round(&mut self, id: u64, now: Mono) -> Mono {
         let interval = self.interval().as_nanos() as u64;
-        let beat = match self.beat {
+        let regular_run_at = match self.regular_run_at {
             // Multiples of the golden ratio are evenly spread for any number of checks.
             None => {
                 let share = (u128::from(id.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(interval)) >> 64;
                 now + Duration::from_nanos(interval - share as u64)
             }
-            Some(beat) if beat > now => beat,
-            Some(beat) => now + Duration::from_nanos(interval - now.since(beat).as_nanos() as u64 % interval),
+            Some(regular_run_at) if regular_run_at > now => regular_run_at,
+            Some(regular_run_at) => {
+                now + Duration::from_nanos(interval - now.since(regular_run_at).as_nanos() as u64 % interval)
+            }
         };
-        *self.beat.insert(beat)
+        *self.regular_run_at.insert(regular_run_at)
     }
 }

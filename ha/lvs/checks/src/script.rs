@@ -51,7 +51,7 @@ impl From<ScriptFailure> for ProbeFailure {
     fn from(failure: ScriptFailure) -> ProbeFailure {
         match failure {
             ScriptFailure::Spawn(error) => error.into(),
-            ScriptFailure::Lookup { .. } => ProbeFailure::Own(failure.to_string()),
+            ScriptFailure::Lookup { .. } => ProbeFailure::DirectorSide(failure.to_string()),
             _ => ProbeFailure::Server(failure.to_string()),
         }
     }

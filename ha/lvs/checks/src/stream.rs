@@ -110,7 +110,7 @@ impl ProbeStream {
         while !new.is_empty() && tls.read_tls(&mut new)? > 0 {
             let state = tls
                 .process_new_packets()
-                .map_err(|e| ProbeFailure::Said("TLS".into(), e.to_string().into()))?;
+                .map_err(|e| ProbeFailure::ServerReply("TLS".into(), e.to_string().into()))?;
             tls.reader().take(state.plaintext_bytes_to_read() as u64).read_to_end(&mut self.bytes)?;
         }
         Ok(length > 0)

@@ -14,14 +14,14 @@ use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::failure::{ProbeFailure, ProbeResult, own};
-use crate::probe::aside;
+use crate::probe::run_blocking;
 use crate::system_files::read_file_prefix;
 
 pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<ClientConnection> {
     let config = if settings.authority.is_some() || settings.identity.is_some() {
         // Read the files for every check, because certificates are renewed without a reload.
         let settings = settings.clone();
-        aside(move || config(&settings)).await?
+        run_blocking(move || config(&settings)).await?
     } else {
         config(settings)?
     };
@@ -33,7 +33,7 @@ pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<Client
 }
 
 fn unusable(what: &str, error: impl std::fmt::Display) -> ProbeFailure {
-    ProbeFailure::Own(format!("{what}: {error}"))
+    ProbeFailure::DirectorSide(format!("{what}: {error}"))
 }
 
 fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {

@@ -60,7 +60,7 @@ impl SourceLocation {
 
 #[derive(Default)]
 pub(crate) struct Notices {
-    said: BTreeSet<String>,
+    seen: BTreeSet<String>,
     pub lines: Vec<String>,
 }
 
@@ -68,7 +68,7 @@ impl Notices {
     /// Records a notice. A repeated notice is reported only at its first location.
     pub fn say(&mut self, location: &SourceLocation, text: impl Into<String>) {
         let text = text.into();
-        if self.lines.len() <= NOTICES_MAX && self.said.insert(text.clone()) {
+        if self.lines.len() <= NOTICES_MAX && self.seen.insert(text.clone()) {
             let text = if self.lines.len() == NOTICES_MAX { "further notices are omitted" } else { &text };
             self.lines.push(format!("{}: {}", location.short(), shown(text)));
         }
@@ -86,7 +86,7 @@ impl Notices {
 
     /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
     pub fn warn_no_effect(&mut self, location: &SourceLocation, word: &str, reason: &str) {
-        if self.said.insert(reason.into()) {
+        if self.seen.insert(reason.into()) {
             self.say(location, format!("{word} has no effect: {reason}"));
         }
     }

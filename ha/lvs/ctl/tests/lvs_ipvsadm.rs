@@ -183,7 +183,7 @@ fn unsupported_features_are_rejected_by_name() {
         assert!(matches!(order(line), Err(CommandLineError::Refused(text)) if text.contains(word)), "{line}");
     }
     let needed = "You need to supply the 'laddr' option for the 'add-laddr' command";
-    assert_eq!(order("-P -f 1"), Err(CommandLineError::Wrong(needed.into())));
+    assert_eq!(order("-P -f 1"), Err(CommandLineError::InvalidUsage(needed.into())));
 }
 
 fn ip(family: Family, bits: u128) -> IpAddr {

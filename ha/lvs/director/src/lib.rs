@@ -84,7 +84,7 @@ pub enum DirectorEffect {
     /// Run a script.
     Run(Script),
     /// Ask the iSCSI sessions of this server to log out.
-    AskAway(ServiceKey, SocketAddr),
+    RequestLogout(ServiceKey, SocketAddr),
 }
 
 /// A parsed configuration file.
@@ -101,7 +101,7 @@ pub struct LoadedConfigFile {
 /// Holds the desired and the actual state of all services, and reconciles them.
 #[derive(Debug, Default)]
 pub struct Director {
-    hand: BTreeMap<ServiceKey, ManualChanges>,
+    manual_changes: BTreeMap<ServiceKey, ManualChanges>,
     kept: RetainedState,
     /// The services from files, each with its file's path.
     wanted: BTreeMap<ServiceKey, (String, DesiredService)>,
@@ -110,7 +110,7 @@ pub struct Director {
     held: Option<BTreeSet<ServiceKey>>,
     drains: Vec<DrainedServer>,
     health: BTreeMap<Check, CheckHealth>,
-    memories: BTreeMap<ServiceKey, ServiceHistory>,
+    histories: BTreeMap<ServiceKey, ServiceHistory>,
     plans: BTreeMap<ServiceKey, ServicePlan>,
     /// The state of the plane.
     actual: BTreeMap<ServiceKey, ServiceStats>,
@@ -128,7 +128,7 @@ impl Director {
     pub fn new(retained: RetainedState) -> Director {
         let mut director = Director { held: Some(retained.owned.clone()), ..Director::default() };
         for &(service, server, is_up) in &retained.verdicts {
-            director.memories.entry(service).or_default().recall(server, is_up);
+            director.histories.entry(service).or_default().recall(server, is_up);
         }
         director.restore(retained);
         director
@@ -136,16 +136,16 @@ impl Director {
 
     /// Rolls the manual changes back to those in `retained`.
     pub fn restore(&mut self, mut retained: RetainedState) {
-        self.hand = std::mem::take(&mut retained.hand).into_iter().collect();
+        self.manual_changes = std::mem::take(&mut retained.manual_changes).into_iter().collect();
         retained.owned.append(&mut self.kept.owned);
         self.kept = retained;
     }
 
     /// Like [`Self::restore`], for single services.
     pub fn restore_services(&mut self, records: Vec<ServiceRecord>) {
-        for ServiceRecord { key, hand: manual, is_owned } in records {
-            self.hand.remove(&key);
-            self.hand.extend(manual.map(|manual| (key, manual)));
+        for ServiceRecord { key, manual_changes: manual, is_owned } in records {
+            self.manual_changes.remove(&key);
+            self.manual_changes.extend(manual.map(|manual| (key, manual)));
             self.kept.owned.extend(is_owned.then_some(key));
         }
     }
@@ -154,7 +154,7 @@ impl Director {
     pub fn record(&self, key: &ServiceKey) -> ServiceRecord {
         ServiceRecord {
             key: *key,
-            hand: self.hand.get(key).cloned(),
+            manual_changes: self.manual_changes.get(key).cloned(),
             is_owned: self.kept.owned.contains(key),
         }
     }
@@ -162,11 +162,11 @@ impl Director {
     /// The state to pass to the next daemon.
     pub fn kept(&self) -> RetainedState {
         let verdicts = self
-            .memories
+            .histories
             .iter()
             .flat_map(|(key, history)| history.verdicts().map(|(server, is_up)| (*key, server, is_up)));
         RetainedState {
-            hand: self.hand.iter().map(|(key, manual)| (*key, manual.clone())).collect(),
+            manual_changes: self.manual_changes.iter().map(|(key, manual)| (*key, manual.clone())).collect(),
             verdicts: verdicts.collect(),
             ..self.kept.clone()
         }
@@ -176,8 +176,8 @@ impl Director {
     pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         self.set_partial_files(files)?;
         let desired = &self.wanted;
-        self.hand.retain(|key, manual| manual.over.is_none() || desired.contains_key(key));
-        self.kept.prints.retain(|path, _| files.iter().any(|file| file.path == *path));
+        self.manual_changes.retain(|key, manual| manual.over.is_none() || desired.contains_key(key));
+        self.kept.checksums.retain(|path, _| files.iter().any(|file| file.path == *path));
         self.held = None;
         Ok(())
     }
@@ -186,13 +186,15 @@ impl Director {
     pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         let desired = merged(files)?;
         let is_same = |path: &String| {
-            files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))
+            files.iter().any(|file| file.path == *path && self.kept.checksums.get(path) == Some(&file.print))
         };
-        for (key, manual) in std::mem::take(&mut self.hand) {
+        for (key, manual) in std::mem::take(&mut self.manual_changes) {
             let file = desired.get(&key).map(|(path, _)| path);
             match (&manual.over, file) {
-                (_, None) => drop(self.hand.insert(key, manual)),
-                (_, Some(path)) if is_same(path) && !manual.is_deleted => drop(self.hand.insert(key, manual)),
+                (_, None) => drop(self.manual_changes.insert(key, manual)),
+                (_, Some(path)) if is_same(path) && !manual.is_deleted => {
+                    drop(self.manual_changes.insert(key, manual))
+                }
                 (_, Some(path)) => {
                     self.effects.push(DirectorEffect::Note(format!(
                         "{key} is now configured as in {path}, not as it was set manually"
@@ -201,7 +203,7 @@ impl Director {
             }
         }
         for (key, (_, old)) in self.wanted.iter().filter(|(key, _)| !desired.contains_key(key)) {
-            if let Some(history) = self.memories.get_mut(key) {
+            if let Some(history) = self.histories.get_mut(key) {
                 history.end(old, &mut self.effects);
             }
         }
@@ -209,7 +211,7 @@ impl Director {
         if timeouts.is_some() && !files.iter().all(|file| is_same(&file.path)) {
             self.kept.timeouts = None;
         }
-        self.kept.prints.extend(files.iter().map(|file| (file.path.clone(), file.print)));
+        self.kept.checksums.extend(files.iter().map(|file| (file.path.clone(), file.print)));
         (self.wanted, self.file_timeouts) = (desired, timeouts);
         Ok(())
     }
@@ -237,7 +239,7 @@ impl Director {
 
     /// Whether the director has any service, and so needs a plane.
     pub fn has_services(&self) -> bool {
-        !self.kept.owned.is_empty() || !self.wanted.is_empty() || !self.hand.is_empty()
+        !self.kept.owned.is_empty() || !self.wanted.is_empty() || !self.manual_changes.is_empty()
     }
 
     /// The timeouts currently in effect.
@@ -266,7 +268,7 @@ impl Director {
     /// Called when the daemon stops. Queues the notify scripts of services with `omega`.
     pub fn end(&mut self) {
         for (key, (_, service)) in &self.wanted {
-            if let Some(history) = self.memories.get_mut(key) {
+            if let Some(history) = self.histories.get_mut(key) {
                 history.end(service, &mut self.effects);
             }
         }

@@ -32,8 +32,8 @@ impl Director {
         &self.kept.daemons
     }
 
-    pub(crate) fn agreed(&self, key: &ServiceKey) -> Option<MergedService<'_>> {
-        let manual = self.hand.get(key);
+    pub(crate) fn merged_service(&self, key: &ServiceKey) -> Option<MergedService<'_>> {
+        let manual = self.manual_changes.get(key);
         let file = self.wanted.get(key).map(|(_, desired)| desired);
         if file.is_none() && manual.is_some_and(|manual| manual.over.is_some()) {
             return None;
@@ -130,13 +130,13 @@ impl Director {
             Some((path, _)) => {
                 let manual =
                     ManualChanges { over: Some(path.clone()), is_deleted: true, ..ManualChanges::default() };
-                if self.hand.insert(*key, manual.clone()) != Some(manual) {
+                if self.manual_changes.insert(*key, manual.clone()) != Some(manual) {
                     let message =
                         format!("{key} from {path} was deleted manually; `plinth lvs reload` restores it");
                     self.effects.push(DirectorEffect::Warning(message));
                 }
             }
-            None => drop(self.hand.remove(key)),
+            None => drop(self.manual_changes.remove(key)),
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Director {
         plane: &mut dyn Plane,
         now: Mono,
     ) -> Result<(), TableChangeError> {
-        let before = self.hand.get(key).cloned();
+        let before = self.manual_changes.get(key).cloned();
         let manual = self.changed(key, change)?;
         let (was_owned, existed) = (self.kept.owned.contains(key), self.actual.contains_key(key));
         self.set_manual_changes(key, manual);
@@ -168,8 +168,8 @@ impl Director {
 
     fn set_manual_changes(&mut self, key: &ServiceKey, manual: Option<ManualChanges>) {
         match manual {
-            Some(manual) => self.hand.insert(*key, manual),
-            None => self.hand.remove(key),
+            Some(manual) => self.manual_changes.insert(*key, manual),
+            None => self.manual_changes.remove(key),
         };
     }
 
@@ -178,7 +178,7 @@ impl Director {
     fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
         let over = self.wanted.get(key).map(|(path, _)| path.clone());
         let unmanaged = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
-        match (unmanaged, self.hand.get(key)) {
+        match (unmanaged, self.manual_changes.get(key)) {
             (Some(stats), _) => ManualChanges {
                 service: Some(stats.service.clone()),
                 servers: stats.servers.iter().rev().map(|s| (s.server.address, Some(s.server))).collect(),

@@ -22,7 +22,7 @@ impl Director {
                 Err(error) => drop(faults.insert(None, format!("cannot set the timeouts: {error}"))),
             }
         }
-        let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.hand.keys());
+        let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.manual_changes.keys());
         for key in keys.copied().collect::<BTreeSet<_>>() {
             if let Err(error) = self.reconcile_service(&key, plane, now) {
                 faults.insert(Some(key), format!("cannot apply the configuration of {key}: {error}"));
@@ -69,7 +69,7 @@ impl Director {
         self.held.iter_mut().for_each(|held| _ = held.remove(key));
         self.kept.owned.remove(key);
         if !self.wanted.contains_key(key) {
-            self.memories.remove(key);
+            self.histories.remove(key);
         }
     }
 
@@ -90,11 +90,11 @@ impl Director {
 
     /// Returns `None` if the service needs no action.
     fn plan(&mut self, key: &ServiceKey, now: Mono) -> Option<ServicePlan> {
-        let mut history = self.memories.remove(key).unwrap_or_default();
+        let mut history = self.histories.remove(key).unwrap_or_default();
         let (mut effects, inputs) =
             (Vec::new(), PlanInputs { health: &self.health, drains: &self.drains, now });
         let is_ours = self.kept.owned.contains(key) && !self.is_held(key);
-        let plan = match (self.agreed(key), self.actual.get(key)) {
+        let plan = match (self.merged_service(key), self.actual.get(key)) {
             (Some(merged), _) => Some(history.plan(&merged, &inputs, &mut effects)),
             (None, Some(actual)) if is_ours => Some(ServicePlan {
                 service: actual.service.clone(),
@@ -105,7 +105,7 @@ impl Director {
             (None, _) => None,
         };
         self.effects.append(&mut effects);
-        self.memories.insert(*key, history);
+        self.histories.insert(*key, history);
         plan
     }
 
@@ -126,7 +126,7 @@ impl Director {
         if !self.actual.contains_key(key) {
             self.set_service(&plan.service, plane)?;
         }
-        let (Some(actual), Some(history)) = (self.actual.get(key), self.memories.get_mut(key)) else {
+        let (Some(actual), Some(history)) = (self.actual.get(key), self.histories.get_mut(key)) else {
             return Ok(());
         };
         let (gone, old_flags) =
@@ -154,7 +154,7 @@ impl Director {
         interim.flags.third |= old_flags.third;
         self.set_service(&interim, plane)?;
         let result = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
-        result.and(self.let_go(&plan, old.as_ref(), plane))
+        result.and(self.release_clients(&plan, old.as_ref(), plane))
     }
 
     fn set_service(&mut self, service: &Service, plane: &mut dyn Plane) -> Result<(), PlaneError> {
@@ -197,7 +197,7 @@ impl Director {
     }
 
     /// Releases the clients of servers that have just been taken out.
-    fn let_go(
+    fn release_clients(
         &mut self,
         plan: &ServicePlan,
         old: Option<&ServicePlan>,
@@ -217,8 +217,8 @@ impl Director {
                 self.effects.push(DirectorEffect::Note(format!(
                     "{key}: {address} is {state}; active connections: {active}"
                 )));
-                if self.memories.get(key).is_some_and(|history| history.is_iscsi(key, address)) {
-                    self.effects.push(DirectorEffect::AskAway(*key, address));
+                if self.histories.get(key).is_some_and(|history| history.is_iscsi(key, address)) {
+                    self.effects.push(DirectorEffect::RequestLogout(*key, address));
                 }
             }
             // A drained server keeps its persistent clients as long as it has active connections.

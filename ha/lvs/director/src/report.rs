@@ -19,7 +19,8 @@ pub struct ServiceReport {
     /// The service's location in its file, if it has one.
     pub place: Option<String>,
     /// Whether ipvsadm created or changed the service.
-    pub is_by_hand: bool,
+    #[serde(rename = "is_by_hand")]
+    pub is_manual: bool,
     /// Explains an unusual state: the service is deleted, is being removed, or belongs to another program.
     pub remark: Option<String>,
     /// Whether enough servers are up.
@@ -43,7 +44,8 @@ pub struct ServerReport {
     /// Whether the server has reached its upper threshold.
     pub is_overloaded: bool,
     /// Whether ipvsadm created or changed the server.
-    pub is_by_hand: bool,
+    #[serde(rename = "is_by_hand")]
+    pub is_manual: bool,
     /// A description of each health check, with its results.
     pub checks: Vec<(String, CheckHealth)>,
 }
@@ -129,7 +131,7 @@ impl Director {
 
     fn service_report(&self, stats: &ServiceStats) -> ServiceReport {
         let key = &stats.service.key;
-        let (manual, plan) = (self.hand.get(key), self.plans.get(key));
+        let (manual, plan) = (self.manual_changes.get(key), self.plans.get(key));
         let file = self.wanted.get(key).map(|(_, file)| file);
         let remark = match plan {
             _ if manual.is_some_and(|manual| manual.is_deleted && manual.service.is_none()) => {
@@ -164,7 +166,7 @@ impl Director {
         ServiceReport {
             service: self.configured(&stats.service),
             place: file.map(|file| file.place.clone()),
-            is_by_hand: manual.is_some(),
+            is_manual: manual.is_some(),
             remark: remark.map(str::to_owned),
             has_quorum: plan.is_none_or(|plan| plan.has_quorum),
             counters: stats.counters,
@@ -187,8 +189,8 @@ impl Director {
             view: self.server_view(key, stats),
             standing: state,
             is_overloaded: stats.is_overloaded,
-            is_by_hand: self
-                .hand
+            is_manual: self
+                .manual_changes
                 .get(key)
                 .is_some_and(|manual| manual.servers.iter().any(|(own, _)| *own == address)),
             checks: checks.map(|c| (c.words(), self.health.get(c).cloned().unwrap_or_default())).collect(),

@@ -11,11 +11,13 @@ use serde::{Deserialize, Serialize};
 /// The director's retained state. Like the table of ip_vs, it lasts until the host shuts down.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedState {
-    pub(crate) hand: Vec<(ServiceKey, ManualChanges)>,
+    #[serde(rename = "hand")]
+    pub(crate) manual_changes: Vec<(ServiceKey, ManualChanges)>,
     pub(crate) timeouts: Option<Timeouts>,
     pub(crate) daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
     /// Checksums of the files that the manual changes were applied on top of.
-    pub(crate) prints: BTreeMap<String, u32>,
+    #[serde(rename = "prints")]
+    pub(crate) checksums: BTreeMap<String, u32>,
     /// The services in the plane that this director created.
     pub(crate) owned: BTreeSet<ServiceKey>,
     /// Whether each server from a file was up. The verdict stands until the server's checks change it.
@@ -26,7 +28,8 @@ pub struct RetainedState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     pub(crate) key: ServiceKey,
-    pub(crate) hand: Option<ManualChanges>,
+    #[serde(rename = "hand")]
+    pub(crate) manual_changes: Option<ManualChanges>,
     pub(crate) is_owned: bool,
 }
 
@@ -34,14 +37,14 @@ impl RetainedState {
     /// Applies later records, oldest first.
     pub fn apply(&mut self, records: impl Iterator<Item = ServiceRecord>) {
         let mut by_service: BTreeMap<ServiceKey, ManualChanges> =
-            std::mem::take(&mut self.hand).into_iter().collect();
-        for ServiceRecord { key, hand: manual, is_owned } in records {
+            std::mem::take(&mut self.manual_changes).into_iter().collect();
+        for ServiceRecord { key, manual_changes: manual, is_owned } in records {
             by_service.remove(&key);
             by_service.extend(manual.map(|manual| (key, manual)));
             self.owned.remove(&key);
             self.owned.extend(is_owned.then_some(key));
         }
-        self.hand = by_service.into_iter().collect();
+        self.manual_changes = by_service.into_iter().collect();
     }
 }
 

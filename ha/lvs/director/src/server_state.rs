@@ -150,7 +150,7 @@ pub(crate) struct ServiceHistory {
 struct ServerHistory {
     /// `None` if the server does not come from a file, or has not been evaluated yet.
     is_up: Option<bool>,
-    came_back: Option<Mono>,
+    recovered_at: Option<Mono>,
     left: Option<Mono>,
     is_iscsi: bool,
 }
@@ -201,7 +201,9 @@ impl ServiceHistory {
         let of_file: BTreeMap<SocketAddr, &DesiredServer> =
             merged.file.iter().flat_map(|file| &file.servers).map(|s| (s.server.address, s)).collect();
         let mut servers: Vec<PlannedServer> = (merged.servers.iter())
-            .map(|server| self.stand(&key, *server, of_file.get(&server.address).copied(), inputs, effects))
+            .map(|server| {
+                self.plan_server(&key, *server, of_file.get(&server.address).copied(), inputs, effects)
+            })
             .collect();
         let mut has_quorum = true;
         if let Some(file) = merged.file {
@@ -215,7 +217,7 @@ impl ServiceHistory {
         ServicePlan { service: merged.service.clone(), is_leaving: false, has_quorum, servers }
     }
 
-    fn stand(
+    fn plan_server(
         &mut self,
         key: &ServiceKey,
         mut server: Server,
@@ -250,7 +252,7 @@ impl ServiceHistory {
                 .iter()
                 .any(|check| matches!(check.probe, Probe::Dialogue(Dialogue::Iscsi { .. }, _)));
             if !is_up {
-                history.came_back = Some(Mono::NEVER);
+                history.recovered_at = Some(Mono::NEVER);
                 let state =
                     if failing.is_some() { RealServerState::Down } else { RealServerState::Unchecked };
                 return PlannedServer::out(server, state, desired.inhibit);
@@ -264,10 +266,10 @@ impl ServiceHistory {
             history.is_up = None;
         }
         if is_drained {
-            history.came_back = Some(Mono::NEVER);
+            history.recovered_at = Some(Mono::NEVER);
             return PlannedServer::out(server, RealServerState::Drained, true);
         }
-        history.came_back = history.came_back.map(|at| at.min(inputs.now));
+        history.recovered_at = history.recovered_at.map(|at| at.min(inputs.now));
         let state = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
         let is_out_of_rotation = server.weight == 0 && configured_weight > 0;
         PlannedServer { server, standing: state, listed: Some(server.weight), is_out_of_rotation }
@@ -326,9 +328,9 @@ impl ServiceHistory {
                 .servers
                 .get_mut(&planned.server.address)
                 .filter(|_| planned.standing == RealServerState::Up)?;
-            let age_ms = now.since(history.came_back?).as_millis();
+            let age_ms = now.since(history.recovered_at?).as_millis();
             if !shares || age_ms >= duration_ms.into() {
-                history.came_back = None;
+                history.recovered_at = None;
                 return None;
             }
             Some(1 + (age_ms * u128::from(SLOW_START_STEPS - 1) / u128::from(duration_ms)) as u32)

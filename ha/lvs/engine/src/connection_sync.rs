@@ -49,7 +49,7 @@ pub struct ConnectionSync {
     running: Option<(Handover, sync::SyncSettings, Option<Vec<u8>>)>,
     /// When the wait for the other directors' connections began.
     since: Option<Instant>,
-    has_given_up: bool,
+    has_timed_out: bool,
 }
 
 impl ConnectionSync {
@@ -92,10 +92,11 @@ impl ConnectionSync {
     /// Whether the wait for the other directors' connections is over.
     pub fn is_done(&mut self) -> bool {
         let Some(view) = self.view().filter(|view| !view.is_whole) else {
-            (self.since, self.has_given_up) = (None, false);
+            (self.since, self.has_timed_out) = (None, false);
             return true;
         };
-        if !self.has_given_up && self.since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
+        if !self.has_timed_out
+            && self.since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
         {
             let (timeout_s, received) = (TAKEOVER_SYNC_TIMEOUT.as_secs(), view.received);
             tracing::warn!(
@@ -103,8 +104,8 @@ impl ConnectionSync {
                 %received,
                 "lvs: initial connection sync timed out; continuing with an incomplete table"
             );
-            self.has_given_up = true;
+            self.has_timed_out = true;
         }
-        self.has_given_up
+        self.has_timed_out
     }
 }

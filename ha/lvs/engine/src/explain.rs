@@ -40,7 +40,10 @@ pub fn explain(
     let mut reasons: Vec<String> = report.remark.iter().map(|remark| format!("{key}: {remark}.")).collect();
     reasons.extend(chosen(report, &choice, client));
     reasons.extend(
-        report.servers.iter().map(|server| format!("{}: {}.", server.view.server.address, stands(server))),
+        report
+            .servers
+            .iter()
+            .map(|server| format!("{}: {}.", server.view.server.address, server_state_text(server))),
     );
     Ok(ClientExplanation { choice, why: reasons, connections })
 }
@@ -123,7 +126,7 @@ fn rule(scheduler: Scheduler) -> &'static str {
 }
 
 /// Describes a server's state, and what would change it.
-fn stands(server: &ServerReport) -> String {
+fn server_state_text(server: &ServerReport) -> String {
     let view = &server.view;
     let load = format!(
         "weight {}, {} active and {} inactive connections",

@@ -76,8 +76,8 @@ pub struct Engine {
     /// Held while files are read, which may block on the name service.
     watched: Mutex<WatchedFiles>,
     /// Held here until the threads start.
-    woken: Mutex<Option<Receiver<()>>>,
-    signs: Arc<SharedFlags>,
+    wake_receiver: Mutex<Option<Receiver<()>>>,
+    shared_flags: Arc<SharedFlags>,
     /// The result of the last `quick_status`.
     seen: Mutex<Arc<DirectorStatus>>,
 }
@@ -85,7 +85,7 @@ pub struct Engine {
 impl Engine {
     /// Starts from the previous daemon's state and from the files. Problems with either appear in the status.
     pub fn start(root: &Root, node: Arc<dyn DirectorHost>) -> Arc<Engine> {
-        let (wake, woken) = sync_channel(1);
+        let (wake, wake_receiver) = sync_channel(1);
         let flags = Arc::new(SharedFlags::new(wake));
         let running = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&flags));
         let engine = Arc::new(Engine {
@@ -93,8 +93,8 @@ impl Engine {
             node,
             running: Mutex::new(running),
             watched: Mutex::default(),
-            woken: Mutex::new(Some(woken)),
-            signs: flags,
+            wake_receiver: Mutex::new(Some(wake_receiver)),
+            shared_flags: flags,
             seen: Mutex::default(),
         });
         match Trap::remove_stale_rules() {
@@ -119,14 +119,14 @@ impl Engine {
     /// Runs `work` under the lock, then starts or wakes the threads if they have something to do.
     fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut DirectorRuntime) -> T) -> T {
         let mut running = lock(&self.running);
-        let was_active = running.is_at_work();
+        let was_active = running.has_work();
         let result = work(&mut running);
-        if running.is_at_work() {
-            if let Some(woken) = lock(&self.woken).take() {
+        if running.has_work() {
+            if let Some(wake_receiver) = lock(&self.wake_receiver).take() {
                 let (one, other) = (Arc::downgrade(self), Arc::downgrade(self));
-                let spawned = task::detach("lvs", move || tend(&one, &woken));
+                let spawned = task::detach("lvs", move || tend(&one, &wake_receiver));
                 if let Err(e) = spawned.and_then(|()| task::detach("lvs-files", move || look(&other))) {
-                    running.complain(
+                    running.set_error(
                         "threads",
                         Some(format!("cannot start the director's threads: {e}; restart plinthd")),
                     );
@@ -135,7 +135,7 @@ impl Engine {
             // An active thread wakes up on each tick anyway. Waking it for every change would make the cost of a change grow with
             // the table.
             if !was_active {
-                self.signs.wake();
+                self.shared_flags.wake();
             }
         }
         result
@@ -143,13 +143,13 @@ impl Engine {
 
     /// Whether this director is ready to take the virtual addresses: it has its table and the other directors' connections.
     pub fn is_ready(&self) -> bool {
-        self.signs.is_ready.load(Ordering::Acquire)
+        self.shared_flags.is_ready.load(Ordering::Acquire)
     }
 
     /// Returns the reason if the director is not forwarding.
     pub fn unfit(&self) -> Option<String> {
         let stalled = || health::verdict().device_problem(HEALTH_SCOPE).map(ToString::to_string);
-        lock(&self.signs.unfit).clone().or_else(stalled)
+        lock(&self.shared_flags.unfit).clone().or_else(stalled)
     }
 
     /// Applies changes from `ipvsadm`.
@@ -293,7 +293,7 @@ pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
     Ok(true)
 }
 
-fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
+fn tend(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
     let probe = Probe::new(ProbeSubject {
         name: "the load balancer's director thread".into(),
         scope: FailureScope::Device(HEALTH_SCOPE.into()),
@@ -306,7 +306,7 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
     };
     while let Some(is_active) = engine.upgrade().map(tend) {
         let timeout = if is_active { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
-        if woken.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
+        if wake_receiver.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
     }
@@ -325,7 +325,7 @@ fn look(engine: &Weak<Engine>) {
     let flushes =
         FlushWatcher::open().inspect_err(|e| tracing::debug!(error = %e, "lvs: cannot watch nftables")).ok();
     loop {
-        let wake = || engine.upgrade().iter().for_each(|engine| engine.signs.wake());
+        let wake = || engine.upgrade().iter().for_each(|engine| engine.shared_flags.wake());
         if flushes.as_ref().is_none_or(|flushes| flushes.watch(FILE_POLL_INTERVAL, wake).is_err()) {
             std::thread::sleep(FILE_POLL_INTERVAL);
         }
@@ -342,7 +342,7 @@ fn look(engine: &Weak<Engine>) {
             |path| format!("{path} has changed since it was read: run `plinth lvs reload` to apply it");
         let edited = watched.edited().map(edited);
         if std::mem::replace(&mut was_edited, edited.is_some()) || edited.is_some() {
-            lock(&engine.running).complain(TOPIC_FILE_EDITED, edited);
+            lock(&engine.running).set_error(TOPIC_FILE_EDITED, edited);
         }
         drop(watched);
         if is_peer_lookup_due {

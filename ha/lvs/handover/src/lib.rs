@@ -38,7 +38,7 @@ struct HandoverShared {
 /// Keeps a plane in sync with the planes of other directors. When dropped, it sends them the remaining changes for up to one
 /// second, which requires the plane's lock.
 pub struct Handover {
-    between: Arc<HandoverShared>,
+    shared_state: Arc<HandoverShared>,
     thread: Option<Task>,
 }
 
@@ -68,30 +68,30 @@ impl Handover {
             socket,
             reach,
             plane,
-            between: shared.clone(),
+            shared_state: shared.clone(),
             failed: None,
             problem: None,
         };
         let thread = task::spawn("lvs-sync", move || worker.run())?;
-        Ok(Handover { between: shared, thread: Some(thread) })
+        Ok(Handover { shared_state: shared, thread: Some(thread) })
     }
 
     /// The current sync status.
     pub fn view(&self) -> SyncView {
-        lock(&self.between.view).clone()
+        lock(&self.shared_state.view).clone()
     }
 
     /// Sets the plane's timeouts. When a director dies, its connections' timeouts restart from these values.
     pub fn set_timeouts(&self, timeouts: Timeouts) {
-        *lock(&self.between.timeouts) = timeouts;
+        *lock(&self.shared_state.timeouts) = timeouts;
     }
 }
 
 impl Drop for Handover {
     fn drop(&mut self) {
-        self.between.ends.store(true, Ordering::Release);
+        self.shared_state.ends.store(true, Ordering::Release);
         // If this fails, the thread wakes for its next hello.
-        let _ = rustix::io::write(&self.between.wake, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.shared_state.wake, &1u64.to_ne_bytes());
         if self.thread.take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!("lvs: the connection sync thread panicked");
         }
@@ -103,7 +103,7 @@ struct HandoverWorker {
     socket: SyncSocket,
     reach: SyncTransport,
     plane: SharedPlane,
-    between: Arc<HandoverShared>,
+    shared_state: Arc<HandoverShared>,
     /// The first send error since the last interface check.
     failed: Option<String>,
     /// The problem that the last interface check found.
@@ -126,10 +126,10 @@ impl HandoverWorker {
                 let Ok((bytes, from)) = self.socket.udp.recv_from(&mut buffer) else { break };
                 self.machine.receive(from, &buffer[..bytes], now());
             }
-            if self.between.ends.load(Ordering::Acquire) {
+            if self.shared_state.ends.load(Ordering::Acquire) {
                 self.machine.leave(now());
             }
-            self.machine.set_timeouts(*lock(&self.between.timeouts));
+            self.machine.set_timeouts(*lock(&self.shared_state.timeouts));
             // Take the time before waiting for the plane's lock, so that peers are not considered silent while this thread was
             // not listening.
             let received_at = now();
@@ -153,10 +153,12 @@ impl HandoverWorker {
     fn wait(&self, until: Mono) {
         let time = until.since(now()).min(INTERFACE_POLL_INTERVAL);
         let time = Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos().into() };
-        let mut fds =
-            [PollFd::new(&self.socket.udp, PollFlags::IN), PollFd::new(&self.between.wake, PollFlags::IN)];
+        let mut fds = [
+            PollFd::new(&self.socket.udp, PollFlags::IN),
+            PollFd::new(&self.shared_state.wake, PollFlags::IN),
+        ];
         if rustix::event::poll(&mut fds, Some(&time)).is_ok() && !fds[1].revents().is_empty() {
-            let _ = rustix::io::read(&self.between.wake, &mut [0; 8]);
+            let _ = rustix::io::read(&self.shared_state.wake, &mut [0; 8]);
         }
     }
 
@@ -187,6 +189,6 @@ impl HandoverWorker {
         }
         let mut view = self.machine.view(now);
         view.problems.extend(self.problem.clone());
-        *lock(&self.between.view) = view;
+        *lock(&self.shared_state.view) = view;
     }
 }

@@ -46,7 +46,7 @@ fn failed(what: impl Display) -> impl FnOnce(io::Error) -> PlaneError {
     move |e| PlaneError(format!("ip_vs: {what}: {e}"))
 }
 
-fn without(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
+fn ignore_errnos(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
     result
         .or_else(|e| if e.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(e) })
 }
@@ -108,7 +108,7 @@ impl Ipvs {
             }
             let new = ipvs_netlink::daemon(role, settings)?;
             let stopped = self.tell(command::DEL_DAEMON, &ipvs_netlink::daemon(role, None)?);
-            without(&[libc::ESRCH], stopped).map_err(failed("cannot stop the sync daemon"))?;
+            ignore_errnos(&[libc::ESRCH], stopped).map_err(failed("cannot stop the sync daemon"))?;
             self.daemons.remove(&role);
             if let Some(settings) = settings {
                 self.tell(command::NEW_DAEMON, &new).map_err(failed("cannot start the sync daemon"))?;
@@ -175,7 +175,7 @@ impl Plane for Ipvs {
     }
 
     fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
-        without(&[libc::ESRCH], self.tell(command::DEL_SERVICE, &ipvs_netlink::key(service)))
+        ignore_errnos(&[libc::ESRCH], self.tell(command::DEL_SERVICE, &ipvs_netlink::key(service)))
             .map_err(failed(service))
     }
 
@@ -186,7 +186,8 @@ impl Plane for Ipvs {
 
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
         let result = self.tell(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
-        without(&[libc::ESRCH, libc::ENOENT], result).map_err(failed(format_args!("{server} of {service}")))
+        ignore_errnos(&[libc::ESRCH, libc::ENOENT], result)
+            .map_err(failed(format_args!("{server} of {service}")))
     }
 
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {

@@ -92,7 +92,8 @@ pub enum Probe {
     /// Passes if none of these files exists.
     Maintenance(Vec<String>),
     /// Runs the probe first and after a failure. Otherwise it runs only after the given number of [`Probe::Tcp`] runs.
-    Seldom(Box<Probe>, u32),
+    #[serde(rename = "seldom")]
+    Interleaved(Box<Probe>, u32),
 }
 
 /// A password. It is neither printed nor serialized.
@@ -299,7 +300,7 @@ impl Probe {
             }
             Probe::File { path, .. } => format!("file {path}"),
             Probe::Maintenance(_) => format!("maintenance {address}"),
-            Probe::Seldom(probe, _) => format!("{} or TCP", probe.words(address)),
+            Probe::Interleaved(probe, _) => format!("{} or TCP", probe.words(address)),
         }
     }
 }

@@ -50,7 +50,7 @@ impl Datagram<'_> {
 enum DropReason {
     Malformed,
     Unroutable,
-    Complain(IcmpErrorKind),
+    IcmpError(IcmpErrorKind),
 }
 
 /// The tuple that a packet of `found` has after forwarding.
@@ -84,8 +84,8 @@ impl Forwarder {
         Forwarder {
             reassembly: Reassembly::default(),
             reduced_mtus: BTreeMap::new(),
-            mtu_error_limiter: IcmpRateLimiter::WHOLE,
-            other_error_limiter: IcmpRateLimiter::WHOLE,
+            mtu_error_limiter: IcmpRateLimiter::FULL_BURST,
+            other_error_limiter: IcmpRateLimiter::FULL_BURST,
             id: seed,
             counts: ForwarderCounters::default(),
             changed: Vec::new(),
@@ -95,7 +95,7 @@ impl Forwarder {
 
     /// The counts since the forwarder was created.
     pub fn counts(&self) -> ForwarderCounters {
-        ForwarderCounters { incomplete: self.reassembly.given_up, ..self.counts }
+        ForwarderCounters { incomplete: self.reassembly.discarded_count, ..self.counts }
     }
 
     /// The memory used by fragments that are waiting for the rest of their datagram.
@@ -141,17 +141,19 @@ impl Forwarder {
             PacketVerdict::Drop => self.counts.dropped += 1,
             PacketVerdict::Refuse => {
                 self.counts.refused += 1;
-                self.complain(cx, ip.destination, IcmpErrorKind::Port, &ip, bytes);
+                self.send_icmp_error(cx, ip.destination, IcmpErrorKind::Port, &ip, bytes);
             }
-            PacketVerdict::Forward(found) => self.carry(cx, datagram, &found, |packet, ends, mtu| {
-                nat::translate(packet, &ip, &tuple, ends);
-                let is_hidden =
-                    found.direction == Direction::Inbound && found.course.forward == ForwardMethod::FullNat;
-                if is_hidden && tuple.protocol == Protocol::Tcp {
-                    let adds_option = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
-                    nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
-                }
-            }),
+            PacketVerdict::Forward(found) => {
+                self.forward_in_flow(cx, datagram, &found, |packet, ends, mtu| {
+                    nat::translate(packet, &ip, &tuple, ends);
+                    let is_hidden = found.direction == Direction::Inbound
+                        && found.course.forward == ForwardMethod::FullNat;
+                    if is_hidden && tuple.protocol == Protocol::Tcp {
+                        let adds_option = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
+                        nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
+                    }
+                })
+            }
         }
     }
 
@@ -183,7 +185,7 @@ impl Forwarder {
             return;
         };
         let ip = datagram.ip;
-        self.carry(cx, datagram, &found, |packet, ends, _| {
+        self.forward_in_flow(cx, datagram, &found, |packet, ends, _| {
             let message = &mut packet[ip.header_bytes..];
             nat::translate(&mut message[icmp::HEADER_BYTES..], &error.about, &quoted, &ends.reversed());
             // The client must not learn any address behind the director, and a server behind full NAT has no route to addresses
@@ -223,12 +225,12 @@ impl Forwarder {
             }
             error_kind = IcmpErrorKind::TooBig(inner_mtu);
         }
-        self.complain(cx, ip.destination, error_kind, &ip, packet);
+        self.send_icmp_error(cx, ip.destination, error_kind, &ip, packet);
         Some(())
     }
 
     /// Forwards a datagram within its connection. `translate` rewrites its endpoints, and keeps it within the given MTU.
-    fn carry(
+    fn forward_in_flow(
         &mut self,
         cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
@@ -267,10 +269,10 @@ impl Forwarder {
             Err(DropReason::Unroutable) => {
                 self.counts.unroutable += 1;
                 if is_inbound {
-                    self.complain(cx, ip.destination, IcmpErrorKind::Host, &ip, bytes);
+                    self.send_icmp_error(cx, ip.destination, IcmpErrorKind::Host, &ip, bytes);
                 }
             }
-            Err(DropReason::Complain(error_kind)) => {
+            Err(DropReason::IcmpError(error_kind)) => {
                 let counts = &mut self.counts;
                 *if error_kind == IcmpErrorKind::Expired {
                     &mut counts.expired
@@ -283,7 +285,7 @@ impl Forwarder {
                     cx.ways.to(ip.source).map(|route| route.source)
                 };
                 if let Some(from) = from.filter(|from| from.is_ipv4() == ip.source.is_ipv4()) {
-                    self.complain(cx, from, error_kind, &ip, bytes);
+                    self.send_icmp_error(cx, from, error_kind, &ip, bytes);
                 }
             }
         }
@@ -315,7 +317,7 @@ impl Forwarder {
         // A reply from a server on this host does not count as a hop.
         let hops = u8::from(is_inbound || !datagram.arrival.is_own);
         if ip.ttl <= hops {
-            return Err(DropReason::Complain(IcmpErrorKind::Expired));
+            return Err(DropReason::IcmpError(IcmpErrorKind::Expired));
         }
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
         let tunnel =
@@ -326,7 +328,7 @@ impl Forwarder {
         let inner_mtu = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
         if largest > inner_mtu {
             if !datagram.is_fragmentable() {
-                return Err(DropReason::Complain(IcmpErrorKind::TooBig(inner_mtu)));
+                return Err(DropReason::IcmpError(IcmpErrorKind::TooBig(inner_mtu)));
             }
             if ip.source.is_ipv4() {
                 packet[6] = 0;
@@ -352,7 +354,7 @@ impl Forwarder {
         cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
     }
 
-    fn complain(
+    fn send_icmp_error(
         &mut self,
         cx: &mut ForwarderContext<'_>,
         from: IpAddr,

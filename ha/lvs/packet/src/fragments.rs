@@ -85,7 +85,7 @@ pub(crate) struct Reassembly {
     by_age: BTreeMap<u64, (ReassemblyKey, Mono)>,
     begun: u64,
     pub(crate) bytes: usize,
-    pub(crate) given_up: u64,
+    pub(crate) discarded_count: u64,
 }
 
 impl Reassembly {
@@ -109,7 +109,7 @@ impl Reassembly {
         });
         let before = partial.cost;
         if partial.add(packet, ip, fragment, origin).is_none() {
-            self.give_up(&key);
+            self.discard_datagram(&key);
             return None;
         }
         self.bytes += partial.cost - before;
@@ -120,7 +120,7 @@ impl Reassembly {
         let partial = self.take(&key)?;
         let (mut whole, origin) = partial.head?;
         if whole.len() + partial.have > 0xffff + if ip.source.is_ipv4() { 0 } else { 40 } {
-            self.given_up += 1;
+            self.discarded_count += 1;
             return None;
         }
         partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
@@ -132,13 +132,13 @@ impl Reassembly {
         while let Some((_, &(key, since))) = self.by_age.first_key_value()
             && (now.since(since) >= REASSEMBLY_TIMEOUT || self.bytes > FRAGMENT_BYTES_MAX)
         {
-            self.give_up(&key);
+            self.discard_datagram(&key);
         }
     }
 
-    fn give_up(&mut self, key: &ReassemblyKey) {
+    fn discard_datagram(&mut self, key: &ReassemblyKey) {
         self.take(key);
-        self.given_up += 1;
+        self.discarded_count += 1;
     }
 
     fn take(&mut self, key: &ReassemblyKey) -> Option<PartialDatagram> {

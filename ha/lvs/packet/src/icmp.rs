@@ -95,7 +95,7 @@ pub(crate) struct IcmpRateLimiter {
 }
 
 impl IcmpRateLimiter {
-    pub(crate) const WHOLE: IcmpRateLimiter = IcmpRateLimiter { burst_refilled_at: Mono::ZERO };
+    pub(crate) const FULL_BURST: IcmpRateLimiter = IcmpRateLimiter { burst_refilled_at: Mono::ZERO };
 
     pub(crate) fn take(&mut self, now: Mono) -> bool {
         let next = self.burst_refilled_at.max(now) + ERROR_RATE_INTERVAL;

@@ -20,7 +20,7 @@ enum KernelObject {
     Address {
         link: String,
         address: Address,
-        is_owners: bool,
+        is_owner_address: bool,
     },
     /// Routes with a gateway sort last, because the gateway is reached through the other routes.
     Route {
@@ -56,7 +56,7 @@ fn link_of<'a>(instance: &'a Instance, address: &'a Address) -> &'a String {
     other.or(instance.vmac.as_ref()).unwrap_or(&instance.interface)
 }
 
-fn things(instance: &Instance) -> impl Iterator<Item = KernelObject> {
+fn kernel_objects(instance: &Instance) -> impl Iterator<Item = KernelObject> {
     // RFC 9568 7.3
     let mac = [0, 0, 0x5e, 0, 1 + u8::from(instance.is_v6()), instance.id];
     let macvlan = instance.vmac.clone().map(|name| KernelObject::Macvlan {
@@ -68,7 +68,7 @@ fn things(instance: &Instance) -> impl Iterator<Item = KernelObject> {
         instance.addresses.iter().chain(&instance.excluded).map(|address| KernelObject::Address {
             link: link_of(instance, address).clone(),
             address: Address { interface: None, ..address.clone() },
-            is_owners: instance.priority == OWNER_PRIORITY,
+            is_owner_address: instance.priority == OWNER_PRIORITY,
         });
     macvlan.into_iter().chain(addresses).chain(instance.routes.iter().map(KernelObject::route))
 }
@@ -109,7 +109,7 @@ impl AddressManager {
     pub fn set(&mut self, instances: &[Instance]) {
         let before = std::mem::take(&mut self.known);
         for instance in instances {
-            for object in things(instance) {
+            for object in kernel_objects(instance) {
                 if !before.contains(&object) {
                     self.held.entry(object.clone()).or_insert((instance.name.clone(), false));
                 }
@@ -124,7 +124,7 @@ impl AddressManager {
             Some(KernelObject::Address {
                 link: one.interface.clone()?,
                 address: one.clone(),
-                is_owners: false,
+                is_owner_address: false,
             })
         });
         let desired: BTreeSet<KernelObject> =
@@ -188,8 +188,9 @@ impl AddressManager {
         masters: impl Iterator<Item = &'a Instance>,
         renews: bool,
     ) -> Vec<InstanceFailure> {
-        let desired: BTreeMap<KernelObject, &Instance> =
-            masters.flat_map(|instance| things(instance).map(move |object| (object, instance))).collect();
+        let desired: BTreeMap<KernelObject, &Instance> = masters
+            .flat_map(|instance| kernel_objects(instance).map(move |object| (object, instance)))
+            .collect();
         let unwanted: Vec<KernelObject> =
             self.held.keys().rev().filter(|one| !desired.contains_key(one)).cloned().collect();
         let mut failures = Vec::new();
@@ -242,11 +243,11 @@ impl AddressManager {
                 Ok(link) => self.requests.remove_route(route, link).map(|()| false),
                 Err(_) => Ok(false),
             },
-            KernelObject::Address { link, address, is_owners } => {
+            KernelObject::Address { link, address, is_owner_address } => {
                 let Ok(link) = self.link(link).map(|link| link.index) else { return Ok(false) };
                 let is_match = |one: &interfaces::Address| one.link == link && one.ip == address.ip;
                 if !self.addresses.iter().any(is_match)
-                    || (*is_owners && self.requests.is_permanent(link, address.ip)?)
+                    || (*is_owner_address && self.requests.is_permanent(link, address.ip)?)
                 {
                     return Ok(false);
                 }
@@ -292,12 +293,12 @@ impl AddressManager {
                 self.requests.set_up(name)?;
                 self.look()
             }
-            KernelObject::Address { link, address, is_owners } => {
+            KernelObject::Address { link, address, is_owner_address } => {
                 let link = self.link(link)?.clone();
                 let exists = self.addresses.iter().any(|one| one.link == link.index && one.ip == address.ip);
                 if exists
                     && (was_ours && !renews
-                        || *is_owners && self.requests.is_permanent(link.index, address.ip)?)
+                        || *is_owner_address && self.requests.is_permanent(link.index, address.ip)?)
                 {
                     return Ok(());
                 }

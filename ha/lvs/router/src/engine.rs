@@ -29,7 +29,7 @@ pub struct VrrpEngine {
     shared: Arc<VrrpShared>,
     may_take_over: Arc<dyn Fn() -> bool + Send + Sync>,
     setup: VrrpConfig,
-    machine: VrrpStateMachine,
+    state_machine: VrrpStateMachine,
     holder: AddressManager,
     wire: VrrpSockets,
     events: LinkEvents,
@@ -49,7 +49,7 @@ impl VrrpEngine {
         Ok(VrrpEngine {
             may_take_over,
             setup: VrrpConfig::default(),
-            machine: VrrpStateMachine::default(),
+            state_machine: VrrpStateMachine::default(),
             holder: AddressManager::open()?,
             wire: VrrpSockets::default(),
             events: LinkEvents::open()?,
@@ -73,7 +73,7 @@ impl VrrpEngine {
             let in_flight = probe.begin();
             // It is not an error if there is nothing to read.
             let _ = rustix::io::read(&self.shared.wakeup_fd, &mut [0u8; 8]);
-            let commands = std::mem::take(&mut *lock(&self.shared.orders));
+            let commands = std::mem::take(&mut *lock(&self.shared.commands));
             let config = if commands.ends { Some(self.only_statics()) } else { commands.setup };
             let is_new = config.is_some_and(|config| self.set(config));
             let deadline = self.turn(is_new);
@@ -100,7 +100,7 @@ impl VrrpEngine {
             tracing::error!(error = %reason, "vrrp: invalid configuration; nothing was changed");
             return false;
         }
-        self.machine.set(&config, now());
+        self.state_machine.set(&config, now());
         self.holder.set(&config.instances);
         self.trackers.set(&config);
         self.setup = config;
@@ -129,7 +129,7 @@ impl VrrpEngine {
             match self.holder.look() {
                 Ok(()) => {
                     self.holder.reconcile_statics(&self.setup);
-                    self.machine.set_links(self.holder.facts());
+                    self.state_machine.set_links(self.holder.facts());
                 }
                 Err(e) => tracing::warn!(error = %e, "vrrp: cannot list the interfaces"),
             }
@@ -138,19 +138,19 @@ impl VrrpEngine {
         if renews {
             self.renew_at = now + LEASE_RENEWAL_INTERVAL;
         }
-        self.machine.set_may_become_master((self.may_take_over)());
-        self.trackers.readings().for_each(|(what, reading)| self.machine.read(&what, reading, now));
+        self.state_machine.set_may_become_master((self.may_take_over)());
+        self.trackers.readings().for_each(|(what, reading)| self.state_machine.read(&what, reading, now));
         self.receive(now);
-        let deadline = self.machine.tick(now);
+        let deadline = self.state_machine.tick(now);
         if rescans || self.have_masters_changed() {
             self.reconcile_addresses(renews, now);
         }
-        let actions = self.machine.actions();
+        let actions = self.state_machine.actions();
         let has_log_lines =
             actions.iter().any(|(_, action)| matches!(action, VrrpAction::Say(_) | VrrpAction::Warn(_)));
-        actions.into_iter().for_each(|(name, action)| self.carry_out(&name, action, now));
+        actions.into_iter().for_each(|(name, action)| self.perform_action(&name, action, now));
         if is_new || has_log_lines || now >= self.next_view_update_at {
-            let views = self.machine.views(now);
+            let views = self.state_machine.views(now);
             (*lock(&self.shared.views), self.next_view_update_at) = (views, now + VIEW_UPDATE_INTERVAL);
         }
         deadline
@@ -170,7 +170,7 @@ impl VrrpEngine {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
                     let hint =
                         if e.kind() == io::ErrorKind::PermissionDenied { "; VRRP requires root" } else { "" };
-                    self.machine.report_address_failure(
+                    self.state_machine.report_address_failure(
                         &instance.name,
                         format!("cannot listen for adverts: {e}{hint}"),
                         now,
@@ -188,33 +188,33 @@ impl VrrpEngine {
         self.wire.receive(|arrival| match arrival {
             ReceivedPacket::Advert(link, packet) => {
                 if let Some(name) = name(link) {
-                    self.machine.hear(&VrrpPacket { interface: name.clone(), ..packet }, now);
+                    self.state_machine.hear(&VrrpPacket { interface: name.clone(), ..packet }, now);
                 }
             }
             ReceivedPacket::Claim(link, claim) => {
                 if let Some(name) = name(link).filter(|_| links.iter().all(|own| own.mac != Some(claim.mac)))
                 {
-                    self.machine.claimed(name, claim, now);
+                    self.state_machine.claimed(name, claim, now);
                 }
             }
         });
     }
 
     fn have_masters_changed(&self) -> bool {
-        !self.machine.masters().map(|instance| &instance.name).eq(&self.masters)
+        !self.state_machine.masters().map(|instance| &instance.name).eq(&self.masters)
     }
 
     /// Reconciles the host's addresses with the current masters. The loop terminates because each further iteration has fewer
     /// masters.
     fn reconcile_addresses(&mut self, renews: bool, now: Mono) {
         loop {
-            self.masters = self.machine.masters().map(|instance| instance.name.clone()).collect();
+            self.masters = self.state_machine.masters().map(|instance| instance.name.clone()).collect();
             for InstanceFailure { instance, why: reason, is_fault } in
-                self.holder.reconcile_addresses(self.machine.masters(), renews)
+                self.holder.reconcile_addresses(self.state_machine.masters(), renews)
             {
                 match is_fault {
-                    true => self.machine.report_address_failure(&instance, reason, now),
-                    false => self.machine.complain(&instance, "kernel", reason, now),
+                    true => self.state_machine.report_address_failure(&instance, reason, now),
+                    false => self.state_machine.complain(&instance, "kernel", reason, now),
                 }
             }
             if !self.have_masters_changed() {
@@ -238,18 +238,25 @@ impl VrrpEngine {
         }
     }
 
-    fn carry_out(&mut self, name: &str, action: VrrpAction, now: Mono) {
+    fn perform_action(&mut self, name: &str, action: VrrpAction, now: Mono) {
         match action {
             VrrpAction::Send(packet) => {
                 if let Err(e) = self.send(name, &packet) {
                     let message = format!("cannot send an advert to {}: {e}", packet.destination);
-                    self.machine.complain(name, "send", message, now);
+                    self.state_machine.complain(name, "send", message, now);
                 }
             }
             VrrpAction::Announce(repeat) => {
-                let Some(instance) = self.machine.masters().find(|one| one.name == name) else { return };
+                let Some(instance) = self.state_machine.masters().find(|one| one.name == name) else {
+                    return;
+                };
                 if let Err(e) = (0..repeat).try_for_each(|_| self.holder.announce(instance)) {
-                    self.machine.complain(name, "announce", format!("cannot announce an address: {e}"), now);
+                    self.state_machine.complain(
+                        name,
+                        "announce",
+                        format!("cannot announce an address: {e}"),
+                        now,
+                    );
                 }
             }
             VrrpAction::Run(script) => self.notifier.run(name, script),

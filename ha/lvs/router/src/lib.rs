@@ -45,7 +45,7 @@ impl Routers {
 
     /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
     pub fn set(&self, config: &VrrpConfig) {
-        lock(&self.shared.orders).setup = Some(config.clone());
+        lock(&self.shared.commands).setup = Some(config.clone());
         self.shared.wake();
     }
 
@@ -57,7 +57,7 @@ impl Routers {
 
     /// Removes the addresses, notifies the other routers, and waits briefly for the notify scripts.
     pub fn stop(&self) {
-        lock(&self.shared.orders).ends = true;
+        lock(&self.shared.commands).ends = true;
         self.shared.wake();
         if lock(&self.thread).take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!(

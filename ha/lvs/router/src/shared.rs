@@ -15,14 +15,14 @@ pub struct PendingCommands {
 
 pub struct VrrpShared {
     pub wakeup_fd: OwnedFd,
-    pub orders: Mutex<PendingCommands>,
+    pub commands: Mutex<PendingCommands>,
     pub views: Mutex<Vec<VrrpInstanceView>>,
 }
 
 impl VrrpShared {
     pub fn new() -> io::Result<VrrpShared> {
         let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(VrrpShared { wakeup_fd, orders: Mutex::default(), views: Mutex::default() })
+        Ok(VrrpShared { wakeup_fd, commands: Mutex::default(), views: Mutex::default() })
     }
 
     pub fn wake(&self) {

@@ -168,11 +168,11 @@ fn count(process: &TrackedProcess) -> u32 {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbered =
         entries.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
-    numbered.filter(|entry| is_it(process, &entry.path()) == Some(true)).count() as u32
+    numbered.filter(|entry| process_matches(process, &entry.path()) == Some(true)).count() as u32
 }
 
 /// Whether the process whose /proc directory is `directory` matches. Returns `None` if it has exited.
-fn is_it(process: &TrackedProcess, directory: &std::path::Path) -> Option<bool> {
+fn process_matches(process: &TrackedProcess, directory: &std::path::Path) -> Option<bool> {
     let (name, wanted) = process.words.split_first()?;
     if !process.full_command {
         let short = &name.as_bytes()[..name.len().min(NAME_BYTES_MAX)];

@@ -27,8 +27,8 @@ fn ip(words: &str) -> String {
 fn machines() -> [Namespace; 2] {
     let both = ["first", "second"].map(|label| Namespace::new(label).unwrap());
     both[0].connect("eth0", &both[1], "eth0", "").unwrap();
-    for (number, machine) in (1..).zip(&both) {
-        machine
+    for (number, state_machine) in (1..).zip(&both) {
+        state_machine
             .add_addresses("eth0", &[format!("10.9.0.{number}/24"), format!("fd09::{number}/64")])
             .unwrap();
     }

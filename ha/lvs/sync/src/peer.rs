@@ -53,7 +53,7 @@ pub(crate) struct Peer {
     /// The peer was silent, and its changes from that time have not all arrived.
     pub is_ahead: bool,
     /// A status should be sent to the peer.
-    pub is_owed: bool,
+    pub is_status_due: bool,
     /// The peer has announced connections that it forwards, and these have not been extended since.
     pub has_forwarded: bool,
     /// The peer has left. It is remembered only so that its last datagrams are not mistaken for a new peer's.
@@ -74,7 +74,7 @@ impl Peer {
             reachability_confirmed_at: None,
             stream_progress_at: now,
             is_ahead: false,
-            is_owed: true,
+            is_status_due: true,
             has_forwarded: false,
             has_left: false,
         }

@@ -18,7 +18,7 @@ const ALL_PORTS: u8 = 32;
 const MARK: u8 = 64;
 
 /// The forwarding methods, indexed by their wire numbers. The GUE port is encoded separately.
-const fn ways(port: u16) -> [ForwardMethod; 9] {
+const fn forward_methods(port: u16) -> [ForwardMethod; 9] {
     [
         ForwardMethod::Nat,
         ForwardMethod::Route,
@@ -67,7 +67,7 @@ fn put(out: &mut Vec<u8>, c: &Connection) {
         (MARK, mark.is_some()),
     ];
     let port = gue_port(c.forward);
-    let method = ways(port.unwrap_or(0)).iter().take_while(|method| **method != c.forward).count();
+    let method = forward_methods(port.unwrap_or(0)).iter().take_while(|method| **method != c.forward).count();
     out.extend([flags.iter().map(|(flag, is)| flag * u8::from(*is)).sum(), c.state as u8, method as u8]);
     out.extend(port.into_iter().flat_map(u16::to_be_bytes));
     out.extend(mark.into_iter().flat_map(u32::to_be_bytes));
@@ -83,9 +83,9 @@ fn put(out: &mut Vec<u8>, c: &Connection) {
 fn get(r: &mut DatagramReader<'_>) -> Option<Connection> {
     let [flags, state, method] = r.array()?;
     let has = |flag| flags & flag != 0;
-    let port = if gue_port(*ways(0).get(usize::from(method))?).is_some() { r.u16()? } else { 0 };
+    let port = if gue_port(*forward_methods(0).get(usize::from(method))?).is_some() { r.u16()? } else { 0 };
     let mark = if has(MARK) { Some(r.u32()?) } else { None };
-    let (expires_ms, forward) = (r.u32()?, ways(port)[usize::from(method)]);
+    let (expires_ms, forward) = (r.u32()?, forward_methods(port)[usize::from(method)]);
     let protocol = if has(UDP) { Protocol::Udp } else { Protocol::Tcp };
     let tuple = Tuple { protocol, source: r.address(has(INET6))?, destination: r.address(has(INET6))? };
     let server = r.address(has(SERVER_INET6))?;

@@ -28,7 +28,7 @@ pub(crate) enum IncidentKind {
     Refused,
     Plane,
     Full,
-    Crowd,
+    TooManyPeers,
 }
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub(crate) struct SyncReport {
     pub received: u64,
     pub refused: u64,
     pub notices: VecDeque<Notice>,
-    mishaps: [Option<(String, Mono)>; 4],
+    incidents: [Option<(String, Mono)>; 4],
     /// The problems that have already been logged.
     logged: Vec<String>,
 }
@@ -50,8 +50,8 @@ impl SyncReport {
         self.notices.push_back(Notice { is_warning, text });
     }
 
-    pub fn happened(&mut self, kind: IncidentKind, text: String, now: Mono) {
-        let last = &mut self.mishaps[kind as usize];
+    pub fn record_incident(&mut self, kind: IncidentKind, text: String, now: Mono) {
+        let last = &mut self.incidents[kind as usize];
         if last.as_ref().is_none_or(|(old, until)| *old == text || *until <= now) {
             *last = Some((text, now + INCIDENT_REPORT_TIME));
         }
@@ -73,15 +73,15 @@ impl SyncReport {
             DatagramError::Malformed => "they are malformed".to_owned(),
         };
         self.refused += 1;
-        self.happened(
+        self.record_incident(
             IncidentKind::Refused,
             format!("rejecting datagrams from {}: {reason}", from.ip()),
             now,
         );
     }
 
-    pub fn mishaps(&self, now: Mono) -> impl Iterator<Item = String> {
-        self.mishaps.iter().flatten().filter(move |(_, until)| now < *until).map(|(text, _)| text.clone())
+    pub fn incidents(&self, now: Mono) -> impl Iterator<Item = String> {
+        self.incidents.iter().flatten().filter(move |(_, until)| now < *until).map(|(text, _)| text.clone())
     }
 
     /// Logs the problems that are new.

@@ -50,7 +50,7 @@ impl Outbound {
         self.pieces.len() < WINDOW
     }
 
-    pub fn has_room(&self, pieces: usize) -> bool {
+    pub fn has_backlog_space(&self, pieces: usize) -> bool {
         self.pieces.len() + pieces <= BACKLOG_MAX
     }
 

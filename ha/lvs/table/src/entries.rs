@@ -216,7 +216,7 @@ impl EntryStore {
             self.slots[number].next[side] = EntryLink(self.heads[side][bucket]);
             self.heads[side][bucket] = EntryLink::to(number).0;
         }
-        self.hang(number, tick);
+        self.link_to_wheel(number, tick);
         self.link_to_server_list(number);
         number
     }
@@ -270,7 +270,7 @@ impl EntryStore {
 
     pub fn postpone(&mut self, number: usize, at_ms: u64) {
         self.unlink_from_wheel(number);
-        self.hang(number, self.tick_of(at_ms));
+        self.link_to_wheel(number, self.tick_of(at_ms));
     }
 
     /// Returns an entry that may be due. The same entry is returned until it is removed or postponed beyond `now_ms`.
@@ -290,7 +290,7 @@ impl EntryStore {
         at_ms.div_ceil(TICK_MS).clamp(self.tick, self.tick + WHEEL_TICKS - 1)
     }
 
-    fn hang(&mut self, number: usize, tick: u64) {
+    fn link_to_wheel(&mut self, number: usize, tick: u64) {
         let later = std::mem::replace(&mut self.wheel[(tick % WHEEL_TICKS) as usize], EntryLink::to(number));
         if let Some(later) = later.get() {
             self.slots[later].earlier = EntryLink::to(number);

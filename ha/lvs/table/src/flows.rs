@@ -121,7 +121,7 @@ impl Table {
 
     fn step(&mut self, number: usize, direction: Direction, packet: &PacketInfo, now_ms: u64) -> FlowMatch {
         if std::mem::take(&mut self.entries[number].is_adopted) {
-            self.tie(number);
+            self.link_template(number);
         }
         let entry = &self.entries[number];
         let (found, old) = (found(entry, direction), entry.state);
@@ -136,7 +136,7 @@ impl Table {
         if state != old {
             entry.is_shared |= state == FlowState::Established;
             self.set_state(number, state);
-            self.tell(number);
+            self.queue_change(number);
         }
         self.set_timer(number, now_ms);
         found
@@ -148,7 +148,7 @@ impl Table {
         *self.count_of(number) += 1;
     }
 
-    pub(crate) fn has_room(&mut self, entries: usize, now_ms: u64) -> bool {
+    pub(crate) fn has_capacity(&mut self, entries: usize, now_ms: u64) -> bool {
         if self.entries.len() + entries > self.room {
             self.expire(16 * TIMERS_PER_CONNECTION, now_ms);
         }
@@ -171,7 +171,7 @@ impl Table {
             && self
                 .template(service, &packet.tuple)
                 .is_none_or(|template| self.entries[template].is_expired_and_unused(now_ms));
-        if !self.has_room(usize::from(is_retained) + usize::from(lacks_template), now_ms) {
+        if !self.has_capacity(usize::from(is_retained) + usize::from(lacks_template), now_ms) {
             self.dropped_full += 1;
             return Err(PacketVerdict::Drop);
         }
@@ -216,7 +216,7 @@ impl Table {
         self.services[service].counters.connections += 1;
         self.reals[real].figures.counters.connections += 1;
         let number = self.insert(Entry { is_shared: is_udp && is_retained, ..Entry::of(&new, real, now_ms) });
-        self.tie(number);
+        self.link_template(number);
         let found = self.step(number, Direction::Inbound, packet, now_ms);
         if !is_retained {
             self.remove(number);
@@ -238,7 +238,7 @@ impl Table {
                 return Some(destination);
             }
         }
-        self.sourceless = Some((new.server, now_ms));
+        self.source_exhausted = Some((new.server, now_ms));
         None
     }
 }

@@ -48,7 +48,7 @@ impl Locality {
             if set.servers.len() > 1 && now_ms > set.changed_ms + LBLC_EXPIRY_MS {
                 set.shrink(pool, now_ms);
             }
-            let open = set.places(pool).filter(|index| pool.weight(*index) > 0);
+            let open = set.server_indices(pool).filter(|index| pool.weight(*index) > 0);
             let least = pool.least(open, |index| pool.overhead(index));
             if least.is_some_and(|index| !should_shed_load(pool, index)) {
                 return least;
@@ -85,7 +85,7 @@ impl Locality {
 }
 
 impl DestinationServers {
-    fn places(&self, pool: ServerPool<'_>) -> impl Iterator<Item = usize> {
+    fn server_indices(&self, pool: ServerPool<'_>) -> impl Iterator<Item = usize> {
         let index = move |server| (0..pool.list.len()).find(|index| pool.at(*index).server.address == server);
         self.servers.iter().copied().filter_map(index)
     }
@@ -93,7 +93,7 @@ impl DestinationServers {
     /// Removes the server with the highest load relative to its weight, or the first such server on a tie.
     fn shrink(&mut self, pool: ServerPool<'_>, now_ms: u64) {
         let cross = |a, b| u128::from(pool.overhead(a)) * u128::from(pool.at(b).server.weight);
-        let weighty = self.places(pool).filter(|index| pool.at(*index).server.weight > 0);
+        let weighty = self.server_indices(pool).filter(|index| pool.at(*index).server.weight > 0);
         if let Some(most) = weighty.min_by(|a, b| cross(*b, *a).cmp(&cross(*a, *b))) {
             self.servers.retain(|server| *server != pool.at(most).server.address);
             self.changed_ms = now_ms;

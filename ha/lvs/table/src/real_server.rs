@@ -32,7 +32,7 @@ impl RealServer {
         RealServer { key, service: None, figures: stats, last_weight: 0 }
     }
 
-    pub fn weigh(&mut self) {
+    pub fn update_overload(&mut self) {
         let f = &mut self.figures;
         f.is_overloaded = is_overloaded(&f.server, f.is_overloaded, f.active + f.inactive);
     }

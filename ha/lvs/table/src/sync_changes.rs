@@ -37,16 +37,16 @@ pub(crate) struct PendingChanges {
 }
 
 impl PendingChanges {
-    fn has_room(&mut self) -> bool {
-        let has_room = self.changed.len() + self.ended.len() < CHANGES_MAX;
-        self.overflowed |= !has_room;
-        has_room
+    fn has_capacity(&mut self) -> bool {
+        let has_capacity = self.changed.len() + self.ended.len() < CHANGES_MAX;
+        self.overflowed |= !has_capacity;
+        has_capacity
     }
 }
 
 impl Entry {
     /// Records that the other directors have the entry's current state.
-    fn told(&mut self, now_ms: u64) {
+    fn mark_announced(&mut self, now_ms: u64) {
         self.peer_copies_expire_ms = self.expires_ms;
         // Before half of the lifetime has passed, with a margin for a late timer.
         self.reannounce_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
@@ -67,12 +67,12 @@ impl Table {
     }
 
     /// Queues an entry as a change, if it is synchronised to other directors.
-    pub(crate) fn tell(&mut self, number: usize) {
+    pub(crate) fn queue_change(&mut self, number: usize) {
         let (entry, Some(pending)) = (&self.entries[number], &mut self.news) else { return };
         if !entry.is_shared || entry.is_adopted || entry.is_queued {
             return;
         }
-        if pending.has_room() {
+        if pending.has_capacity() {
             pending.changed.push(self.entries.handle(number));
             self.entries[number].is_queued = true;
         } else {
@@ -91,7 +91,7 @@ impl Table {
             if reannounce_at_ms > now_ms {
                 return reannounce_at_ms.min(expires_ms);
             }
-            self.tell(number);
+            self.queue_change(number);
         }
         expires_ms
     }
@@ -106,7 +106,7 @@ impl Table {
         if self.entries[number].is_shared && !self.entries[number].is_adopted {
             let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
             if let Some(pending) = &mut self.news
-                && pending.has_room()
+                && pending.has_capacity()
             {
                 pending.ended.push(ended);
             }
@@ -128,7 +128,7 @@ impl Table {
             let Some(number) = self.entries.resolve(handle) else { continue };
             self.entries[number].is_queued = false;
             if !self.entries[number].is_adopted {
-                self.entries[number].told(now_ms);
+                self.entries[number].mark_announced(now_ms);
                 connections.push(self.connection(number, now_ms));
             }
         }
@@ -157,7 +157,7 @@ impl Table {
         if remote.expires_ms == 0 {
             return true;
         }
-        if !self.has_room(1, now_ms) {
+        if !self.has_capacity(1, now_ms) {
             return false;
         }
         let real = self.find_or_insert_real(remote.service, Server::new(remote.server, remote.forward, 0));
@@ -169,8 +169,8 @@ impl Table {
     fn adopted(&mut self, number: usize, now_ms: u64) {
         let entry = &mut self.entries[number];
         (entry.is_adopted, entry.is_shared) = (true, true);
-        entry.told(now_ms);
-        self.tie(number);
+        entry.mark_announced(now_ms);
+        self.link_template(number);
         self.set_timer(number, now_ms);
     }
 }

@@ -50,7 +50,7 @@ pub struct Table {
     pub(crate) news: Option<PendingChanges>,
     pub(crate) dropped_full: u64,
     /// The last server for which full NAT found no source, and when.
-    pub(crate) sourceless: Option<(SocketAddr, u64)>,
+    pub(crate) source_exhausted: Option<(SocketAddr, u64)>,
 }
 
 impl Table {
@@ -70,7 +70,7 @@ impl Table {
             random,
             news: None,
             dropped_full: 0,
-            sourceless: None,
+            source_exhausted: None,
         }
     }
 
@@ -121,7 +121,7 @@ impl Table {
         let real = entry.real as usize;
         let number = self.entries.insert(entry);
         *self.count_of(number) += 1;
-        self.reals[real].weigh();
+        self.reals[real].update_overload();
         number
     }
 
@@ -131,12 +131,12 @@ impl Table {
         if let Some(template) = entry.template.and_then(|handle| self.entries.resolve(handle)) {
             self.entries[template].users -= 1;
         }
-        self.reals[entry.real as usize].weigh();
+        self.reals[entry.real as usize].update_overload();
         self.drop_if_unused(entry.real as usize);
     }
 
     /// Makes a connection reference its client's template, if the template has the same server.
-    pub(crate) fn tie(&mut self, number: usize) {
+    pub(crate) fn link_template(&mut self, number: usize) {
         let entry = &self.entries[number];
         if entry.is_template || entry.template.is_some_and(|handle| self.entries.resolve(handle).is_some()) {
             return;
@@ -258,7 +258,7 @@ impl Plane for Table {
             real.last_weight = server.weight;
         }
         real.figures.server = *server;
-        real.weigh();
+        real.update_overload();
         self.servers_changed(number);
         Ok(())
     }
@@ -360,7 +360,7 @@ impl Plane for Table {
             room: self.room as u64,
             dropped_full: self.dropped_full,
             memory_bytes: self.entries.bytes() as u64,
-            problems: self.sourceless.map(problem).into_iter().collect(),
+            problems: self.source_exhausted.map(problem).into_iter().collect(),
         }
     }
 
@@ -381,7 +381,7 @@ impl Plane for Table {
         let now_ms = millis(now);
         self.expire(TIMERS_PER_CALL_MAX, now_ms);
         self.services.iter_mut().for_each(|(_, own)| own.memory.tend(now_ms));
-        self.sourceless.take_if(|(_, since_ms)| now_ms > *since_ms + 60_000);
+        self.source_exhausted.take_if(|(_, since_ms)| now_ms > *since_ms + 60_000);
         Ok(())
     }
 

@@ -157,7 +157,7 @@ impl Trap {
         if self.capture_tracker.get_or_insert_default().set(table, clock::now()) {
             self.generation = None;
         }
-        if self.generation.is_some() { Ok(()) } else { self.mend() }
+        if self.generation.is_some() { Ok(()) } else { self.repair_rules() }
     }
 
     /// Like [`Self::set`], but keeps all other services, at a cost that does not depend on their number. Returns false if it has done
@@ -169,11 +169,11 @@ impl Trap {
         let needs_routes = new.servers.iter().any(|(_, end)| end.ip().is_loopback());
         if new != CaptureSet::default() {
             let generation = self.generation.take().filter(|_| new.families.is_empty() && !needs_routes);
-            // If the sets are gone, `mend` writes all rules and reports any error.
+            // If the sets are gone, `repair_rules` writes all rules and reports any error.
             let added = generation.filter(|_| self.nft.run(&rules::elements(&new)).is_ok());
             self.generation = added.map(|generation| generation.wrapping_add(1));
         }
-        if self.generation.is_some() { Ok(true) } else { self.mend().map(|()| true) }
+        if self.generation.is_some() { Ok(true) } else { self.repair_rules().map(|()| true) }
     }
 
     /// These services only finish their connections. A new connection to one of them goes to the host, and is not refused.
@@ -202,18 +202,21 @@ impl Trap {
         if self.capture_tracker.as_mut().is_some_and(|capture_tracker| capture_tracker.tend(clock::now())) {
             self.generation = None;
         }
-        let problem =
-            match self.mend().and_then(|()| self.find_bypassed_chains()).and_then(|()| self.is_blocked()) {
-                Ok(is_blocked) => is_blocked.then(|| OUTPUT_BLOCKED_MESSAGE.to_owned()),
-                Err(e) => Some(e.to_string()),
-            };
+        let problem = match self
+            .repair_rules()
+            .and_then(|()| self.find_bypassed_chains())
+            .and_then(|()| self.is_blocked())
+        {
+            Ok(is_blocked) => is_blocked.then(|| OUTPUT_BLOCKED_MESSAGE.to_owned()),
+            Err(e) => Some(e.to_string()),
+        };
         if let Some(problem) = problem.as_ref().filter(|_| problem != self.problem) {
             tracing::warn!("lvs: {problem}");
         }
         self.problem = problem;
     }
 
-    fn mend(&mut self) -> io::Result<()> {
+    fn repair_rules(&mut self) -> io::Result<()> {
         if !self.open.as_ref().map_or(Ok(false), |(packet_thread, device)| {
             device.tend().map(|is| is && packet_thread.is_running())
         })? {
@@ -313,7 +316,7 @@ impl Trap {
         let Some((packet_thread, _)) = &self.open else {
             return TrapView { repairs: self.repairs, problems, ..TrapView::default() };
         };
-        let counters = packet_thread.tally();
+        let counters = packet_thread.thread_counters();
         let recent_failure =
             counters.failure.as_ref().filter(|(_, when)| clock::now().since(*when) < REJECTION_REPORT_TIME);
         if problems.is_empty() && recent_failure.is_some_and(|(e, _)| e.raw_os_error() == Some(libc::EPERM)) {

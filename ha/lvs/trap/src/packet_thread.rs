@@ -67,14 +67,14 @@ pub struct PacketThreadCounters {
 }
 
 struct PacketThreadShared {
-    tally: Mutex<PacketThreadCounters>,
+    thread_counters: Mutex<PacketThreadCounters>,
     has_ended: AtomicBool,
     wakeup_fd: OwnedFd,
 }
 
 impl PacketThreadShared {
-    fn tally(&self) -> MutexGuard<'_, PacketThreadCounters> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    fn thread_counters(&self) -> MutexGuard<'_, PacketThreadCounters> {
+        self.thread_counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -88,7 +88,7 @@ impl PacketThread {
     pub fn start(device: &TapDevice, plane: SharedPlane, closed: ClosedServices) -> io::Result<PacketThread> {
         let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC)?;
         let common = Arc::new(PacketThreadShared {
-            tally: Mutex::default(),
+            thread_counters: Mutex::default(),
             has_ended: AtomicBool::new(false),
             wakeup_fd,
         });
@@ -112,8 +112,8 @@ impl PacketThread {
         Ok(PacketThread { common, thread: Some(thread) })
     }
 
-    pub fn tally(&self) -> MutexGuard<'_, PacketThreadCounters> {
-        self.common.tally()
+    pub fn thread_counters(&self) -> MutexGuard<'_, PacketThreadCounters> {
+        self.common.thread_counters()
     }
 
     pub fn is_running(&self) -> bool {
@@ -174,7 +174,7 @@ impl PacketWorker {
             }
             let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
             // Count before sending, so that any packet that has been seen to arrive is already counted.
-            let mut counters = self.common.tally();
+            let mut counters = self.common.thread_counters();
             (counters.received, counters.counts) = (counters.received + received, self.forwarder.counts());
             drop(counters);
             self.send(now);
@@ -230,7 +230,7 @@ impl PacketWorker {
 
     fn send(&mut self, now: Mono) {
         let failed = &mut |e: io::Error| {
-            let mut counters = self.common.tally();
+            let mut counters = self.common.thread_counters();
             counters.unsent += 1;
             counters.failure = Some((e, now));
         };

@@ -112,7 +112,7 @@ impl RouteCache {
         self.known.clear();
     }
 
-    fn remembered(
+    fn cached_route(
         &mut self,
         key: (Option<(IpAddr, u32)>, IpAddr),
         look_up: impl FnOnce(&RtnetlinkSocket) -> Option<RouteInfo>,
@@ -131,7 +131,7 @@ impl RouteCache {
 
 impl RouteLookup for RouteCache {
     fn to(&mut self, ip: IpAddr) -> Option<RouteInfo> {
-        self.remembered((None, ip), |kernel| {
+        self.cached_route((None, ip), |kernel| {
             let route = kernel.route(ip).ok()?;
             Some(RouteInfo { source: route.source?, mtu: route.mtu as usize, is_local: route.is_local })
         })
@@ -143,7 +143,7 @@ impl RouteLookup for RouteCache {
         let look_up = |_: &RtnetlinkSocket| {
             Some(RouteInfo { source, mtu: mtu_between(source, ip, mark).ok()? as usize, is_local: false })
         };
-        self.remembered((Some((source, mark)), ip), look_up)
+        self.cached_route((Some((source, mark)), ip), look_up)
     }
 
     fn set_mark(&mut self, mark: u32) {

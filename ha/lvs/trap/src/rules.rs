@@ -92,7 +92,7 @@ fn hex(mac: &[u8; 6]) -> String {
 }
 
 /// A rule that accepts frames which a bridge forwards to another host.
-fn only_bridged(bridges: &Bridges) -> Option<String> {
+fn bridged_frames_rule(bridges: &Bridges) -> Option<String> {
     let links = Vec::from_iter(bridges.links.values().map(|name| format!("\"{name}\""))).join(", ");
     let macs = Vec::from_iter(bridges.macs.iter().map(hex)).join(", ");
     (!links.is_empty()).then(|| {
@@ -291,7 +291,7 @@ impl FamilyRules {
     fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
         let reinjected = format!("@ll,0,48 {}", hex(&mac));
         let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
-        others.extend(only_bridged(bridges));
+        others.extend(bridged_frames_rule(bridges));
         let mut first_packets = vec!["meta l4proto != { 6, 17 } accept".to_owned()];
         if scheduling == Scheduling::AfterFirewall {
             for start in [SYN_MATCH, "meta l4proto udp"] {

@@ -23,7 +23,7 @@ pub struct AnnouncementSchedule {
     again: Option<(Mono, u32)>,
     refresh: Option<(Mono, u32)>,
     /// The time of the last answer to another owner, and the pause after it.
-    answered: Option<(Mono, Duration)>,
+    last_claim_reply: Option<(Mono, Duration)>,
 }
 
 impl AnnouncementSchedule {
@@ -35,9 +35,9 @@ impl AnnouncementSchedule {
     /// Called when another master is heard and this router remains master.
     pub fn defend_mastership(&mut self, settings: &GarpSettings, now: Mono) {
         // Rate-limit the bursts, so that many adverts cannot cause a storm.
-        let at = self.answered.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
+        let at = self.last_claim_reply.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
         if self.first.is_none_or(|(first, _)| first > at) {
-            self.answered = Some((at, CLAIM_REPLY_BACKOFF / 4));
+            self.last_claim_reply = Some((at, CLAIM_REPLY_BACKOFF / 4));
             self.plan(
                 at,
                 settings.lower_repeat.unwrap_or(settings.repeat),
@@ -52,11 +52,11 @@ impl AnnouncementSchedule {
             return;
         }
         let soon = now + CLAIM_REPLY_DELAY;
-        let (at, pause) = match self.answered.filter(|(last, pause)| now < *last + *pause * 4) {
+        let (at, pause) = match self.last_claim_reply.filter(|(last, pause)| now < *last + *pause * 4) {
             Some((last, pause)) => (soon.max(last + pause), CLAIM_REPLY_BACKOFF_MAX.min(pause * 2)),
             None => (soon, CLAIM_REPLY_BACKOFF),
         };
-        (self.first, self.answered) = (Some((at, 1)), Some((at, pause)));
+        (self.first, self.last_claim_reply) = (Some((at, 1)), Some((at, pause)));
     }
 
     fn plan(&mut self, at: Mono, repeat: u32, delay_ms: u32) {

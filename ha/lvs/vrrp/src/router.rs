@@ -36,7 +36,7 @@ pub struct LastAdvert {
 pub enum NoPreemptReason {
     Outranked,
     Nopreempt,
-    Fetching,
+    SyncPending,
     Probation(Mono),
     Delay(Mono),
 }
@@ -53,7 +53,7 @@ pub struct Router {
     pub standing: TrackingResult,
     pub probation: Probation,
     /// An operation that failed on the host, and until when that counts as a fault.
-    pub broken: Option<(String, Mono)>,
+    pub host_failure: Option<(String, Mono)>,
     pub starts_at: Mono,
     /// When a backup considers the master down and tries to take the addresses.
     pub down_at: Mono,
@@ -77,7 +77,7 @@ impl Router {
             cause: String::new(),
             standing: TrackingResult::default(),
             probation: Probation::default(),
-            broken: None,
+            host_failure: None,
             starts_at: now + ms(instance.startup_delay_ms),
             down_at: Mono::NEVER,
             master: None,
@@ -98,7 +98,7 @@ impl Router {
     }
 
     pub fn fault(&self) -> Option<&String> {
-        self.standing.faults.first().or(self.broken.as_ref().map(|(reason, _)| reason))
+        self.standing.faults.first().or(self.host_failure.as_ref().map(|(reason, _)| reason))
     }
 
     /// Records a problem. It is logged once, however often it recurs.
@@ -180,7 +180,7 @@ impl Router {
     }
 
     /// Sends the adverts and announcements that are due.
-    pub fn speak(&mut self, now: Mono, out: &mut Outbox) {
+    pub fn send_due(&mut self, now: Mono, out: &mut Outbox) {
         if self.state == VrrpState::Master {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
                 self.advertise(now, out);
@@ -214,7 +214,7 @@ impl Router {
                 (self.sent_at + ms(self.instance.advert_ms)).min(self.announcement_schedule.deadline())
             }
             VrrpState::Fault | VrrpState::Stop => {
-                self.broken.as_ref().map_or(Mono::NEVER, |(_, until)| *until)
+                self.host_failure.as_ref().map_or(Mono::NEVER, |(_, until)| *until)
             }
         }
     }
@@ -259,14 +259,14 @@ impl Router {
     }
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
-    pub fn patience(&self, priority: u8, may_take_over: bool, now: Mono) -> Option<NoPreemptReason> {
+    pub fn no_preempt_reason(&self, priority: u8, may_take_over: bool, now: Mono) -> Option<NoPreemptReason> {
         let commits_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
         if priority >= self.standing.priority {
             Some(NoPreemptReason::Outranked)
         } else if !self.instance.preempts && !commits_immediately {
             Some(NoPreemptReason::Nopreempt)
         } else if !may_take_over {
-            Some(NoPreemptReason::Fetching)
+            Some(NoPreemptReason::SyncPending)
         } else if now < self.probation.until {
             Some(NoPreemptReason::Probation(self.probation.until))
         } else {
@@ -290,7 +290,7 @@ impl Router {
             true => self.preempt_at.or(Some(now + ms(self.instance.preempt_delay_ms))),
             false => None,
         };
-        if self.patience(advert.priority, may_take_over, now).is_some() {
+        if self.no_preempt_reason(advert.priority, may_take_over, now).is_some() {
             self.master_interval = ms(advert.interval_ms);
             self.down_at = now + self.down_interval();
         }

@@ -110,7 +110,7 @@ impl VrrpStateMachine {
         let mut router = old.swap_remove(at);
         let before = std::mem::replace(&mut router.instance, instance.clone());
         if before != *instance {
-            router.broken = None;
+            router.host_failure = None;
         }
         let held = |one: &Instance| (one.addresses.clone(), one.excluded.clone(), one.vmac.clone());
         if router.state == VrrpState::Master && held(&before) != held(instance) {
@@ -186,9 +186,9 @@ impl VrrpStateMachine {
                 .retain(|(owner, action)| matches!(action, VrrpAction::Warn(_)) || !names.contains(&owner));
         }
         if let Some(router) = instance_group.routers.iter_mut().find(|router| is_match(router)) {
-            router.broken = Some((reason, now + FAULT_RETRY_DELAY));
+            router.host_failure = Some((reason, now + FAULT_RETRY_DELAY));
         }
-        instance_group.settle(self.may_take_over, now, &mut self.out);
+        instance_group.update_state(self.may_take_over, now, &mut self.out);
     }
 
     /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
@@ -225,9 +225,9 @@ impl VrrpStateMachine {
         }
         let mut deadline = Mono::NEVER;
         for instance_group in &mut self.instance_groups {
-            instance_group.settle(self.may_take_over, now, &mut self.out);
+            instance_group.update_state(self.may_take_over, now, &mut self.out);
             for router in &mut instance_group.routers {
-                router.speak(now, &mut self.out);
+                router.send_due(now, &mut self.out);
                 deadline = deadline.min(router.deadline(now));
             }
         }
@@ -295,10 +295,10 @@ impl InstanceGroup {
         }
     }
 
-    fn settle(&mut self, may_take_over: bool, now: Mono, out: &mut Outbox) {
+    fn update_state(&mut self, may_take_over: bool, now: Mono, out: &mut Outbox) {
         self.detect_stall(now, out);
         for router in &mut self.routers {
-            router.broken.take_if(|(_, until)| *until <= now);
+            router.host_failure.take_if(|(_, until)| *until <= now);
         }
         let any = |instance_group: &InstanceGroup, state| {
             instance_group.routers.iter().any(|router| router.state == state)

@@ -44,10 +44,10 @@ fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: 
             None => format!("no master is advertising, but {SYNC_PENDING_MESSAGE}"),
         };
     };
-    let suffix = match router.patience(priority, may_take_over, now) {
+    let suffix = match router.no_preempt_reason(priority, may_take_over, now) {
         Some(NoPreemptReason::Outranked) => String::new(),
         Some(NoPreemptReason::Nopreempt) => ", but nopreempt prevents a takeover".into(),
-        Some(NoPreemptReason::Fetching) => format!(", but {SYNC_PENDING_MESSAGE}"),
+        Some(NoPreemptReason::SyncPending) => format!(", but {SYNC_PENDING_MESSAGE}"),
         Some(NoPreemptReason::Delay(until)) => {
             format!(", but preempt_delay runs for another {}", left(until))
         }

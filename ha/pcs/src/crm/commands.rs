@@ -12,7 +12,7 @@ pub enum CrmHandler {
     /// Reads the configuration.
     Show(fn(&mut CommandAttempt, &[String]) -> Result),
     /// Sends requests to the cluster or the host.
-    Ask(fn(&mut Session, &[String]) -> Result),
+    Request(fn(&mut Session, &[String]) -> Result),
 }
 
 pub struct CrmCommand {
@@ -53,7 +53,7 @@ pub static COMMANDS: &[CrmCommand] = &[
         "status",
         "[full]",
         "Show the status of nodes and resources",
-        CrmHandler::Ask(operate::status),
+        CrmHandler::Request(operate::status),
     ),
     command(
         "configure",
@@ -208,7 +208,7 @@ pub static COMMANDS: &[CrmCommand] = &[
         "status|show|list|locate",
         "[ID...]",
         "Show where resources are running",
-        CrmHandler::Ask(operate::resources),
+        CrmHandler::Request(operate::resources),
     ),
     command(
         "resource",
@@ -264,7 +264,7 @@ pub static COMMANDS: &[CrmCommand] = &[
         "restart",
         "ID...",
         "Restart resources on their current nodes",
-        CrmHandler::Ask(operate::restart),
+        CrmHandler::Request(operate::restart),
     ),
     command(
         "resource",
@@ -292,7 +292,7 @@ pub static COMMANDS: &[CrmCommand] = &[
         "cleanup|refresh|reprobe",
         "[ID] [NODE]",
         "Clear resource failures, and report the result",
-        CrmHandler::Ask(operate::cleanup),
+        CrmHandler::Request(operate::cleanup),
     ),
     command(
         "resource",
@@ -337,49 +337,55 @@ pub static COMMANDS: &[CrmCommand] = &[
         CrmHandler::Change(|attempt, args| operate::node(attempt, args, "maintenance", false)),
     ),
     command("node", "show|list|status", "", "List the nodes and their modes", CrmHandler::Show(show::nodes)),
-    command("node", "fence", "NODE", "Fence a node immediately", CrmHandler::Ask(operate::fence)),
+    command("node", "fence", "NODE", "Fence a node immediately", CrmHandler::Request(operate::fence)),
     command(
         "node",
         "clearstate",
         "NODE",
         "Confirm that a node is powered off",
-        CrmHandler::Ask(operate::confirm),
+        CrmHandler::Request(operate::confirm),
     ),
-    command("ra", "classes", "", "List the agent classes", CrmHandler::Ask(operate::classes)),
-    command("ra", "list", "CLASS [PROVIDER]", "List the agents of a class", CrmHandler::Ask(operate::agents)),
+    command("ra", "classes", "", "List the agent classes", CrmHandler::Request(operate::classes)),
+    command(
+        "ra",
+        "list",
+        "CLASS [PROVIDER]",
+        "List the agents of a class",
+        CrmHandler::Request(operate::agents),
+    ),
     command(
         "ra",
         "providers",
         "AGENT",
         "List the providers that have this OCF agent",
-        CrmHandler::Ask(operate::providers),
+        CrmHandler::Request(operate::providers),
     ),
     command(
         "ra",
         "info|meta",
         "[CLASS:[PROVIDER:]]AGENT",
         "Show an agent's parameters and operations",
-        CrmHandler::Ask(operate::describe),
+        CrmHandler::Request(operate::describe),
     ),
     command(
         "cluster",
         "start",
         "",
         "Join this node to its cluster",
-        CrmHandler::Ask(|session, args| session.join(args, false)),
+        CrmHandler::Request(|session, args| session.join(args, false)),
     ),
     command(
         "cluster",
         "stop",
         "",
         "Stop this node's services, and leave the cluster",
-        CrmHandler::Ask(|session, args| session.leave(args, false)),
+        CrmHandler::Request(|session, args| session.leave(args, false)),
     ),
     command(
         "cluster",
         "status",
         "",
         "Show the status of nodes and resources",
-        CrmHandler::Ask(operate::status),
+        CrmHandler::Request(operate::status),
     ),
 ];

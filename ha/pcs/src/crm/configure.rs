@@ -17,7 +17,7 @@ pub fn property(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     for name in args {
         let value = value_of(&all, name).ok_or_else(|| format!("Property not set: {name}"))?;
         attempt.report.line(value);
-        attempt.report.tell(name, value.into());
+        attempt.report.add_result(name, value.into());
     }
     if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
@@ -62,7 +62,7 @@ pub fn modgroup(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 }
 
 /// The constraints that refer to a resource, as `kind:id`.
-fn naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
+fn constraints_naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
     let all = attempt
         .conf
         .constraints()
@@ -72,9 +72,9 @@ fn naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
 }
 
 fn report_retargeted(attempt: &mut CommandAttempt, old: &str, new: &str) {
-    naming(attempt, old)
-        .iter()
-        .for_each(|constraint| attempt.report.say(format!("modified {constraint} from {old} to {new}")));
+    constraints_naming(attempt, old).iter().for_each(|constraint| {
+        attempt.report.add_message(format!("modified {constraint} from {old} to {new}"))
+    });
 }
 
 /// Refuses to change running resources from under the cluster.
@@ -102,7 +102,7 @@ pub fn rename(attempt: &mut CommandAttempt, args: &[String]) -> Result {
         return Ok(());
     }
     attempt.resource(id, missing(id))?;
-    check_stopped(attempt, &attempt.family(id), "rename")?;
+    check_stopped(attempt, &attempt.self_and_descendants(id), "rename")?;
     report_retargeted(attempt, id, new);
     Ok(attempt.conf.rename(id, new)?)
 }
@@ -144,7 +144,7 @@ pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     for id in args {
         match attempt.conf.resource(id).map(Element::tag) {
             Some("primitive") => {
-                check_stopped(attempt, &attempt.family(id), "delete")?;
+                check_stopped(attempt, &attempt.self_and_descendants(id), "delete")?;
                 let before: Vec<_> = attempt
                     .conf
                     .constraints()
@@ -153,7 +153,9 @@ pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
                     .collect();
                 let removed = attempt.conf.delete(id)?;
                 let hanging = before.iter().filter(|(id, _)| removed.contains(id));
-                hanging.for_each(|(id, kind)| attempt.report.say(format!("hanging {kind}:{id} deleted")));
+                hanging.for_each(|(id, kind)| {
+                    attempt.report.add_message(format!("hanging {kind}:{id} deleted"))
+                });
             }
             Some(_) => dissolve(attempt, id)?,
             None if attempt.conf.device(id).is_some() => attempt.conf.delete_device(id),

@@ -260,7 +260,7 @@ fn replace_meta(attempt: &mut CommandAttempt, id: &str, given: &NameValuePairs) 
 
 fn group(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     let (members, given) = contents(attempt, "group", id, args)?;
-    let old: Vec<String> = attempt.family(id).split_off(1);
+    let old: Vec<String> = attempt.self_and_descendants(id).split_off(1);
     if old != members {
         attempt.conf.group(id, &members, GroupPosition::End)?;
         old.iter()
@@ -276,7 +276,7 @@ fn clone(attempt: &mut CommandAttempt, tag: &str, id: &str, args: &[String]) -> 
     }
     let (members, given) = contents(attempt, tag, id, args)?;
     let [inner] = members[..] else { return Err(Error::Usage) };
-    match attempt.family(id).get(1) {
+    match attempt.self_and_descendants(id).get(1) {
         None => attempt.conf.wrap(inner, Element::new(tag).with("id", id))?,
         Some(old) if old == inner => {}
         Some(old) => {
@@ -347,7 +347,7 @@ fn side(attempt: &CommandAttempt, constraint: Element, word: &str, [name, more]:
 }
 
 /// Returns each pair of adjacent resources with the ID of its constraint.
-fn neighbours<'a>(
+fn adjacent_pairs<'a>(
     attempt: &mut CommandAttempt,
     id: &str,
     all: &'a [String],
@@ -370,7 +370,7 @@ fn neighbours<'a>(
 fn colocation(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     let (plain, options) = split(args)?;
     let [score, all @ ..] = &plain[..] else { return Err(Error::Usage) };
-    for (id, two) in neighbours(attempt, id, all)? {
+    for (id, two) in adjacent_pairs(attempt, id, all)? {
         // With two resources, the first follows the second. In a set, each resource follows the previous one.
         let (own, with) = if all.len() == 2 { (&two[0], &two[1]) } else { (&two[1], &two[0]) };
         let new = side(attempt, Element::new("colocation").with("id", &id), own, ["rsc", "rsc-role"]);
@@ -391,7 +391,7 @@ fn order(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
         }
         all => ("", all),
     };
-    for (id, two) in neighbours(attempt, id, all)? {
+    for (id, two) in adjacent_pairs(attempt, id, all)? {
         let new = side(attempt, Element::new("order").with("id", &id), &two[0], ["first", "first-action"]);
         let mut new = side(attempt, new, &two[1], ["then", "then-action"]);
         // In Pacemaker, the second action defaults to the first.

@@ -275,14 +275,14 @@ impl CrmShell<'_, '_> {
             apply(attempt, &step)
         };
         match command.run {
-            CrmHandler::Ask(handler) => return command.explained(handler(&mut self.session, words)),
+            CrmHandler::Request(handler) => return command.explained(handler(&mut self.session, words)),
             CrmHandler::Show(_) => {
                 let report = self.session.run_without_commit(&both)?;
                 self.session.report.append(report);
             }
             CrmHandler::Change(_) if command.level != "configure" => {
                 self.commit()?;
-                self.session.work(&|attempt| apply(attempt, &step))?;
+                self.session.run_command(&|attempt| apply(attempt, &step))?;
             }
             CrmHandler::Change(_) if self.pending.len() >= PENDING_MAX => {
                 return refuse(format!("more than {PENDING_MAX} changes without a commit"));
@@ -299,7 +299,7 @@ impl CrmShell<'_, '_> {
 
     fn commit(&mut self) -> Result {
         if !self.pending.is_empty() {
-            self.session.work(&|attempt| apply(attempt, &self.pending))?;
+            self.session.run_command(&|attempt| apply(attempt, &self.pending))?;
             self.pending.clear();
         }
         Ok(())

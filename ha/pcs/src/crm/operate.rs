@@ -8,7 +8,7 @@ use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse};
 use crate::host_info::LocalHost;
 use crate::moves::{MoveRequest, is_promotable};
-use crate::pcs::agent_catalog::{print_details_of, tell};
+use crate::pcs::agent_catalog::{add_result, print_details_of};
 use crate::session::Session;
 
 pub fn status(session: &mut Session, args: &[String]) -> Result {
@@ -23,7 +23,7 @@ pub fn status(session: &mut Session, args: &[String]) -> Result {
     }
     let (_, snapshot) = session.snapshot_or_idle()?;
     session.report.line(mon::text(&snapshot, layout).trim_end());
-    session.report.tell("status", mon::json(&snapshot));
+    session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
@@ -49,7 +49,7 @@ pub fn switch(attempt: &mut CommandAttempt, args: &[String], name: &str, value: 
             .filter(|parent| ha_conf::draft::is_clone(parent))
             .map_or(id.as_str(), |clone| clone.id())
             .to_owned();
-        for inner in attempt.family(&own) {
+        for inner in attempt.self_and_descendants(&own) {
             attempt.conf.resource_mut(&inner)?.assign(name, if inner == own { value } else { "" });
         }
     }
@@ -96,8 +96,8 @@ fn order<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<MoveRequest
 }
 
 fn report_move_constraint(attempt: &mut CommandAttempt, what: &str, id: &str, node: &str) {
-    attempt.report.say(format!("{what} constraint created for {id} to {node}"));
-    attempt.report.say(format!("Use `crm resource clear {id}` to remove this constraint"));
+    attempt.report.add_message(format!("{what} constraint created for {id} to {node}"));
+    attempt.report.add_message(format!("Use `crm resource clear {id}` to remove this constraint"));
 }
 
 pub fn pin(attempt: &mut CommandAttempt, args: &[String]) -> Result {
@@ -117,7 +117,7 @@ pub fn ban(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 pub fn clear(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let [id] = args else { return Err(Error::Usage) };
     attempt.clear(MoveRequest { id, node: None, promoted: false, lifetime: None }, false)?;
-    attempt.report.say(format!("Removed migration constraints for {id}"));
+    attempt.report.add_message(format!("Removed migration constraints for {id}"));
     Ok(())
 }
 
@@ -142,7 +142,7 @@ pub fn attribute(attempt: &mut CommandAttempt, args: &[String], is_meta: bool) -
         let all = if is_meta { meta(own) } else { parameters(own) };
         let value = value_of(&all, name).ok_or_else(|| format!("Attribute '{name}' not found for '{id}'"))?;
         attempt.report.line(value);
-        attempt.report.tell(name, value.into());
+        attempt.report.add_result(name, value.into());
         return Ok(());
     };
     let (given, agent) = (vec![(name.to_owned(), value.to_owned())], own.get("agent").map(str::to_owned));
@@ -189,7 +189,7 @@ pub fn classes(session: &mut Session, args: &[String]) -> Result {
         |class: &&str| if *class == "ocf" { format!("ocf / {providers}") } else { (*class).to_owned() };
     let mut all: Vec<String> = ha_agents::standards().iter().chain(&["stonith"]).map(line).collect();
     all.sort();
-    tell(&mut session.report, "classes", &all);
+    add_result(&mut session.report, "classes", &all);
     if args.is_empty() { Ok(()) } else { Err(Error::Usage) }
 }
 
@@ -203,7 +203,7 @@ pub fn agents(session: &mut Session, args: &[String]) -> Result {
         [class, provider] => ha_agents::list(&session.t.root, class, Some(provider)),
         _ => return Err(Error::Usage),
     };
-    tell(&mut session.report, "agents", &all);
+    add_result(&mut session.report, "agents", &all);
     Ok(())
 }
 
@@ -211,7 +211,7 @@ pub fn providers(session: &mut Session, args: &[String]) -> Result {
     let ([name], root) = (args, &session.t.root) else { return Err(Error::Usage) };
     let mut all = ha_agents::providers(root);
     all.retain(|provider| ha_agents::list(root, "ocf", Some(provider)).contains(name));
-    tell(&mut session.report, "providers", &all);
+    add_result(&mut session.report, "providers", &all);
     Ok(())
 }
 

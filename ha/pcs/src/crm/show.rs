@@ -12,13 +12,13 @@ use crate::error::{Error, Result, refuse};
 /// A statement's kind, ID and lines.
 type Statement = (&'static str, String, Vec<String>);
 
-fn spelled(pairs: &NameValuePairs) -> String {
+fn format_pairs(pairs: &NameValuePairs) -> String {
     pairs.iter().map(|(name, value)| format!(" {name}={}", quote(value))).collect()
 }
 
 /// Formats a line for `keyword`, unless `pairs` is empty.
 fn part(keyword: &str, pairs: &NameValuePairs) -> Option<String> {
-    (!pairs.is_empty()).then(|| format!("{keyword}{}", spelled(pairs)))
+    (!pairs.is_empty()).then(|| format!("{keyword}{}", format_pairs(pairs)))
 }
 
 fn resource(own: &Element) -> Statement {
@@ -32,7 +32,7 @@ fn resource(own: &Element) -> Statement {
     lines.extend(part("params", &parameters(own)));
     for op in own.named("op") {
         let interval = if op.get("interval").is_some() { "" } else { " interval=0" };
-        lines.push(format!("op {}{}{interval}", op.text("name"), spelled(&attributes(op, &["name"]))));
+        lines.push(format!("op {}{}{interval}", op.text("name"), format_pairs(&attributes(op, &["name"]))));
     }
     lines.extend(part("meta", &meta(own)));
     (kind, own.id().into(), lines)
@@ -49,7 +49,7 @@ fn constraint(id: &str, own: &Element) -> Statement {
     };
     let (kind, definition) = match own.tag() {
         "location" => {
-            let options = spelled(&attributes(own, &["id", "rsc", "node", "score"]));
+            let options = format_pairs(&attributes(own, &["id", "rsc", "node", "score"]));
             ("location", format!("{}{options} {score}: {}", own.text("rsc"), own.text("node")))
         }
         "colocation" => (
@@ -63,8 +63,10 @@ fn constraint(id: &str, own: &Element) -> Statement {
             } else {
                 ""
             };
-            let options =
-                spelled(&attributes(own, &["id", "kind", "first", "first-action", "then", "then-action"]));
+            let options = format_pairs(&attributes(
+                own,
+                &["id", "kind", "first", "first-action", "then", "then-action"],
+            ));
             (
                 "order",
                 format!(
@@ -144,7 +146,7 @@ pub fn show(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     all.iter().for_each(|(.., lines)| attempt.report.line(lines.join(" \\\n\t")));
     let object =
         |(kind, id, lines): &Statement| json!({ "kind": kind, "id": id, "statement": lines.join(" ") });
-    attempt.report.tell("objects", all.iter().map(object).collect());
+    attempt.report.add_result("objects", all.iter().map(object).collect());
     Ok(())
 }
 

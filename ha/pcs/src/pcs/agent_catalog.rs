@@ -14,9 +14,9 @@ use crate::error::{Error, Result, refuse};
 use crate::host_info::{HostInfo, LocalHost};
 use crate::session::Session;
 
-pub fn tell(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
+pub fn add_result(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
     all.iter().for_each(|one| report.line(one));
-    report.tell(name, all.iter().map(AsRef::as_ref).collect());
+    report.add_result(name, all.iter().map(AsRef::as_ref).collect());
 }
 
 fn optional(args: &[String]) -> Result<&str> {
@@ -24,11 +24,12 @@ fn optional(args: &[String]) -> Result<&str> {
 }
 
 pub fn standards(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).map(|()| tell(&mut session.report, "standards", ha_agents::standards()))
+    super::none(args).map(|()| add_result(&mut session.report, "standards", ha_agents::standards()))
 }
 
 pub fn providers(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).map(|()| tell(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
+    super::none(args)
+        .map(|()| add_result(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
 }
 
 pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -42,7 +43,7 @@ pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Res
         return refuse(format!("No agents found for {kind}"));
     }
     names.sort_by_key(|name| name.to_lowercase());
-    tell(&mut session.report, "agents", &names);
+    add_result(&mut session.report, "agents", &names);
     Ok(())
 }
 
@@ -69,7 +70,10 @@ fn listed(
     let all: Vec<_> =
         all.iter().map(|name| (name, if is_bare { String::new() } else { short(name) })).collect();
     all.iter().for_each(|(name, short)| report.line(title(name, short)));
-    report.tell("agents", all.iter().map(|(name, short)| json!({ "name": name, "short": short })).collect());
+    report.add_result(
+        "agents",
+        all.iter().map(|(name, short)| json!({ "name": name, "short": short })).collect(),
+    );
     Ok(all.len())
 }
 
@@ -110,7 +114,7 @@ pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result
     recommended_ops(&metadata)
         .iter()
         .for_each(|op| show_pairs(report, "  ", &format!("{}:", op.text("name")), &options(op)));
-    report.tell("agent", json!(metadata));
+    report.add_result("agent", json!(metadata));
     Ok(())
 }
 
@@ -164,7 +168,7 @@ pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) 
     }
     report.line("  pcmk_host_list: Nodes that the device fences: n1,n2\n  pcmk_host_map: Nodes that the device fences, each with its port: \
              n1:1;n2:2");
-    report.tell(
+    report.add_result(
         "agent",
         json!({ "name": name, "short": metadata.short, "long": metadata.long, "parameters": all }),
     );

@@ -37,7 +37,7 @@ pub fn cib(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result
         [] => {
             session.report.out += &text;
             session.report.is_exact = true;
-            session.report.tell("text", text.into());
+            session.report.add_result("text", text.into());
             Ok(())
         }
         [file] => write(Path::new(file), &text),
@@ -89,9 +89,9 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
     let ignores_version =
         original.is_some() || line.has("--config") || args.iter().any(|word| word == "scope=configuration");
     if attempt.conf.text()? == before {
-        attempt.report.say("The new CIB is the same as the original CIB, nothing to push.");
+        attempt.report.add_message("The new CIB is the same as the original CIB, nothing to push.");
     } else if ignores_version || new.version() > attempt.conf.version() {
-        attempt.report.say("CIB updated");
+        attempt.report.add_message("CIB updated");
     } else {
         return refuse(format!(
             "Unable to push to the CIB because pushed configuration is older than existing one: its config_version is {}, and the \
@@ -112,8 +112,8 @@ pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
         attempt.report.line(format!("  {name}:\n    nodeid: {id}"));
         nodes.push(json!({ "name": name, "nodeid": id }));
     }
-    attempt.report.tell("cluster_name", name.into());
-    attempt.report.tell("nodes", nodes.into());
+    attempt.report.add_result("cluster_name", name.into());
+    attempt.report.add_result("nodes", nodes.into());
     Ok(())
 }
 

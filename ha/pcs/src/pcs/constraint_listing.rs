@@ -87,8 +87,8 @@ fn constraints_of_kind(
         own.for_each(|(name, value)| object[name] = value.into());
         object
     };
-    attempt.report.tell(&format!("{tag}_set"), json!([]));
-    attempt.report.tell(tag, all.iter().map(object).collect());
+    attempt.report.add_result(&format!("{tag}_set"), json!([]));
+    attempt.report.add_result(tag, all.iter().map(object).collect());
     let shown = |(id, constraint): (String, &Element)| {
         (line(constraint, options.has("--full").then_some(&id)), constraint.clone())
     };
@@ -143,7 +143,7 @@ pub fn all(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[Strin
     super::none(args)?;
     [locations, orders, colocations].iter().try_for_each(|show| show(attempt, options, args))?;
     attempt.report.line("Ticket Constraints:");
-    ["ticket", "ticket_set"].iter().for_each(|name| attempt.report.tell(name, json!([])));
+    ["ticket", "ticket_set"].iter().for_each(|name| attempt.report.add_result(name, json!([])));
     Ok(())
 }
 
@@ -161,6 +161,6 @@ pub fn references(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
         }
         all.insert(id.clone(), json!(found.iter().map(|(id, _)| id).collect::<Vec<_>>()));
     }
-    attempt.report.tell("references", all.into());
+    attempt.report.add_result("references", all.into());
     Ok(())
 }

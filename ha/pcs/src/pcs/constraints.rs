@@ -69,7 +69,7 @@ fn add(attempt: &mut CommandAttempt, constraint: &Element, mut options: NameValu
     }
     new.set("id", &id);
     attempt.conf.set_constraint(new);
-    attempt.report.tell("constraint", id.into());
+    attempt.report.add_result("constraint", id.into());
     Ok(())
 }
 
@@ -194,7 +194,7 @@ fn sequence(attempt: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: 
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
     add(attempt, &new, options)?;
-    attempt.report.say(format!("Adding {first} {then} (kind: {kind}) (Options: {})", all.join(" ")));
+    attempt.report.add_message(format!("Adding {first} {then} (kind: {kind}) (Options: {})", all.join(" ")));
     Ok(())
 }
 
@@ -213,7 +213,7 @@ pub fn order(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String
 }
 
 /// Expands a resource set into pairs of adjacent resources, each with its options.
-fn neighbours<'a>(
+fn adjacent_pairs<'a>(
     attempt: &mut CommandAttempt,
     args: &'a [String],
 ) -> Result<Vec<([&'a str; 2], NameValuePairs)>> {
@@ -252,12 +252,12 @@ fn neighbours<'a>(
 }
 
 pub fn order_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    let all = neighbours(attempt, args)?;
+    let all = adjacent_pairs(attempt, args)?;
     all.into_iter().try_for_each(|(ids, options)| sequence(attempt, ids.map(|id| ("start", id)), options))
 }
 
 pub fn colocation_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    let all = neighbours(attempt, args)?;
+    let all = adjacent_pairs(attempt, args)?;
     all.into_iter()
         .try_for_each(|([with, id], options)| colocate(attempt, [(None, id), (None, with)], None, options))
 }

@@ -70,7 +70,7 @@ pub fn agent_name(host: &dyn HostInfo, name: &str, report: &mut CommandReport) -
     match &found[..] {
         [] => refuse(format!("Unable to find agent '{name}', try specifying its full name")),
         [only] => {
-            report.say(format!("Assumed agent name '{only}' (deduced from '{name}')"));
+            report.add_message(format!("Assumed agent name '{only}' (deduced from '{name}')"));
             Ok(only.clone())
         }
         all => refuse(format!(
@@ -90,7 +90,7 @@ fn ask(attempt: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>>
     let metadata = attempt
         .around
         .agent(agent)
-        .map_err(|reason| attempt.doubt(not_installed(agent, &reason), &mut errors));
+        .map_err(|reason| attempt.report_forceable(not_installed(agent, &reason), &mut errors));
     refuse_all(errors).map(|()| metadata.ok())
 }
 
@@ -114,7 +114,7 @@ fn check(
             ),
         };
         let unknown = quoted(found.unknown.iter().map(String::as_str));
-        attempt.doubt(
+        attempt.report_forceable(
             format!("invalid resource option{} {unknown}, {allowed}", plural(found.unknown.len())),
             &mut errors,
         );
@@ -122,14 +122,14 @@ fn check(
     if !found.missing.is_empty() {
         let (s, are) = (plural(found.missing.len()), if found.missing.len() == 1 { "is" } else { "are" });
         let missing = quoted(found.missing.iter().map(String::as_str));
-        attempt.doubt(format!("required resource option{s} {missing} {are} missing"), &mut errors);
+        attempt.report_forceable(format!("required resource option{s} {missing} {are} missing"), &mut errors);
     }
     for (option, value, others) in found.not_unique {
         let others = quoted(others.iter().map(String::as_str));
         let problem = format!(
             "Value '{value}' of option '{option}' is not unique across '{name}' resources. Following resources are configured with the same value of the instance attribute: {others}"
         );
-        attempt.doubt(problem, &mut errors);
+        attempt.report_forceable(problem, &mut errors);
     }
     refuse_all(errors)
 }
@@ -137,7 +137,7 @@ fn check(
 pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let [id, agent, rest @ ..] = args else { return Err(Error::Usage) };
     let ResourceArgs { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
-    let (group, position) = (line.value("--group"), groups::beside(line)?);
+    let (group, position) = (line.value("--group"), groups::group_position(line)?);
     if let Some(option) =
         ["--before", "--after"].into_iter().find(|option| group.is_none() && line.has(option))
     {

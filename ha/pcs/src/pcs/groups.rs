@@ -8,7 +8,7 @@ use crate::arguments::{assign_meta, check_id, pairs, strs, value_of};
 use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse, refuse_all};
 
-pub fn beside(line: &PcsCommandLine) -> Result<GroupPosition<'_>> {
+pub fn group_position(line: &PcsCommandLine) -> Result<GroupPosition<'_>> {
     match (line.value("--before"), line.value("--after")) {
         (None, None) => Ok(GroupPosition::End),
         (Some(id), None) => Ok(GroupPosition::Before(id)),
@@ -25,18 +25,23 @@ pub fn list(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -
         attempt.report.line(format!("{}: {}", group.id(), members.join(" ")));
         all.insert(group.id().into(), json!(members));
     }
-    attempt.report.tell("groups", all.into());
+    attempt.report.add_result("groups", all.into());
     Ok(())
 }
 
-pub fn put(attempt: &mut CommandAttempt, group: &str, members: &[&str], beside: GroupPosition) -> Result {
+pub fn put(
+    attempt: &mut CommandAttempt,
+    group: &str,
+    members: &[&str],
+    group_position: GroupPosition,
+) -> Result {
     let mut errors = Vec::new();
     match attempt.conf.resource(group) {
         Some(own) if own.tag() == "group" => {}
         _ if attempt.conf.is_used(group) => errors.push(format!("'{group}' is not a group")),
         _ => check_id(group, "group name")?,
     }
-    match beside {
+    match group_position {
         GroupPosition::Before(id) | GroupPosition::After(id) if members.contains(&id) => {
             errors.push(format!("Cannot put resource '{id}' next to itself"));
         }
@@ -56,7 +61,7 @@ pub fn put(attempt: &mut CommandAttempt, group: &str, members: &[&str], beside: 
                     "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
                     parent.id()
                 )),
-                (_, Some(parent)) if parent.id() == group && beside == GroupPosition::End => {
+                (_, Some(parent)) if parent.id() == group && group_position == GroupPosition::End => {
                     Some(format!("Cannot add resource '{id}', it is already present in group '{group}'"))
                 }
                 _ => None,
@@ -64,7 +69,7 @@ pub fn put(attempt: &mut CommandAttempt, group: &str, members: &[&str], beside: 
         );
     }
     refuse_all(errors)?;
-    let removed = attempt.conf.group(group, members, beside)?;
+    let removed = attempt.conf.group(group, members, group_position)?;
     attempt.removed(removed);
     Ok(())
 }
@@ -72,7 +77,7 @@ pub fn put(attempt: &mut CommandAttempt, group: &str, members: &[&str], beside: 
 pub fn add(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let [group, members @ ..] = args else { return Err(Error::Usage) };
     attempt.expect(group, ExpectedState::Anything);
-    put(attempt, group, &strs(super::some(members)?), beside(line)?)
+    put(attempt, group, &strs(super::some(members)?), group_position(line)?)
 }
 
 pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {

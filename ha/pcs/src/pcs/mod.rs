@@ -76,13 +76,13 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let mut session = Session::new(t, mode, MESSAGE_PREFIXES);
     let done = find(&line).and_then(|(command, words)| match command.run {
         PcsHandler::Change(change) | PcsHandler::Show(change) => {
-            session.work(&|attempt| change(attempt, &line, words))
+            session.run_command(&|attempt| change(attempt, &line, words))
         }
         PcsHandler::Prepared(prepare, change) => {
             prepare(&mut session, &line, words)?;
-            session.work(&|attempt| change(attempt, &line, words))
+            session.run_command(&|attempt| change(attempt, &line, words))
         }
-        PcsHandler::Ask(handler) => handler(&mut session, &line, words),
+        PcsHandler::Request(handler) => handler(&mut session, &line, words),
     });
     session.end(&done, &usage)
 }
@@ -120,7 +120,7 @@ fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
     let common_options = match command.run {
         PcsHandler::Change(_) | PcsHandler::Prepared(..) => "--json -f --force --wait --dry-run",
         PcsHandler::Show(_) => "--json -f",
-        PcsHandler::Ask(_) => "--json",
+        PcsHandler::Request(_) => "--json",
     };
     let takes = |name: &&str| {
         common_options

@@ -197,7 +197,7 @@ pub fn all(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
         attempt.conf.cluster().text("name"),
         nodes.join(" ")
     ));
-    attempt.report.tell("nodes", json!(nodes));
+    attempt.report.add_result("nodes", json!(nodes));
     let full = PcsCommandLine { options: vec![("--full".into(), None)], ..PcsCommandLine::default() };
     let parts: [(&str, super::commands::ConfigHandlerFn); 8] = [
         ("\nResources:\n", resources),

@@ -55,7 +55,7 @@ fn set_managed(
     for id in named(attempt, args)? {
         let ancestors: Vec<String> =
             attempt.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
-        for own in attempt.family(id).into_iter().chain(ancestors) {
+        for own in attempt.self_and_descendants(id).into_iter().chain(ancestors) {
             let resource = attempt.conf.resource_mut(&own)?;
             if managed || resource.tag() == "primitive" {
                 resource.assign("is-managed", if managed { "" } else { "false" });
@@ -106,8 +106,9 @@ pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, args: &[
     }
     let wait = session.mode.wait;
     session.mode.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
-    let stopped = session
-        .work(&|attempt| check_deletable(attempt, args).and_then(|()| disable(attempt, line, &running)));
+    let stopped = session.run_command(&|attempt| {
+        check_deletable(attempt, args).and_then(|()| disable(attempt, line, &running))
+    });
     session.mode.wait = wait;
     stopped.map_err(|error| error.and("nothing was deleted (re-run with --force to force deletion)"))
 }
@@ -118,7 +119,7 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
         // The resource may have been deleted together with one named earlier.
         let Some(own) = attempt.conf.resource(id) else { continue };
         if own.tag() == "group" {
-            attempt.report.say(format!("Removing group: {id} (and all resources within group)"));
+            attempt.report.add_message(format!("Removing group: {id} (and all resources within group)"));
         }
         let all = std::iter::once(own).chain(within(own)).filter(|inner| inner.tag() == "primitive");
         for primitive in all.map(|primitive| primitive.id().to_owned()).collect::<Vec<_>>() {
@@ -128,7 +129,7 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
             let mut removed = attempt.conf.delete(&primitive)?;
             removed.sort();
             attempt.removed(removed);
-            attempt.report.say(format!("Deleting Resource{group_note} - {primitive}"));
+            attempt.report.add_message(format!("Deleting Resource{group_note} - {primitive}"));
         }
     }
     Ok(())
@@ -177,7 +178,7 @@ pub fn pin(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String])
 pub fn clear(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let order @ MoveRequest { lifetime: None, .. } = order(line, args)? else { return Err(Error::Usage) };
     for id in attempt.clear(order, line.has("--expired"))? {
-        attempt.report.say(format!("Removing constraint: {id}"));
+        attempt.report.add_message(format!("Removing constraint: {id}"));
     }
     Ok(())
 }

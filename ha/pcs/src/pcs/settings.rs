@@ -31,8 +31,8 @@ pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[S
     all.sort();
     attempt.report.line("Cluster Properties:");
     all.iter().for_each(|(name, value)| attempt.report.line(format!(" {name}: {value}")));
-    attempt.report.tell("properties", object(&all));
-    attempt.report.tell("nvsets", resource_config::sets("cib-bootstrap-options", &all));
+    attempt.report.add_result("properties", object(&all));
+    attempt.report.add_result("nvsets", resource_config::sets("cib-bootstrap-options", &all));
     Ok(())
 }
 
@@ -47,7 +47,7 @@ pub fn unset(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) 
             let problem = format!(
                 "Cannot remove property '{name}', it is not present in property set 'cib-bootstrap-options'"
             );
-            attempt.doubt(problem, &mut errors);
+            attempt.report_forceable(problem, &mut errors);
         } else {
             attempt.conf.rm_mut().unset(name);
         }
@@ -81,9 +81,9 @@ fn show_defaults(attempt: &mut CommandAttempt, name: &str, mut all: NameValuePai
         attempt.report.line("No defaults set");
     }
     show_pairs(&mut attempt.report, "", &format!("Meta Attrs: {name}-meta_attributes"), &all);
-    attempt.report.tell(name, object(&all));
-    attempt.report.tell("meta_attributes", resource_config::set(name, "meta", &all));
-    attempt.report.tell("instance_attributes", json!([]));
+    attempt.report.add_result(name, object(&all));
+    attempt.report.add_result("meta_attributes", resource_config::set(name, "meta", &all));
+    attempt.report.add_result("instance_attributes", json!([]));
 }
 
 pub fn defaults(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -162,6 +162,6 @@ pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
             all.insert(node.into(), object(&own));
         }
     }
-    attempt.report.tell("node_attributes", all.into());
+    attempt.report.add_result("node_attributes", all.into());
     Ok(())
 }

@@ -21,8 +21,8 @@ pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Res
     if session.mode.file.is_none() {
         session.report.line("\nDaemon Status:\n  plinthd: active");
     }
-    session.report.tell("cluster", name.into());
-    session.report.tell("status", mon::json(&snapshot));
+    session.report.add_result("cluster", name.into());
+    session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
@@ -32,7 +32,7 @@ pub fn xml(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result
     session
         .report
         .line(mon::xml(&snapshot, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
-    session.report.tell("status", mon::json(&snapshot));
+    session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
@@ -44,7 +44,7 @@ pub fn cluster(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Re
         .lines()
         .filter(|line| !line.is_empty())
         .for_each(|line| session.report.line(format!(" {line}")));
-    session.report.tell("status", mon::json(&snapshot));
+    session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
@@ -64,12 +64,12 @@ pub fn show(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Re
     if args.is_empty() && !line.has("--full") {
         return resources(session, line, args);
     }
-    session.work(&|attempt| resource_config::resources(attempt, line, args))
+    session.run_command(&|attempt| resource_config::resources(attempt, line, args))
 }
 
 pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     super::none(args)?;
-    let snapshot = session.seen()?;
+    let snapshot = session.live_snapshot()?;
     let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
     let kind = |node: &ha_manager::api::NodeStatus| match snapshot
         .rm
@@ -96,12 +96,12 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
         session.report.line(format!(" {name}: {}", nodes.join(" ")).trim_end());
         all.insert(name.into(), json!(nodes));
     }
-    session.report.tell("nodes", all.into());
+    session.report.add_result("nodes", all.into());
     Ok(())
 }
 
 pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    let ((id, node), snapshot) = (resources::resource_and_node(line, args)?, session.seen()?);
+    let ((id, node), snapshot) = (resources::resource_and_node(line, args)?, session.live_snapshot()?);
     let Some(own) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.named(id)) else {
         return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));
     };
@@ -122,6 +122,6 @@ pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String])
             .iter()
             .for_each(|failure| session.report.line(format!("  {}: {}", failure.node, failure.count)));
     }
-    session.report.tell("failures", json!(all));
+    session.report.add_result("failures", json!(all));
     Ok(())
 }

@@ -25,7 +25,7 @@ pub fn status(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     if all.is_empty() {
         attempt.report.line("NO stonith devices configured");
     }
-    attempt.report.tell("devices", all.into());
+    attempt.report.add_result("devices", all.into());
     Ok(())
 }
 
@@ -62,7 +62,7 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     for name in super::some(args)? {
         agent(attempt, name)?;
         attempt.conf.delete_device(name);
-        attempt.report.say(format!("Deleting Resource - {name}"));
+        attempt.report.add_message(format!("Deleting Resource - {name}"));
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ pub fn levels(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
         });
     }
     let object = |(node, level, devices): &(&str, u32, Vec<&str>)| json!({ "target": node, "level": level, "devices": devices });
-    attempt.report.tell("levels", all.iter().map(object).collect());
+    attempt.report.add_result("levels", all.iter().map(object).collect());
     Ok(())
 }
 

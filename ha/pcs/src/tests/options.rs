@@ -27,7 +27,7 @@ const OPERANDS: &[(&str, &str)] = &[
     ("stonith describe", "fence_absent"),
 ];
 
-/// `Session::work` applies these options for commands that change the configuration. Any other command must be listed in
+/// `Session::run_command` applies these options for commands that change the configuration. Any other command must be listed in
 /// `APPLIED` with the options that it applies.
 const SESSION_OPTIONS: [&str; 3] = ["--wait", "--dry-run", "--force"];
 const APPLIED: &[(&str, &str)] = &[
@@ -58,7 +58,7 @@ fn is_read(node: &TestNode, name: &str, command: &PcsCommand, option: &str) -> b
         return node.run(&format!("{line} -f @absent")).2.contains("absent");
     }
     if SESSION_OPTIONS.contains(&option) {
-        return !matches!(command.run, PcsHandler::Ask(_))
+        return !matches!(command.run, PcsHandler::Request(_))
             || entry(APPLIED, name).split(' ').any(|own| own == option);
     }
     LOOKUPS.take();

@@ -35,7 +35,7 @@ pub enum DescribeError {
     #[error(transparent)]
     Name(#[from] InvalidAgentName),
     /// The agent is not installed at this path.
-    #[error("{}", scripts::not_there(.0, .1))]
+    #[error("{}", scripts::not_installed_message(.0, .1))]
     NotInstalled(String, PathBuf),
     /// The agent is built into rgmanager's model, and has no metadata.
     #[error("{0} is an rgmanager element and has no metadata; `rg_test test` checks its attributes")]

@@ -7,7 +7,7 @@ use std::time::Duration;
 #[derive(Default)]
 pub struct InstanceLocks {
     taken: Mutex<BTreeSet<String>>,
-    given_back: Condvar,
+    released: Condvar,
 }
 
 /// An instance's lock, which is released on drop.
@@ -16,7 +16,7 @@ pub struct InstanceGuard(Arc<InstanceLocks>, String);
 impl InstanceLocks {
     pub fn take(self: &Arc<Self>, instance: String, limit: Duration) -> Option<InstanceGuard> {
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.given_back.wait_timeout_while(taken, limit, |taken| taken.contains(&instance));
+        let waited = self.released.wait_timeout_while(taken, limit, |taken| taken.contains(&instance));
         let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
         taken.insert(instance.clone()).then(|| InstanceGuard(self.clone(), instance))
     }
@@ -25,6 +25,6 @@ impl InstanceLocks {
 impl Drop for InstanceGuard {
     fn drop(&mut self) {
         self.0.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
-        self.0.given_back.notify_all();
+        self.0.released.notify_all();
     }
 }

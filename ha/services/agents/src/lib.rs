@@ -65,7 +65,7 @@ pub trait BuiltInAgent: Send + Sync {
 pub struct Agents {
     all: Arc<AgentBackends>,
     turns: Arc<InstanceLocks>,
-    is_early: Box<dyn Fn(&AgentCall) -> bool + Send + Sync>,
+    is_prerequisite_pending: Box<dyn Fn(&AgentCall) -> bool + Send + Sync>,
     review: OutcomeHook,
 }
 
@@ -89,15 +89,18 @@ impl Agents {
         Agents {
             all: Arc::new(all),
             turns: Arc::default(),
-            is_early: Box::new(|_| false),
+            is_prerequisite_pending: Box::new(|_| false),
             review: Box::new(|_, outcome| outcome),
         }
     }
 
-    /// Delays a start while `is_early` reports that a prerequisite is still pending, for at most half of the start's timeout.
+    /// Delays a start while `is_prerequisite_pending` reports that a prerequisite is still pending, for at most half of the start's timeout.
     #[must_use]
-    pub fn with_start_delay(self, is_early: impl Fn(&AgentCall) -> bool + Send + Sync + 'static) -> Agents {
-        Agents { is_early: Box::new(is_early), ..self }
+    pub fn with_start_delay(
+        self,
+        is_prerequisite_pending: impl Fn(&AgentCall) -> bool + Send + Sync + 'static,
+    ) -> Agents {
+        Agents { is_prerequisite_pending: Box::new(is_prerequisite_pending), ..self }
     }
 
     /// Passes every outcome through `review`, which knows more about the resource's devices than its agent does.
@@ -120,7 +123,10 @@ impl Agents {
         let Some(guard) = self.turns.take(parameters::instance(call), timeout) else {
             return AgentOutcome::because(OcfCode::Late, "an earlier call of the agent is still running");
         };
-        while call.operation == Operation::Start && started.elapsed() < timeout / 2 && (self.is_early)(call) {
+        while call.operation == Operation::Start
+            && started.elapsed() < timeout / 2
+            && (self.is_prerequisite_pending)(call)
+        {
             std::thread::sleep(PREREQUISITE_POLL_INTERVAL);
         }
         // Round down, so that a brief wait does not change the timeout that agents see.

@@ -151,15 +151,15 @@ fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture;
     let pid = Pid::from_child(child);
     let end = pidfd_open(pid, PidfdFlags::empty())?;
     let mut outputs = [OutputCapture::of(child.stdout.take())?, OutputCapture::of(child.stderr.take())?];
-    let in_time = ends(&end, &mut outputs, until)?;
+    let in_time = wait_for_exit(&end, &mut outputs, until)?;
     if !in_time {
         let _ = kill_process_group(pid, Signal::TERM);
-        ends(&end, &mut outputs, Instant::now() + SIGKILL_DELAY)?;
+        wait_for_exit(&end, &mut outputs, Instant::now() + SIGKILL_DELAY)?;
     }
     Ok((in_time, outputs))
 }
 
-fn ends(end: &OwnedFd, outputs: &mut [OutputCapture; 2], until: Instant) -> io::Result<bool> {
+fn wait_for_exit(end: &OwnedFd, outputs: &mut [OutputCapture; 2], until: Instant) -> io::Result<bool> {
     loop {
         let remaining = until.saturating_duration_since(Instant::now());
         let pipes = outputs.iter().filter_map(|output| output.pipe.as_ref());

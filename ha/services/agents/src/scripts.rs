@@ -19,7 +19,7 @@ pub fn missing(around: &AgentEnvironment, call: &AgentCall, reason: &str) -> Ste
     Ok(AgentOutcome::because(OcfCode::NotInstalled, reason))
 }
 
-pub fn not_there(agent: &str, path: &Path) -> String {
+pub fn not_installed_message(agent: &str, path: &Path) -> String {
     let hint = match agent.strip_prefix("ocf:heartbeat:") {
         Some(name @ ("IPaddr2" | "Filesystem" | "LVM-activate" | "iSCSITarget" | "iSCSILogicalUnit")) => {
             format!("; ocf:plinth:{name} is built in and accepts the same parameters")
@@ -101,7 +101,11 @@ pub fn run(
     };
     if rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_err() {
         let unusable = || format!("{} is not executable", path.display());
-        return missing(around, call, &if path.exists() { unusable() } else { not_there(&call.agent, path) });
+        return missing(
+            around,
+            call,
+            &if path.exists() { unusable() } else { not_installed_message(&call.agent, path) },
+        );
     }
     around.prepare()?;
     if call.operation == Operation::Start && convention == CallingConvention::Ocf {

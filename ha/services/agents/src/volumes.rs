@@ -130,7 +130,7 @@ impl LvmAgent<'_> {
         Ok(exit.code == 0 && exit.out.contains(":LVM-"))
     }
 
-    fn look(&self) -> StepResult<VgProperties> {
+    fn read_properties(&self) -> StepResult<VgProperties> {
         let fields = "vg_attr,vg_lock_type,vg_systemid,vg_tags";
         let exit =
             self.lvm("vgs", &["--foreign", "--noheadings", "--separator", "|", "-o", fields, self.group])?;
@@ -233,7 +233,8 @@ impl LvmAgent<'_> {
                 )));
             }
         };
-        let (may_be_partial, group) = (flag(self.call, "partial_activation", false)?, self.look()?);
+        let (may_be_partial, group) =
+            (flag(self.call, "partial_activation", false)?, self.read_properties()?);
         self.check_access(&group)?;
         if group.is_partial && !may_be_partial {
             return Err(error(format!(
@@ -290,7 +291,7 @@ impl LvmAgent<'_> {
     }
 
     fn release_tag(&self) -> StepResult<()> {
-        let group = self.look()?;
+        let group = self.read_properties()?;
         if group.access != VgAccessMode::Tagging {
             return Ok(());
         }

@@ -28,7 +28,7 @@ pub enum ManagerAction {
     /// Announce the service addresses again, because the network may have healed.
     Announce,
     /// Log the event.
-    Tell(ManagerEvent),
+    LogEvent(ManagerEvent),
     /// Call the group's `released`.
     Release,
     /// Leave the group. This is the last action.
@@ -56,6 +56,6 @@ impl ManagerOutbox {
     }
 
     pub fn tell(&mut self, event: ManagerEvent) {
-        self.acts.push(ManagerAction::Tell(event));
+        self.acts.push(ManagerAction::LogEvent(event));
     }
 }

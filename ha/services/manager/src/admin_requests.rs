@@ -29,7 +29,10 @@ impl Catalog {
     pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, RefusedRequest> {
         let direct = self.resource(name).map(|at| at..at + 1);
         self.rm.named(name).or(direct).ok_or_else(|| {
-            let hint = self.mistake.iter().map(|mistake| format!("; cluster.conf has an error: {mistake}"));
+            let hint = self
+                .config_error
+                .iter()
+                .map(|config_error| format!("; cluster.conf has an error: {config_error}"));
             RefusedRequest {
                 refusal: AdminRefusal::UnknownService,
                 words: unknown_service_message(&self.rm, name) + &hint.collect::<String>(),
@@ -272,7 +275,7 @@ impl RequestValidator<'_> {
 pub(crate) fn with(agreed: &ReplicatedState, change: &AdminChange) -> ReplicatedState {
     let mut after = agreed.clone();
     if let Some(from) = agreed.coordinator() {
-        after.hear(from, 0, &ManagerMessage::Wish { ticket: 0, change: change.clone() });
+        after.hear(from, 0, &ManagerMessage::AdminCommand { ticket: 0, change: change.clone() });
     }
     after.members.clone_from(&agreed.members);
     after

@@ -34,7 +34,7 @@ pub struct Catalog {
     /// [`ClusterConf::must_power_off_for_takeover`].
     pub(crate) survives_quorum_loss: bool,
     /// The error in the `rm` section, if any. While it is set, no resource is managed.
-    pub(crate) mistake: Option<String>,
+    pub(crate) config_error: Option<String>,
     resources: BTreeMap<String, usize>,
     services: BTreeMap<String, usize>,
     /// For each service, its constraint group: the first of the services that constraints tie it to, directly or indirectly.
@@ -93,7 +93,7 @@ impl Catalog {
     /// Builds the catalog from the text of the cluster's current cluster.conf.
     pub fn read(text: &str) -> Result<Catalog, CatalogError> {
         let conf = ha_conf::parse(text).map_err(CatalogError)?;
-        let (rm, mistake) = match ha_conf::rm::read(text) {
+        let (rm, config_error) = match ha_conf::rm::read(text) {
             Ok(reading) => (reading.rm, None),
             Err(problems) => {
                 let host = |node: &ha_conf::ClusterNode| ha_conf::rm::Host {
@@ -115,7 +115,7 @@ impl Catalog {
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
             rm,
-            mistake,
+            config_error,
         })
     }
 
@@ -125,8 +125,8 @@ impl Catalog {
     }
 
     /// Returns the error in the `rm` section, if any.
-    pub fn mistake(&self) -> Option<&str> {
-        self.mistake.as_deref()
+    pub fn config_error(&self) -> Option<&str> {
+        self.config_error.as_deref()
     }
 
     pub(crate) fn resource(&self, name: &str) -> Option<usize> {

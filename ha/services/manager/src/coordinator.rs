@@ -25,7 +25,7 @@ const LOGGED_STEPS_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Coordinator {
     /// The plan being executed, the state generation that it was made from, and its expiry.
-    course: Option<(PlanProgress, u64, Mono)>,
+    progress: Option<(PlanProgress, u64, Mono)>,
     /// Whether the coordinator's last message is still undelivered, so that the state does not reflect it yet.
     awaits: bool,
     /// When each fence was requested.
@@ -36,24 +36,24 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     pub fn deadline(&self) -> Mono {
-        self.course.as_ref().filter(|_| !self.awaits).map_or(Mono::NEVER, |(_, _, until)| *until)
+        self.progress.as_ref().filter(|_| !self.awaits).map_or(Mono::NEVER, |(_, _, until)| *until)
     }
 
     /// Discards the plan after a change that the shared state does not reflect.
     pub fn invalidate_plan(&mut self) {
-        self.course = None;
+        self.progress = None;
     }
 
     /// Reports that the coordinator's own message has been delivered.
     pub fn own_message_delivered(&mut self, is_applied: bool) {
         self.awaits = false;
         if !is_applied {
-            self.course = None;
+            self.progress = None;
         }
     }
 
     pub fn done(&mut self, instance: &Instance) {
-        self.course.take_if(|(course, ..)| !course.ended(instance, true) || course.is_over());
+        self.progress.take_if(|(progress, ..)| !progress.ended(instance, true) || progress.is_over());
     }
 
     pub fn turn(
@@ -67,18 +67,18 @@ impl Coordinator {
         if self.awaits {
             return;
         }
-        self.course.take_if(|(_, turn, until)| *turn != agreed.turn || *until <= at.mono);
-        let message = if self.course.is_none() { self.plan(agreed, catalog, signs, at, out) } else { None };
+        self.progress.take_if(|(_, turn, until)| *turn != agreed.turn || *until <= at.mono);
+        let message = if self.progress.is_none() { self.plan(agreed, catalog, signs, at, out) } else { None };
         let message = message.or_else(|| self.orders(agreed.turn, catalog.version));
         self.awaits = message.is_some();
         message.into_iter().for_each(|message| out.say(message));
     }
 
     fn orders(&mut self, turn: u64, version: u64) -> Option<ManagerMessage> {
-        let (course, ..) = self.course.as_mut()?;
+        let (progress, ..) = self.progress.as_mut()?;
         let (mut orders, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES_MAX
-            && let Some(order) = course.next()
+            && let Some(order) = progress.next()
         {
             bytes += order.1.resource.len() + ORDER_BYTES;
             orders.push(order);
@@ -95,21 +95,21 @@ impl Coordinator {
         at: ClockReadings,
         out: &mut ManagerOutbox,
     ) -> Option<ManagerMessage> {
-        let outlook = PlanSnapshot::of(agreed, catalog, signs, at);
+        let snapshot = PlanSnapshot::of(agreed, catalog, signs, at);
         let turn = agreed.turn;
-        if let Some(&node) = outlook.vacant.first() {
+        if let Some(&node) = snapshot.vacant.first() {
             return Some(ManagerMessage::Vacant { turn, node });
         }
         if let Some(message) =
-            arrival(agreed, catalog, &outlook).or_else(|| prune_unconfigured(agreed, catalog, &outlook))
+            finish_move(agreed, catalog, &snapshot).or_else(|| prune_unconfigured(agreed, catalog, &snapshot))
         {
             return Some(message);
         }
-        let mut until = outlook.until;
+        let mut until = snapshot.until;
         let has_reported = |node| agreed.member(node).is_some_and(|member| member.has_reported);
         self.fences
             .retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
-        for step in &outlook.plan.steps {
+        for step in &snapshot.plan.steps {
             // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
             let is_current =
                 |node| agreed.member(node).is_some_and(|member| member.probed == Some(catalog.version));
@@ -128,9 +128,9 @@ impl Coordinator {
                 until = until.min(requested_at + FENCE_RETRY_DELAY);
             }
         }
-        self.log(agreed, catalog, &outlook, out);
-        let course = PlanProgress::new(&outlook.plan, |_, instance| outlook.may_begin(catalog, instance));
-        self.course = Some((course, turn, until));
+        self.log(agreed, catalog, &snapshot, out);
+        let progress = PlanProgress::new(&snapshot.plan, |_, instance| snapshot.may_begin(catalog, instance));
+        self.progress = Some((progress, turn, until));
         None
     }
 
@@ -138,17 +138,17 @@ impl Coordinator {
         &mut self,
         agreed: &ReplicatedState,
         catalog: &Catalog,
-        outlook: &PlanSnapshot,
+        snapshot: &PlanSnapshot,
         out: &mut ManagerOutbox,
     ) {
-        let actions = outlook
+        let actions = snapshot
             .plan
             .steps
             .iter()
             .map(|step| &step.action)
             .filter(|action| matches!(action, Action::Agent(..)));
         let actions: Vec<&Action> = actions.collect();
-        let is_probed = !outlook.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
+        let is_probed = !snapshot.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
         if !is_probed {
             return;
         }
@@ -204,14 +204,18 @@ pub(crate) fn moving_services<'a>(
 }
 
 /// Ends a move once nothing more can be done for it, whatever the outcome.
-fn arrival(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) -> Option<ManagerMessage> {
+fn finish_move(
+    agreed: &ReplicatedState,
+    catalog: &Catalog,
+    snapshot: &PlanSnapshot,
+) -> Option<ManagerMessage> {
     let service = moving_services(agreed, catalog)
-        .find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
+        .find(|&service| snapshot.is_settled(Some(catalog.family(service))))?;
     let service = &catalog.rm.services[service];
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
     let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
-    Some(ManagerMessage::Arrived { turn: agreed.turn, service: service.name.clone(), stays })
+    Some(ManagerMessage::MoveFinished { turn: agreed.turn, service: service.name.clone(), stays })
 }
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
@@ -219,9 +223,9 @@ fn arrival(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) 
 fn prune_unconfigured(
     agreed: &ReplicatedState,
     catalog: &Catalog,
-    outlook: &PlanSnapshot,
+    snapshot: &PlanSnapshot,
 ) -> Option<ManagerMessage> {
-    if catalog.mistake.is_some() || !outlook.is_settled(None) {
+    if catalog.config_error.is_some() || !snapshot.is_settled(None) {
         return None;
     }
     let unconfigured: BTreeSet<&String> =

@@ -21,21 +21,21 @@ pub(crate) enum LocalStopReason {
     /// Follow `no-quorum-policy`.
     NoQuorum,
     /// Stop everything that is not left to administrators.
-    Ends,
+    ShuttingDown,
     /// Also stop the resources of a node in maintenance, because the other nodes take them over.
     Evicted,
 }
 
 #[derive(Default)]
 pub(crate) struct LocalStop {
-    course: PlanProgress,
+    progress: PlanProgress,
     /// The earliest time for a new plan.
     pub backoff_until: Mono,
 }
 
 impl LocalStop {
     pub fn ended(&mut self, key: &InstanceKey, me: NodeId, is_success: bool, now: Mono) {
-        self.course.ended(&key.on(me), is_success);
+        self.progress.ended(&key.on(me), is_success);
         if !is_success {
             self.backoff_until = now + STOP_RETRY_DELAY;
         }
@@ -57,7 +57,7 @@ impl LocalStop {
     ) -> bool {
         let ((me, now), (catalog, frozen)) = (at, config);
         worker.decline(out);
-        if self.course.is_over() {
+        if self.progress.is_over() {
             if now < self.backoff_until {
                 return false;
             }
@@ -82,13 +82,13 @@ impl LocalStop {
                 frozen: frozen.clone(),
                 ..PlannerState::default()
             };
-            self.course = PlanProgress::new(&plan(&rm, &state), |operation, _| {
+            self.progress = PlanProgress::new(&plan(&rm, &state), |operation, _| {
                 matches!(operation, Operation::Demote | Operation::Stop)
             });
         }
-        while let Some((operation, instance)) = self.course.next() {
+        while let Some((operation, instance)) = self.progress.next() {
             worker.order(InstanceKey::of(&instance), PendingOrder { operation, version: None }, out);
         }
-        self.course.is_over() && worker.is_idle()
+        self.progress.is_over() && worker.is_idle()
     }
 }

@@ -55,7 +55,8 @@ pub(crate) struct LedgerEntry {
     pub is_ours: bool,
     /// Whether an agent has begun to change the instance and has not succeeded. No monitor can then prove that nothing of it is
     /// left.
-    pub is_torn: bool,
+    #[serde(rename = "is_torn")]
+    pub is_incomplete: bool,
     /// The instance's position in this node's start order.
     pub serial: u64,
 }

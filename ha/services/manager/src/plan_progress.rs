@@ -17,19 +17,23 @@ impl PlanProgress {
     /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probes and
     /// fences are never allowed, because their completion leads to a new plan.
     pub fn new(plan: &Plan, allowed: impl Fn(Operation, &Instance) -> bool) -> PlanProgress {
-        let mut course = PlanProgress::default();
+        let mut progress = PlanProgress::default();
         for step in &plan.steps {
             let is_allowed = match &step.action {
                 Action::Agent(operation, instance) => allowed(*operation, instance),
                 other => *other == Action::Barrier,
             };
-            course.steps.push((step.action.clone(), step.after.len() + usize::from(!is_allowed), Vec::new()));
+            progress.steps.push((
+                step.action.clone(),
+                step.after.len() + usize::from(!is_allowed),
+                Vec::new(),
+            ));
         }
         for (index, step) in plan.steps.iter().enumerate() {
-            step.after.iter().for_each(|&before| course.steps[before].2.push(index));
+            step.after.iter().for_each(|&before| progress.steps[before].2.push(index));
         }
-        course.ready = (0..course.steps.len()).filter(|&step| course.steps[step].1 == 0).collect();
-        course
+        progress.ready = (0..progress.steps.len()).filter(|&step| progress.steps[step].1 == 0).collect();
+        progress
     }
 
     /// Returns a step that is ready, and marks it as started.

@@ -49,7 +49,7 @@ impl NodeConditions {
 
     /// Returns the deadline for waiting for cluster members that do not have the state yet.
     pub fn awaited(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
-        let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
+        let is_new = |node| !agreed.member(node).is_some_and(|member| member.has_state);
         let new = self
             .0
             .iter()
@@ -123,7 +123,7 @@ impl<'a> PlannerInput<'a> {
         self.until = self.until.min(ends.unwrap_or(Mono::NEVER));
         let (is_awaited, has_running_instances) = (ends.is_some(), agreed.has_running_instances(node));
         let presence = match (agreed.absent.get(&node), condition.map(|(condition, _)| condition)) {
-            (None, _) if agreed.excused.contains(&node) => return,
+            (None, _) if agreed.left_cleanly.contains(&node) => return,
             (Some(Absence::Lost), _) | (_, Some(NodeCondition::Victim)) => NodePresence::Lost,
             (Some(Absence::Detached { is_known: false }), _) => NodePresence::Joining,
             (Some(Absence::Detached { is_known: true }), _) => {
@@ -250,8 +250,8 @@ impl PlanSnapshot {
 
     /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
     pub fn has_ready_step(&self, catalog: &Catalog, constraint_group: Option<usize>) -> bool {
-        let mut course = PlanProgress::new(&self.plan, |_, _| true);
-        std::iter::from_fn(|| course.next()).any(|(_, one)| {
+        let mut progress = PlanProgress::new(&self.plan, |_, _| true);
+        std::iter::from_fn(|| progress.next()).any(|(_, one)| {
             constraint_group.is_none() || catalog.constraint_group_of(&one.resource) == constraint_group
         })
     }

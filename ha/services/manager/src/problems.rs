@@ -29,7 +29,7 @@ impl StatusBuilder<'_> {
                 lines.extend(
                     bans.get(&index).into_iter().flatten().filter_map(|ban| self.banned(service, *ban)),
                 );
-                if lines.is_empty() && self.outlook.is_settled(Some(self.catalog.family(index))) {
+                if lines.is_empty() && self.snapshot.is_settled(Some(self.catalog.family(index))) {
                     lines.extend(self.unplaced(service, status));
                 }
             }
@@ -61,9 +61,10 @@ impl StatusBuilder<'_> {
         let (first, last) = node.map_or((NodeId(0), NodeId(u32::MAX)), |node| (node, node));
         let troubles = resources
             .flat_map(|name| self.agreed.troubles.range((name.clone(), first)..=(name.clone(), last)));
-        let ((resource, node), (trouble, _)) = troubles.max_by_key(|(_, (_, at_ms))| *at_ms)?;
-        let reason = if trouble.reason.is_empty() { trouble.code.words() } else { &trouble.reason };
-        let (operation, node) = (trouble.operation.word(), self.catalog.node_name(*node));
+        let ((resource, node), (agent_failure, _)) = troubles.max_by_key(|(_, (_, at_ms))| *at_ms)?;
+        let reason =
+            if agent_failure.reason.is_empty() { agent_failure.code.words() } else { &agent_failure.reason };
+        let (operation, node) = (agent_failure.operation.word(), self.catalog.node_name(*node));
         Some(format!("{operation} of {resource} failed on {node} ({reason})"))
     }
 

@@ -29,7 +29,8 @@ pub(crate) struct ReplicatedState {
     /// Non-members on which resources may still be running.
     pub absent: BTreeMap<NodeId, Absence>,
     /// Nodes that left with nothing running, so the cluster does not wait for their report.
-    pub excused: BTreeSet<NodeId>,
+    #[serde(rename = "excused")]
+    pub left_cleanly: BTreeSet<NodeId>,
     /// Nodes that left voluntarily. The [`ReplicatedState::harmless`] call that follows proves nothing about their services.
     parted: BTreeSet<NodeId>,
     pub kept: AdminSettings,
@@ -42,14 +43,16 @@ pub(crate) struct ReplicatedState {
     /// The last failure and its time, by resource and node.
     pub troubles: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
     /// The last start or stop of each resource.
-    pub pasts: BTreeMap<String, LastTransition>,
+    #[serde(rename = "pasts")]
+    pub last_transitions: BTreeMap<String, LastTransition>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub node: NodeId,
     /// Whether the member has this state.
-    pub is_informed: bool,
+    #[serde(rename = "is_informed")]
+    pub has_state: bool,
     /// The `config_version` for which the member has reported its running resources.
     pub probed: Option<u64>,
     /// Whether the member has reported them for any version.
@@ -98,12 +101,12 @@ impl ReplicatedState {
         let mut agreed = ReplicatedState::default();
         agreed.state.now_ms = now_ms;
         agreed.regroup(members, &members.all);
-        agreed.inform();
+        agreed.mark_state_transferred();
         agreed
     }
 
     pub fn coordinator(&self) -> Option<NodeId> {
-        self.members.iter().find(|member| member.is_informed).map(|member| member.node)
+        self.members.iter().find(|member| member.has_state).map(|member| member.node)
     }
 
     pub fn member(&self, node: NodeId) -> Option<&Member> {
@@ -114,8 +117,8 @@ impl ReplicatedState {
         self.state.running.keys().any(|instance| instance.node == node)
     }
 
-    pub fn inform(&mut self) {
-        self.members.iter_mut().for_each(|member| member.is_informed = true);
+    pub fn mark_state_transferred(&mut self) {
+        self.members.iter_mut().for_each(|member| member.has_state = true);
     }
 
     pub fn regroup(&mut self, members: &GroupMembers, joined: &[NodeId]) {
@@ -126,7 +129,7 @@ impl ReplicatedState {
         for &node in &members.left {
             if self.member(node).is_some() {
                 // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
-                self.dismiss(node, false);
+                self.remove_member(node, false);
                 self.absent.insert(node, Absence::Lost);
             } else {
                 self.parted.insert(node);
@@ -145,14 +148,14 @@ impl ReplicatedState {
             self.members.retain(|member| member.node != node);
             self.members.push(Member {
                 node,
-                is_informed: false,
+                has_state: false,
                 probed: None,
                 has_reported: false,
                 is_leaving: false,
                 is_halted: false,
             });
             self.absent.remove(&node);
-            self.excused.remove(&node);
+            self.left_cleanly.remove(&node);
             self.parted.remove(&node);
             self.state.harmless(node);
             self.notes.retain(|instance, _| instance.node != node);
@@ -162,7 +165,7 @@ impl ReplicatedState {
     }
 
     /// Removes `node` from the members. Its outstanding orders may be half done.
-    fn dismiss(&mut self, node: NodeId, runs_nothing: bool) {
+    fn remove_member(&mut self, node: NodeId, runs_nothing: bool) {
         let is_known = self.member(node).is_some_and(|member| member.has_reported);
         self.members.retain(|member| member.node != node);
         let (open, others) =
@@ -182,13 +185,13 @@ impl ReplicatedState {
 
     fn clear_node_instances(&mut self, node: NodeId, cause: StopCause) {
         for instance in self.state.running.keys().filter(|instance| instance.node == node) {
-            let transition = self.pasts.entry(instance.resource.clone()).or_default();
+            let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
             (transition.at_ms, transition.before) = (self.state.now_ms, Some((node, cause)));
         }
         self.state.harmless(node);
         self.notes.retain(|instance, _| instance.node != node);
         self.absent.remove(&node);
-        self.excused.insert(node);
+        self.left_cleanly.insert(node);
         if self.kept.detached.remove(&node) {
             self.bump_settings_serial();
         }
@@ -210,12 +213,16 @@ impl ReplicatedState {
     /// Applies a message, and returns whether it took effect.
     pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &ManagerMessage) -> bool {
         let may_send =
-            |member: &Member| member.is_informed || matches!(message, ManagerMessage::Parting { .. });
+            |member: &Member| member.has_state || matches!(message, ManagerMessage::Departed { .. });
         let Some(at) = self.members.iter().position(|member| member.node == from && may_send(member)) else {
             return false;
         };
-        let sizes =
-            [self.state.running.len(), self.state.promotion.len(), self.troubles.len(), self.pasts.len()];
+        let sizes = [
+            self.state.running.len(),
+            self.state.promotion.len(),
+            self.troubles.len(),
+            self.last_transitions.len(),
+        ];
         let adds = matches!(
             message,
             ManagerMessage::Found { .. } | ManagerMessage::Failed { .. } | ManagerMessage::Score { .. }
@@ -224,13 +231,13 @@ impl ReplicatedState {
             return false;
         }
         // A joining node does not apply these messages, so their timestamps must not count either.
-        if !matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. }) {
+        if !matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. }) {
             self.state.now_ms = self.state.now_ms.max(at_ms);
         }
         match message {
-            ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. } => return false,
+            ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. } => return false,
             ManagerMessage::Orders { turn, .. }
-            | ManagerMessage::Arrived { turn, .. }
+            | ManagerMessage::MoveFinished { turn, .. }
             | ManagerMessage::Vacant { turn, .. }
             | ManagerMessage::Forget { turn, .. }
                 if *turn != self.turn || self.coordinator() != Some(from) =>
@@ -243,15 +250,17 @@ impl ReplicatedState {
                     return true;
                 }
             }
-            ManagerMessage::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
+            ManagerMessage::Failed { key, digest, agent_failure } => {
+                self.failed(&key.on(from), *digest, agent_failure)
+            }
             ManagerMessage::Declined(key) => drop(self.under_way.remove(&key.on(from))),
-            ManagerMessage::Well(key) => {
+            ManagerMessage::Recovered(key) => {
                 self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
             ManagerMessage::Hello(kept) => self.hello(kept),
-            ManagerMessage::Doubt(nodes) => self.doubt(nodes.iter().take(base::NODES_MAX)),
+            ManagerMessage::MaybeDetached(nodes) => self.doubt(nodes.iter().take(base::NODES_MAX)),
             ManagerMessage::Probing => self.members[at].probed = None,
-            ManagerMessage::Found { key, sight } => self.found(key.on(from), sight.as_ref()),
+            ManagerMessage::Found { key, probe_result } => self.found(key.on(from), probe_result.as_ref()),
             ManagerMessage::Probed { version, cleanups } => {
                 self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);
                 self.members[at].has_reported = true;
@@ -264,15 +273,15 @@ impl ReplicatedState {
                     None => self.state.promotion.remove(&place),
                 };
             }
-            ManagerMessage::Wish { change, .. } => self.wish(change),
-            ManagerMessage::Arrived { service, stays, .. } => self.pin(service, *stays),
+            ManagerMessage::AdminCommand { change, .. } => self.wish(change),
+            ManagerMessage::MoveFinished { service, stays, .. } => self.pin(service, *stays),
             ManagerMessage::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
                 self.clear_node_instances(*node, StopCause::Fenced);
             }
             ManagerMessage::Vacant { .. } => return false,
             ManagerMessage::Forget { names, .. } => self.forget(&names.iter().collect()),
             ManagerMessage::Leaving => self.members[at].is_leaving = true,
-            ManagerMessage::Parting { runs_nothing } => self.parting(from, *runs_nothing),
+            ManagerMessage::Departed { runs_nothing } => self.parting(from, *runs_nothing),
         }
         self.turn = self.turn.wrapping_add(1);
         true
@@ -304,21 +313,21 @@ impl ReplicatedState {
         if self.state.running.contains_key(instance) {
             self.notes.insert(instance.clone(), info);
             if operation == Operation::Start {
-                let transition = self.pasts.entry(instance.resource.clone()).or_default();
+                let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
                 (transition.at_ms, transition.started_ms) = (at_ms, at_ms);
             }
         } else if self.notes.remove(instance).is_some() {
-            let transition = self.pasts.entry(instance.resource.clone()).or_default();
+            let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
             (transition.at_ms, transition.before) = (at_ms, Some((instance.node, StopCause::Stopped)));
         }
         is_ordered
     }
 
-    fn failed(&mut self, instance: &Instance, digest: u32, trouble: &AgentFailure) {
-        if self.under_way.get(instance) == Some(&trouble.operation) {
+    fn failed(&mut self, instance: &Instance, digest: u32, agent_failure: &AgentFailure) {
+        if self.under_way.get(instance) == Some(&agent_failure.operation) {
             self.under_way.remove(instance);
         }
-        let severity = match trouble.code {
+        let severity = match agent_failure.code {
             OcfCode::NotConfigured => Severity::Fatal,
             OcfCode::InvalidParameter
             | OcfCode::Unimplemented
@@ -326,32 +335,35 @@ impl ReplicatedState {
             | OcfCode::NotInstalled => Severity::Hard,
             _ => Severity::Soft,
         };
-        self.state.failed(instance, trouble.operation, severity);
+        self.state.failed(instance, agent_failure.operation, severity);
         if self.state.running.contains_key(instance) {
-            self.notes.insert(instance.clone(), InstanceInfo { digest, took_ms: trouble.took_ms });
-            self.troubles
-                .insert((instance.resource.clone(), instance.node), (trouble.clone(), self.state.now_ms));
+            self.notes.insert(instance.clone(), InstanceInfo { digest, took_ms: agent_failure.took_ms });
+            self.troubles.insert(
+                (instance.resource.clone(), instance.node),
+                (agent_failure.clone(), self.state.now_ms),
+            );
         }
     }
 
-    fn found(&mut self, instance: Instance, sight: Option<&ProbeResult>) {
-        let Some(sight) = sight else {
+    fn found(&mut self, instance: Instance, probe_result: Option<&ProbeResult>) {
+        let Some(probe_result) = probe_result else {
             self.state.running.remove(&instance);
             self.notes.remove(&instance);
             return;
         };
         let was_taken_over =
             |transition: &LastTransition| transition.before == Some((instance.node, StopCause::Fenced));
-        let is_leftover = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
+        let is_leftover =
+            probe_result.is_ours && self.last_transitions.get(&instance.resource).is_some_and(was_taken_over);
         let new = RunningInstance {
-            role: sight.role,
+            role: probe_result.role,
             failed: None,
-            serial: sight.serial,
+            serial: probe_result.serial,
             flaw: is_leftover.then_some(StopReason::LeftOver),
         };
         let run = self.state.running.entry(instance.clone()).or_insert(new);
-        (run.role, run.failed) = (sight.role, None);
-        self.notes.entry(instance).or_default().digest = sight.digest;
+        (run.role, run.failed) = (probe_result.role, None);
+        self.notes.entry(instance).or_default().digest = probe_result.digest;
     }
 
     fn hello(&mut self, kept: &AdminSettings) {
@@ -365,7 +377,7 @@ impl ReplicatedState {
     /// Assumes that services may be running on these nodes, unless their state is already known.
     fn doubt<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         for &node in nodes {
-            if self.member(node).is_none() && !self.excused.contains(&node) {
+            if self.member(node).is_none() && !self.left_cleanly.contains(&node) {
                 self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
             }
         }
@@ -380,7 +392,7 @@ impl ReplicatedState {
     }
 
     fn parting(&mut self, node: NodeId, runs_nothing: bool) {
-        self.dismiss(node, runs_nothing);
+        self.remove_member(node, runs_nothing);
         if !runs_nothing {
             self.kept.detached.insert(node);
             self.bump_settings_serial();
@@ -394,7 +406,7 @@ impl ReplicatedState {
         };
     }
 
-    fn forgive(&mut self, matches: impl Fn(&String, NodeId) -> bool) {
+    fn clear_failures(&mut self, matches: impl Fn(&String, NodeId) -> bool) {
         self.state.failures.retain(|(resource, node), _| !matches(resource, *node));
         self.troubles.retain(|(resource, node), _| !matches(resource, *node));
     }
@@ -410,7 +422,7 @@ impl ReplicatedState {
             AdminChange::Enable { service, resources, to } => {
                 self.kept.enabled.insert(service.clone(), true);
                 self.state.stopped.remove(service);
-                self.forgive(|resource, _| resources.contains(resource));
+                self.clear_failures(|resource, _| resources.contains(resource));
                 self.pin(service, *to);
             }
             AdminChange::Disable { service } => {
@@ -436,7 +448,7 @@ impl ReplicatedState {
                 self.request_reprobe();
             }
             AdminChange::Cleanup { resources, node } => {
-                self.forgive(|resource, on| {
+                self.clear_failures(|resource, on| {
                     resources.as_ref().is_none_or(|all| all.contains(resource))
                         && node.is_none_or(|node| node == on)
                 });
@@ -459,7 +471,7 @@ impl ReplicatedState {
 
     /// Whether one of `resources` has failed since the last start of the first one.
     pub fn is_recovering(&self, resources: &[Resource]) -> bool {
-        let transition = resources.first().and_then(|root| self.pasts.get(&root.name));
+        let transition = resources.first().and_then(|root| self.last_transitions.get(&root.name));
         let of =
             |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
         let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
@@ -476,7 +488,7 @@ impl ReplicatedState {
             .chain(&state.stopped)
             .chain(state.moves.keys())
             .chain(pairs)
-            .chain(self.pasts.keys())
+            .chain(self.last_transitions.keys())
     }
 
     fn forget(&mut self, names: &BTreeSet<&String>) {
@@ -485,7 +497,7 @@ impl ReplicatedState {
         self.bump_settings_serial();
         self.state.stopped.retain(|name| !names.contains(name));
         self.state.moves.retain(|name, _| !names.contains(name));
-        self.pasts.retain(|name, _| !names.contains(name));
-        self.forgive(|resource, _| names.contains(resource));
+        self.last_transitions.retain(|name, _| !names.contains(name));
+        self.clear_failures(|resource, _| names.contains(resource));
     }
 }

@@ -65,15 +65,15 @@ enum JoinState {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ShutdownState {
-    Stays,
+    Serving,
     /// The node is leaving, and the others take over its services. Holds the time of the last progress.
-    Leaves(Mono),
+    HandingOver(Mono),
     /// The node stops its services on its own.
-    Ends,
+    ShuttingDown,
     /// The node leaves and its services keep running.
-    Detaches,
+    Detaching,
     /// The node leaves although its services cannot be stopped.
-    Abandons,
+    Abandoning,
     Gone,
 }
 
@@ -82,7 +82,7 @@ pub struct Manager {
     me: NodeId,
     catalog: Catalog,
     kept: AdminSettings,
-    seat: JoinState,
+    join_state: JoinState,
     /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
     missed: Option<BTreeSet<NodeId>>,
     way: ShutdownState,
@@ -99,7 +99,7 @@ pub struct Manager {
     /// The requests that a caller waits for, each with its service and whether the group has delivered it.
     wishes: BTreeMap<Ticket, (Option<String>, bool)>,
     last_request_ticket: u64,
-    telling: service_log::ServiceLog,
+    service_log: service_log::ServiceLog,
     automatic: auto_repair::AutoRepair,
     deadline: Mono,
     out: ManagerOutbox,
@@ -116,9 +116,9 @@ impl Manager {
             me,
             catalog,
             kept,
-            seat: JoinState::Out,
+            join_state: JoinState::Out,
             missed: Some(BTreeSet::new()),
-            way: ShutdownState::Stays,
+            way: ShutdownState::Serving,
             inactive: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
             signs: NodeConditions::default(),
@@ -129,7 +129,7 @@ impl Manager {
             wishes: BTreeMap::new(),
             // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
             last_request_ticket: now.unix_ms << 16,
-            telling: service_log::ServiceLog::default(),
+            service_log: service_log::ServiceLog::default(),
             automatic: auto_repair::AutoRepair::default(),
             deadline: now.mono,
             out: ManagerOutbox::default(),
@@ -174,8 +174,8 @@ impl Manager {
     /// Begins the daemon's shutdown. [`ManagerAction::Part`] follows once its services have stopped or, with `detach`, once no agent is
     /// changing anything.
     pub fn leave(&mut self, now: TimeAndLease, detach: bool) {
-        if self.way == ShutdownState::Stays {
-            self.way = if detach { ShutdownState::Detaches } else { ShutdownState::Leaves(now.mono) };
+        if self.way == ShutdownState::Serving {
+            self.way = if detach { ShutdownState::Detaching } else { ShutdownState::HandingOver(now.mono) };
             self.out.messages.extend((!detach).then_some(ManagerMessage::Leaving));
         }
     }
@@ -183,7 +183,7 @@ impl Manager {
     /// Leaves immediately, even if resources are still running. The other nodes do not take those over.
     pub fn abandon(&mut self) {
         if self.way != ShutdownState::Gone {
-            self.way = ShutdownState::Abandons;
+            self.way = ShutdownState::Abandoning;
         }
     }
 
@@ -198,7 +198,7 @@ impl Manager {
                     format!("cannot decode a message from {}: {reason}", self.catalog.node_name(*from)),
                 ),
             },
-            GroupEvent::Harmless(incarnation) => match &mut self.seat {
+            GroupEvent::Harmless(incarnation) => match &mut self.join_state {
                 JoinState::In(agreed) => agreed.harmless(incarnation.node),
                 JoinState::New(transfer) => transfer.harmless(incarnation.node),
                 JoinState::Out | JoinState::Evicted => {}
@@ -210,14 +210,14 @@ impl Manager {
             GroupEvent::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
             GroupEvent::Evicted { why: reason } => {
                 self.line(Level::Warning, format!("this node was evicted ({reason}); stopping its services"));
-                (self.seat, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
+                (self.join_state, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
                 self.coordinator = Coordinator::default();
                 self.wishes.clear();
             }
             GroupEvent::Ended { .. }
-                if matches!(self.way, ShutdownState::Stays | ShutdownState::Leaves(_)) =>
+                if matches!(self.way, ShutdownState::Serving | ShutdownState::HandingOver(_)) =>
             {
-                self.way = ShutdownState::Ends;
+                self.way = ShutdownState::ShuttingDown;
             }
             GroupEvent::Ended { .. } => {}
         }
@@ -237,35 +237,35 @@ impl Manager {
             .map(|incarnation| incarnation.node)
             .filter(|node| !members.all.contains(node));
         self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
-        match &mut self.seat {
+        match &mut self.join_state {
             JoinState::In(agreed) => {
                 agreed.regroup(members, &joined);
                 if agreed.coordinator() == Some(self.me)
-                    && agreed.members.iter().any(|member| !member.is_informed)
+                    && agreed.members.iter().any(|member| !member.has_state)
                 {
                     self.out.messages.extend(pieces(agreed));
                 }
             }
             JoinState::Evicted => {}
             JoinState::Out | JoinState::New(_) => {
-                self.seat = JoinState::New(StateTransfer::new(members));
+                self.join_state = JoinState::New(StateTransfer::new(members));
                 self.out.say(ManagerMessage::Nothing { place: members.place });
             }
         }
     }
 
     fn message(&mut self, now: TimeAndLease, from: NodeId, at_ms: u64, message: ManagerMessage) {
-        let agreed = match &mut self.seat {
+        let agreed = match &mut self.join_state {
             JoinState::In(agreed) => agreed,
             JoinState::New(transfer) => {
                 match transfer.hear(from, at_ms, message) {
                     Ok(Some(agreed)) => {
-                        let has_founded = transfer.has_founded();
-                        self.complete_group_join(now, agreed, has_founded);
+                        let is_new_group = transfer.is_new_group();
+                        self.complete_group_join(now, agreed, is_new_group);
                     }
                     Ok(None) => {}
                     Err(reason) => {
-                        self.seat = JoinState::Out;
+                        self.join_state = JoinState::Out;
                         self.line(
                             Level::Error,
                             format!("cannot receive the service state from the other nodes: {reason}"),
@@ -277,14 +277,15 @@ impl Manager {
             JoinState::Out | JoinState::Evicted => return,
         };
         let is_applied = agreed.hear(from, at_ms, &message);
-        if matches!(message, ManagerMessage::Piece { place, is_last: true, .. } if place == agreed.place) {
-            agreed.inform();
+        if matches!(message, ManagerMessage::StateChunk { place, is_last: true, .. } if place == agreed.place)
+        {
+            agreed.mark_state_transferred();
         }
         let now_ms = agreed.state.now_ms;
-        if now_ms > self.moment(now).cluster_time_ms {
+        if now_ms > self.clock_readings(now).cluster_time_ms {
             self.clock = Some((now_ms, now.mono));
         }
-        if let ShutdownState::Leaves(last) = &mut self.way
+        if let ShutdownState::HandingOver(last) = &mut self.way
             && matches!(message, ManagerMessage::Orders { .. } | ManagerMessage::Done { .. })
         {
             *last = now.mono;
@@ -293,9 +294,9 @@ impl Manager {
     }
 
     fn follow(&mut self, from: NodeId, message: &ManagerMessage, is_applied: bool) {
-        use ManagerMessage::{Arrived, Forget, Orders, Vacant};
+        use ManagerMessage::{Forget, MoveFinished, Orders, Vacant};
         if from == self.me
-            && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. })
+            && matches!(message, Orders { .. } | MoveFinished { .. } | Vacant { .. } | Forget { .. })
         {
             self.coordinator.own_message_delivered(is_applied);
         }
@@ -311,8 +312,10 @@ impl Manager {
                 }
             }
             ManagerMessage::Done { key, .. } if is_applied => self.coordinator.done(&key.on(from)),
-            ManagerMessage::Found { key, sight: Some(_) } if is_applied => self.log_if_multiple_active(key),
-            ManagerMessage::Wish { ticket, change } if is_applied => {
+            ManagerMessage::Found { key, probe_result: Some(_) } if is_applied => {
+                self.log_if_multiple_active(key)
+            }
+            ManagerMessage::AdminCommand { ticket, change } if is_applied => {
                 if from == self.me {
                     self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
                 }
@@ -341,24 +344,24 @@ impl Manager {
         self.probed = None;
     }
 
-    fn complete_group_join(&mut self, now: TimeAndLease, agreed: ReplicatedState, has_founded: bool) {
+    fn complete_group_join(&mut self, now: TimeAndLease, agreed: ReplicatedState, is_new_group: bool) {
         self.clock = Some((agreed.state.now_ms, now.mono));
-        (self.seat, self.probed) = (JoinState::In(Box::new(agreed)), None);
+        (self.join_state, self.probed) = (JoinState::In(Box::new(agreed)), None);
         // Messages that were queued before the node had the state are obsolete.
         self.out.messages.retain(|message| matches!(message, ManagerMessage::Nothing { .. }));
         self.out.say(ManagerMessage::Hello(self.kept.clone()));
         // A node that left cleanly is never fenced, and only the lost nodes knew whether its services are still running.
-        if let Some(lost) = self.missed.take().filter(|lost| has_founded && !lost.is_empty()) {
+        if let Some(lost) = self.missed.take().filter(|lost| is_new_group && !lost.is_empty()) {
             let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
-            self.out.say(ManagerMessage::Doubt(others.collect()));
+            self.out.say(ManagerMessage::MaybeDetached(others.collect()));
         }
         self.worker.report(&mut self.out);
         self.out
             .messages
-            .extend(matches!(self.way, ShutdownState::Leaves(_)).then_some(ManagerMessage::Leaving));
+            .extend(matches!(self.way, ShutdownState::HandingOver(_)).then_some(ManagerMessage::Leaving));
     }
 
-    fn moment(&self, now: TimeAndLease) -> ClockReadings {
+    fn clock_readings(&self, now: TimeAndLease) -> ClockReadings {
         let since = |(ms, mono): (u64, Mono)| ms.saturating_add(now.mono.since(mono).as_millis() as u64);
         ClockReadings {
             mono: now.mono,
@@ -385,7 +388,7 @@ impl Manager {
             return Vec::new();
         }
         self.deadline = Mono::NEVER;
-        if let JoinState::In(agreed) = &self.seat
+        if let JoinState::In(agreed) = &self.join_state
             && agreed.kept.serial > self.kept.serial
         {
             self.kept = agreed.kept.clone();
@@ -393,8 +396,8 @@ impl Manager {
         }
         self.process_finished_orders(now);
         let reason = self.local_stop_reason(now);
-        let has_stopped = self.go_back(now, reason);
-        if self.way == ShutdownState::Detaches {
+        let has_stopped = self.stop_locally(now, reason);
+        if self.way == ShutdownState::Detaching {
             self.worker.decline(&mut self.out);
         }
         let frozen: &BTreeSet<String> = &self.kept.frozen;
@@ -403,13 +406,13 @@ impl Manager {
         self.deadline = self.deadline.min(self.worker.deadline);
         self.log_started_operations();
         if reason.is_none() {
-            self.take_part(now);
+            self.participate(now);
         }
         let end = self.end(now, has_stopped);
-        let at_ms = self.moment(now).cluster_time_ms;
-        let is_in = matches!(self.seat, JoinState::In(_));
+        let at_ms = self.clock_readings(now).cluster_time_ms;
+        let is_in = matches!(self.join_state, JoinState::In(_));
         let is_heard = |message: &ManagerMessage| {
-            is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Parting { .. })
+            is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Departed { .. })
         };
         let sends = self
             .out
@@ -435,33 +438,34 @@ impl Manager {
     fn local_stop_reason(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
         let has_lost_quorum = self.inactive.is_some_and(|until| until <= now.mono);
         self.deadline = self.deadline.min(self.inactive.filter(|_| !has_lost_quorum).unwrap_or(Mono::NEVER));
-        if let ShutdownState::Leaves(last) = self.way {
-            let is_waiting = matches!(&self.seat, JoinState::In(agreed) if !agreed.under_way.is_empty());
+        if let ShutdownState::HandingOver(last) = self.way {
+            let is_waiting =
+                matches!(&self.join_state, JoinState::In(agreed) if !agreed.under_way.is_empty());
             let is_over = last + LEAVE_STALL_TIMEOUT <= now.mono;
             let is_grace_expired =
                 self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
             if self.inactive.is_some() {
                 self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
             }
-            if is_grace_expired || matches!(self.seat, JoinState::Out) || is_over && !is_waiting {
-                self.way = ShutdownState::Ends;
+            if is_grace_expired || matches!(self.join_state, JoinState::Out) || is_over && !is_waiting {
+                self.way = ShutdownState::ShuttingDown;
             } else if !is_over {
                 self.deadline = self.deadline.min(last + LEAVE_STALL_TIMEOUT);
             }
         }
         match self.way {
-            _ if matches!(self.seat, JoinState::Evicted) => Some(LocalStopReason::Evicted),
-            ShutdownState::Ends => Some(LocalStopReason::Ends),
-            ShutdownState::Detaches | ShutdownState::Abandons => None,
+            _ if matches!(self.join_state, JoinState::Evicted) => Some(LocalStopReason::Evicted),
+            ShutdownState::ShuttingDown => Some(LocalStopReason::ShuttingDown),
+            ShutdownState::Detaching | ShutdownState::Abandoning => None,
             _ => has_lost_quorum.then_some(LocalStopReason::NoQuorum),
         }
     }
 
     /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
-    fn go_back(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
+    fn stop_locally(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
         let Some(reason) = reason else {
             self.local_stop_state.end();
-            self.telling.is_stopping_locally = false;
+            self.service_log.is_stopping_locally = false;
             return false;
         };
         self.announce_probing();
@@ -470,7 +474,7 @@ impl Manager {
             self.local_stop_state.turn(reason, (self.me, now.mono), config, &mut self.worker, &mut self.out);
         if reason == LocalStopReason::NoQuorum
             && !is_over
-            && !std::mem::replace(&mut self.telling.is_stopping_locally, true)
+            && !std::mem::replace(&mut self.service_log.is_stopping_locally, true)
         {
             self.line(Level::Warning, "#1: Quorum Dissolved: releasing this node's services".into());
         }
@@ -480,13 +484,13 @@ impl Manager {
         is_over && self.worker.is_fully_probed()
     }
 
-    fn take_part(&mut self, now: TimeAndLease) {
+    fn participate(&mut self, now: TimeAndLease) {
         if !self.worker.is_fully_probed() {
             self.announce_probing();
         }
         self.release_powered_off();
-        let at = self.moment(now);
-        let JoinState::In(agreed) = &self.seat else { return };
+        let at = self.clock_readings(now);
+        let JoinState::In(agreed) = &self.join_state else { return };
         if self.probed.is_none() && self.worker.is_fully_probed() && !self.worker.has_local_orders() {
             self.worker.attribute(&mut self.out);
             let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
@@ -501,38 +505,38 @@ impl Manager {
     /// Returns the final actions of this group membership, if they are due.
     fn end(&mut self, now: TimeAndLease, has_stopped: bool) -> Vec<ManagerAction> {
         let mut acts = Vec::new();
-        if matches!(self.seat, JoinState::Evicted) && has_stopped {
-            self.seat = JoinState::Out;
+        if matches!(self.join_state, JoinState::Evicted) && has_stopped {
+            self.join_state = JoinState::Out;
             self.out.messages.clear();
             acts.push(ManagerAction::Release);
         }
         let runs_nothing = self.worker.entries().next().is_none();
         let is_steady_state = self.worker.is_idle() && self.worker.is_fully_probed();
         let is_ready = match self.way {
-            ShutdownState::Stays | ShutdownState::Gone => false,
-            ShutdownState::Ends => has_stopped,
-            ShutdownState::Abandons => true,
-            ShutdownState::Detaches => is_steady_state && !matches!(self.seat, JoinState::Evicted),
-            ShutdownState::Leaves(_) => is_steady_state && (runs_nothing || self.is_held(now)),
+            ShutdownState::Serving | ShutdownState::Gone => false,
+            ShutdownState::ShuttingDown => has_stopped,
+            ShutdownState::Abandoning => true,
+            ShutdownState::Detaching => is_steady_state && !matches!(self.join_state, JoinState::Evicted),
+            ShutdownState::HandingOver(_) => is_steady_state && (runs_nothing || self.is_held(now)),
         };
         if !is_ready {
             return acts;
         }
-        let detaches = !runs_nothing || self.way == ShutdownState::Detaches;
-        if let JoinState::In(agreed) = &self.seat
+        let detaches = !runs_nothing || self.way == ShutdownState::Detaching;
+        if let JoinState::In(agreed) = &self.join_state
             && (detaches || !agreed.kept.detached.is_empty())
         {
             // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
             if let Some(until) = self
                 .signs
                 .awaited(agreed, now.mono)
-                .filter(|_| !matches!(self.way, ShutdownState::Ends | ShutdownState::Abandons))
+                .filter(|_| !matches!(self.way, ShutdownState::ShuttingDown | ShutdownState::Abandoning))
             {
                 self.deadline = self.deadline.min(until);
                 return acts;
             }
         }
-        if let JoinState::In(agreed) = &self.seat
+        if let JoinState::In(agreed) = &self.join_state
             && detaches
         {
             // This node will not learn which others detach after it, and it may be the first to return.
@@ -544,7 +548,7 @@ impl Manager {
         if !runs_nothing {
             self.log_services_left_running();
         }
-        self.out.say(ManagerMessage::Parting { runs_nothing });
+        self.out.say(ManagerMessage::Departed { runs_nothing });
         (self.way, self.deadline) = (ShutdownState::Gone, Mono::NEVER);
         acts.push(ManagerAction::Part);
         acts
@@ -552,15 +556,15 @@ impl Manager {
 
     /// Whether the group knows that this node is leaving, and has nothing more for it to stop.
     fn is_held(&self, now: TimeAndLease) -> bool {
-        let JoinState::In(agreed) = &self.seat else { return false };
+        let JoinState::In(agreed) = &self.join_state else { return false };
         if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.under_way.is_empty() {
             return false;
         }
-        let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        let snapshot = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
         let is_known =
             self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
         is_known
-            && outlook.plan.steps.iter().all(|step| match &step.action {
+            && snapshot.plan.steps.iter().all(|step| match &step.action {
                 Action::Agent(_, instance) => instance.node != self.me,
                 Action::Fence(node) | Action::Probe(node) => *node != self.me,
                 Action::Barrier => true,

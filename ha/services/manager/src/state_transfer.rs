@@ -45,7 +45,7 @@ pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
     debug_assert!(encoded.is_ok(), "{encoded:?}");
     let bytes = encoded.unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
-    let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::Piece {
+    let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::StateChunk {
         place: agreed.place,
         bytes: bytes.to_vec(),
         is_last: at + 1 == count,
@@ -65,7 +65,7 @@ impl StateTransfer {
     }
 
     /// Whether the state was newly created because no member had one.
-    pub fn has_founded(&self) -> bool {
+    pub fn is_new_group(&self) -> bool {
         self.members.all.iter().all(|node| self.members_without_state.0.contains(node))
     }
 
@@ -91,7 +91,7 @@ impl StateTransfer {
                 }
                 ReplicatedState::initial_group_state(&self.members, *latest_ms)
             }
-            ManagerMessage::Piece { place, bytes, is_last } if place == self.members.place => {
+            ManagerMessage::StateChunk { place, bytes, is_last } if place == self.members.place => {
                 self.pieces.extend(bytes);
                 if self.pieces.len() > STATE_BYTES_MAX {
                     return Err(StateTransferError::TooLarge);
@@ -101,7 +101,7 @@ impl StateTransfer {
                 }
                 postcard::from_bytes(&self.pieces)?
             }
-            ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. } => return Ok(None),
+            ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. } => return Ok(None),
             _ if self.missed.len() >= BACKLOG_MAX => {
                 return Err(StateTransferError::BacklogFull);
             }
@@ -116,7 +116,7 @@ impl StateTransfer {
                 BufferedEvent::Harmless(node) => agreed.harmless(node),
             }
         }
-        agreed.inform();
+        agreed.mark_state_transferred();
         Ok(Some(agreed))
     }
 }

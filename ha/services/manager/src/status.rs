@@ -16,7 +16,7 @@ use crate::replicated_state::{Absence, ReplicatedState};
 pub(crate) struct StatusBuilder<'a> {
     pub agreed: &'a ReplicatedState,
     pub catalog: &'a Catalog,
-    pub outlook: &'a PlanSnapshot,
+    pub snapshot: &'a PlanSnapshot,
     pub at: ClockReadings,
 }
 
@@ -59,7 +59,7 @@ impl StatusBuilder<'_> {
     }
 
     fn node(&self, node: NodeId) -> NodeState {
-        match self.outlook.nodes.get(&node) {
+        match self.snapshot.nodes.get(&node) {
             _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => {
                 NodeState::Detached
             }
@@ -77,7 +77,7 @@ impl StatusBuilder<'_> {
         }
     }
 
-    fn doings(&self) -> BTreeMap<usize, ServiceActivity> {
+    fn activities(&self) -> BTreeMap<usize, ServiceActivity> {
         let mut all: BTreeMap<usize, ServiceActivity> = BTreeMap::new();
         let of = |instance: &Instance| {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
@@ -96,7 +96,7 @@ impl StatusBuilder<'_> {
             activity.owners.insert(instance.node);
             activity.begun.insert(*operation);
         }
-        for step in &self.outlook.plan.steps {
+        for step in &self.snapshot.plan.steps {
             if let Action::Agent(operation, instance) = &step.action {
                 of(instance)
                     .into_iter()
@@ -108,11 +108,11 @@ impl StatusBuilder<'_> {
 
     fn services(&self) -> Vec<ServiceStatus> {
         let (agreed, rm) = (self.agreed, &self.catalog.rm);
-        let (mut activity, off) = (self.doings(), disabled_by_failures(rm, &agreed.state));
+        let (mut activity, off) = (self.activities(), disabled_by_failures(rm, &agreed.state));
         let one = |(index, service): (usize, &Service)| {
             let (activity, resources) =
                 (activity.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
-            let transition = agreed.pasts.get(&resources[0].name);
+            let transition = agreed.last_transitions.get(&resources[0].name);
             let locations =
                 resources.iter().flat_map(|one| activity.owners.iter().map(|&node| (one.name.clone(), node)));
             let failures = locations.filter_map(|key| agreed.state.failures.get(&key)).flatten();
@@ -133,7 +133,7 @@ impl StatusBuilder<'_> {
 
     fn state(&self, service: &Service, activity: &ServiceActivity, is_switched_off: bool) -> ServiceState {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
-        let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&NodePresence::Lost);
+        let is_lost = |node: &NodeId| self.snapshot.nodes.get(node) == Some(&NodePresence::Lost);
         let runs = !activity.owners.is_empty();
         let is_state_change_pending = !activity.begun.is_empty() || runs && !activity.planned.is_empty();
         let enabled = self.agreed.kept.enabled.get(&service.name).copied();
@@ -180,7 +180,7 @@ impl StatusBuilder<'_> {
 
     fn failures(&self) -> Vec<FailureStatus> {
         let mut all = Vec::new();
-        for (key @ (resource, node), (trouble, at_ms)) in &self.agreed.troubles {
+        for (key @ (resource, node), (agent_failure, at_ms)) in &self.agreed.troubles {
             let timeout_ms = self
                 .catalog
                 .resource(resource)
@@ -192,12 +192,12 @@ impl StatusBuilder<'_> {
                     resource: resource.clone(),
                     node: self.catalog.node_name(*node),
                     count,
-                    operation: trouble.operation,
-                    interval_ms: trouble.interval_ms,
-                    code: trouble.code,
-                    reason: trouble.reason.clone(),
+                    operation: agent_failure.operation,
+                    interval_ms: agent_failure.interval_ms,
+                    code: agent_failure.code,
+                    reason: agent_failure.reason.clone(),
                     unix: self.unix(*at_ms),
-                    took_ms: trouble.took_ms,
+                    took_ms: agent_failure.took_ms,
                 });
             }
         }
@@ -212,7 +212,7 @@ impl StatusBuilder<'_> {
             format!("<{element}> on line {line} of cluster.conf is ignored: move it into a <service>, or remove it")
         }));
         for NodeStatus { id, name, state } in nodes {
-            let is_fenced = self.outlook.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
+            let is_fenced = self.snapshot.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
             all.extend(match state {
                 NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `plinth cluster explain {name}`)")),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),

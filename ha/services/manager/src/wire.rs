@@ -77,7 +77,8 @@ pub(crate) enum ManagerMessage {
         place: u64,
     },
     /// A piece of the state as of that membership.
-    Piece {
+    #[serde(rename = "Piece")]
+    StateChunk {
         place: u64,
         bytes: Vec<u8>,
         is_last: bool,
@@ -88,7 +89,8 @@ pub(crate) enum ManagerMessage {
     Probing,
     Found {
         key: InstanceKey,
-        sight: Option<ProbeResult>,
+        #[serde(rename = "sight")]
+        probe_result: Option<ProbeResult>,
     },
     Probed {
         version: u64,
@@ -108,22 +110,26 @@ pub(crate) enum ManagerMessage {
     Failed {
         key: InstanceKey,
         digest: u32,
-        trouble: AgentFailure,
+        #[serde(rename = "trouble")]
+        agent_failure: AgentFailure,
     },
     /// The sender will not execute an order.
     Declined(InstanceKey),
     /// A failed instance passes its monitor again.
-    Well(InstanceKey),
+    #[serde(rename = "Well")]
+    Recovered(InstanceKey),
     Score {
         service: String,
         score: Option<Score>,
     },
-    Wish {
+    #[serde(rename = "Wish")]
+    AdminCommand {
         ticket: u64,
         change: AdminChange,
     },
     /// A move has finished.
-    Arrived {
+    #[serde(rename = "Arrived")]
+    MoveFinished {
         turn: u64,
         service: String,
         stays: Option<NodeId>,
@@ -141,11 +147,13 @@ pub(crate) enum ManagerMessage {
     /// The sender is releasing its services.
     Leaving,
     /// The sender accepts no more orders.
-    Parting {
+    #[serde(rename = "Parting")]
+    Departed {
         runs_nothing: bool,
     },
     /// The state was lost with the last node that had it, so these nodes may have detached.
-    Doubt(Vec<NodeId>),
+    #[serde(rename = "Doubt")]
+    MaybeDetached(Vec<NodeId>),
 }
 
 pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {

@@ -37,7 +37,7 @@ struct InstanceSlot {
     /// Since when monitors have been timing out, and how many have.
     late: Option<(Mono, u32)>,
     /// The failure that was last reported to the other nodes, until the instance recovers.
-    trouble: Option<AgentFailure>,
+    agent_failure: Option<AgentFailure>,
 }
 
 #[derive(Clone, Copy)]
@@ -55,7 +55,7 @@ struct RunningAgent {
     /// The monitor interval, which is 0 for a probe.
     interval_ms: u64,
     /// Whether a new probe has been requested since this run began.
-    is_void: bool,
+    is_superseded: bool,
 }
 
 /// The context for one iteration of the worker.
@@ -88,7 +88,7 @@ impl InstanceSlot {
 
     fn forget(&mut self) {
         self.known = None;
-        self.run.iter_mut().for_each(|run| run.is_void = true);
+        self.run.iter_mut().for_each(|run| run.is_superseded = true);
     }
 }
 
@@ -96,15 +96,16 @@ impl Worker {
     pub fn new(me: NodeId, ledger: Ledger) -> Worker {
         let slot = |entry: LedgerEntry| {
             let reason = "the daemon exited before the agent succeeded".into();
-            let trouble = AgentFailure {
+            let agent_failure = AgentFailure {
                 operation: Operation::Monitor,
                 code: OcfCode::Killed,
                 reason,
                 interval_ms: 0,
                 took_ms: 0,
             };
-            let (known, trouble) = entry.is_torn.then_some(((entry.job.digest, false), trouble)).unzip();
-            InstanceSlot { known, trouble, entry: Some(entry), ..InstanceSlot::default() }
+            let (known, agent_failure) =
+                entry.is_incomplete.then_some(((entry.job.digest, false), agent_failure)).unzip();
+            InstanceSlot { known, agent_failure, entry: Some(entry), ..InstanceSlot::default() }
         };
         Worker {
             me,
@@ -125,16 +126,18 @@ impl Worker {
 
     /// Whether the instance is running and its last change succeeded.
     pub fn is_up(&self, key: &InstanceKey) -> bool {
-        self.slots.get(key).and_then(|slot| slot.entry.as_ref()).is_some_and(|entry| !entry.is_torn)
+        self.slots.get(key).and_then(|slot| slot.entry.as_ref()).is_some_and(|entry| !entry.is_incomplete)
     }
 
     /// Returns the running instances for a node-local plan, in which a failed stop is retried.
     pub fn runs(&self) -> impl Iterator<Item = (&InstanceKey, RunningInstance)> {
         self.slots.iter().filter_map(|(key, slot)| {
             let entry = slot.entry.as_ref()?;
-            let is_stuck =
-                |trouble: &&AgentFailure| matches!(trouble.operation, Operation::Demote | Operation::Stop);
-            let failed = slot.trouble.as_ref().filter(is_stuck).map(|_| (Operation::Demote, entry.role));
+            let is_stuck = |agent_failure: &&AgentFailure| {
+                matches!(agent_failure.operation, Operation::Demote | Operation::Stop)
+            };
+            let failed =
+                slot.agent_failure.as_ref().filter(is_stuck).map(|_| (Operation::Demote, entry.role));
             Some((key, RunningInstance { role: entry.role, failed, serial: entry.serial, flaw: None }))
         })
     }
@@ -183,7 +186,7 @@ impl Worker {
             }
         }
         let is_unconfigured =
-            |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
+            |service: &String| catalog.config_error.is_none() && catalog.service(service).is_none();
         self.scores.retain(|service, _| !is_unconfigured(service));
     }
 
@@ -197,10 +200,10 @@ impl Worker {
         for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.known.is_some()) {
             let Some(entry) = &slot.entry else { continue };
             out.say(found(key, Some(entry)));
-            if let Some(trouble) = &slot.trouble {
+            if let Some(agent_failure) = &slot.agent_failure {
                 // A failed stop has already caused its fence, so report it as a failed monitor.
-                let trouble = AgentFailure { operation: Operation::Monitor, ..trouble.clone() };
-                out.say(ManagerMessage::Failed { key: key.clone(), digest: entry.job.digest, trouble });
+                let agent_failure = AgentFailure { operation: Operation::Monitor, ..agent_failure.clone() };
+                out.say(ManagerMessage::Failed { key: key.clone(), digest: entry.job.digest, agent_failure });
             }
         }
         for (service, score) in &self.scores {
@@ -269,7 +272,8 @@ impl Worker {
             if capacity[usize::from(is_monitor)] == 0 {
                 continue;
             }
-            let run = if is_monitor { self.look(&key, context) } else { self.change(&key, context, out) };
+            let run =
+                if is_monitor { self.next_monitor(&key, context) } else { self.change(&key, context, out) };
             if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
                 let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
                 self.next_ticket += 1;
@@ -289,20 +293,20 @@ impl Worker {
         out.acts.extend(calls);
     }
 
-    fn look(&mut self, key: &InstanceKey, context: &WorkerContext) -> Option<RunningAgent> {
+    fn next_monitor(&mut self, key: &InstanceKey, context: &WorkerContext) -> Option<RunningAgent> {
         let slot = &self.slots[key];
         let running = |job, interval_ms| RunningAgent {
             job,
             since: context.now,
             order: None,
             interval_ms,
-            is_void: false,
+            is_superseded: false,
         };
         if slot.known.is_none() {
             let job = slot.entry.as_ref().map(|entry| entry.job.clone());
             return Some(running(job.or_else(|| context.catalog.job(key, self.me))?, 0));
         }
-        let entry = slot.entry.as_ref().filter(|entry| !entry.is_torn)?;
+        let entry = slot.entry.as_ref().filter(|entry| !entry.is_incomplete)?;
         let is_monitored =
             !context.frozen.contains(&entry.job.service) && !context.catalog.is_in_maintenance(self.me);
         let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_monitored)?;
@@ -346,16 +350,22 @@ impl Worker {
             self.deadline = context.now;
             return None;
         };
-        let new = LedgerEntry { job: job.clone(), role: Role::Started, is_ours: true, is_torn: true, serial };
+        let new =
+            LedgerEntry { job: job.clone(), role: Role::Started, is_ours: true, is_incomplete: true, serial };
         let entry = slot.entry.get_or_insert(new);
-        entry.is_torn = true;
+        entry.is_incomplete = true;
         if order.operation == Operation::Promote {
             entry.role = Role::Promoted;
         }
         self.is_changed = true;
         self.begun.push((key.clone(), order.operation));
-        let run =
-            RunningAgent { job, since: context.now, order: Some(order), interval_ms: 0, is_void: false };
+        let run = RunningAgent {
+            job,
+            since: context.now,
+            order: Some(order),
+            interval_ms: 0,
+            is_superseded: false,
+        };
         if is_still_shared {
             self.changed(
                 key,
@@ -396,7 +406,7 @@ impl Worker {
         let keys: Vec<InstanceKey> =
             self.entries().filter(belongs_to_other_service).map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.trouble) = (None, None));
+            self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.agent_failure) = (None, None));
             self.is_changed = true;
             out.say(found(&key, None));
         }
@@ -404,11 +414,11 @@ impl Worker {
 }
 
 fn found(key: &InstanceKey, entry: Option<&LedgerEntry>) -> ManagerMessage {
-    let sight = |entry: &LedgerEntry| ProbeResult {
+    let probe_result = |entry: &LedgerEntry| ProbeResult {
         role: entry.role,
         digest: entry.job.digest,
         is_ours: entry.is_ours,
         serial: entry.serial,
     };
-    ManagerMessage::Found { key: key.clone(), sight: entry.map(sight) }
+    ManagerMessage::Found { key: key.clone(), probe_result: entry.map(probe_result) }
 }

@@ -23,7 +23,7 @@ pub(crate) struct ColocationPin {
 }
 
 /// Returns the result of `place` with the pins that start stranded services. Calls `place` at most twice per node, plus once.
-pub(crate) fn gathered(
+pub(crate) fn place_with_pins(
     facts: &PlacementFacts,
     now: &Placement,
     place: impl Fn(&[ColocationPin]) -> (Placement, PlacementTrace),
@@ -83,10 +83,10 @@ fn is_stranded(facts: &PlacementFacts, next: &Placement, service: &Service) -> b
 
 /// Returns the nodes that the service and its primaries all accept: its current one first, then by their combined scores.
 fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec<usize> {
-    let (hosts, bars, mut parts) = (facts.rm.hosts.len(), NodeExclusions::none(facts.rm), Vec::new());
+    let (hosts, exclusions, mut parts) = (facts.rm.hosts.len(), NodeExclusions::none(facts.rm), Vec::new());
     let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);
     for resource in involved.chain([service.resources.start]).collect::<BTreeSet<_>>() {
-        placement_scores(facts, now, &bars, resource, &mut parts);
+        placement_scores(facts, now, &exclusions, resource, &mut parts);
     }
     let scores = Scores::zero(hosts).with(&parts);
     let current_nodes =

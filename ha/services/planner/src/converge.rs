@@ -4,7 +4,7 @@
 //! therefore assumes that a placement has been reached and decides again, until a placement repeats. The plan aims for that one,
 //! because deciding from it leads back to it.
 
-use crate::colocate::{ColocationPin, gathered};
+use crate::colocate::{ColocationPin, place_with_pins};
 use crate::facts::PlacementFacts;
 use crate::ordering::{NodeExclusions, settle};
 use crate::placement::{Placement, has_same_instances};
@@ -48,7 +48,7 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
 }
 
 fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Placement, PlacementTrace) {
-    gathered(facts, now, |pins| settled(facts, now, pins, watch))
+    place_with_pins(facts, now, |pins| settled(facts, now, pins, watch))
 }
 
 /// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either excludes a resource
@@ -59,10 +59,12 @@ fn settled(
     pins: &[ColocationPin],
     watch: Option<usize>,
 ) -> (Placement, PlacementTrace) {
-    let mut bars = NodeExclusions::none(facts.rm);
+    let mut exclusions = NodeExclusions::none(facts.rm);
     loop {
-        let (mut next, trace) = place(facts, now, &bars, pins, watch);
-        if settle(facts, now, &mut next, &mut bars) && !bars.lift_order_bars(facts.rm, &next) {
+        let (mut next, trace) = place(facts, now, &exclusions, pins, watch);
+        if settle(facts, now, &mut next, &mut exclusions)
+            && !exclusions.lift_order_exclusions(facts.rm, &next)
+        {
             return (next, trace);
         }
     }

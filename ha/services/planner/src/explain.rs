@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::converge::{PlacementDecision, decide};
 use crate::facts::PlacementFacts;
 use crate::graph::graph;
-use crate::placement::{InstanceFault, PlacedInstance, beside, has, nodes};
+use crate::placement::{InstanceFault, PlacedInstance, find_same_instance, has, nodes};
 use crate::reasons::PlacementReason;
 use crate::{Action, Plan, PlannerState};
 
@@ -134,7 +134,7 @@ impl ExplainContext<'_> {
         let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
         let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
         let (instances, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
-        let shunned = |node: usize| self.facts.verdicts.shunned.get(&(self.index, node));
+        let avoided_since = |node: usize| self.facts.failure_effects.avoided_since.get(&(self.index, node));
         if let Some(reason) =
             instances.iter().filter(|instance| instance.node == node).find_map(|instance| instance.held)
         {
@@ -160,7 +160,7 @@ impl ExplainContext<'_> {
             has(nodes(&self.decision.now[leader], role, PlacedInstance::counts_for_stickiness), winner);
         let (load, other) = (trace.load, name(winner));
         match () {
-            () if role == Role::Started && shunned(node) > shunned(winner) => {
+            () if role == Role::Started && avoided_since(node) > avoided_since(winner) => {
                 "the service failed there and is being relocated".into()
             }
             () if sum.0[node] < sum.0[winner] => format!("{other} has a higher score"),
@@ -199,23 +199,26 @@ impl ExplainContext<'_> {
                 );
                 let own = instance.held.filter(|_| {
                     resource != leader
-                        && beside(&next[leader], instance).is_none_or(|s| s.held != instance.held)
+                        && find_same_instance(&next[leader], instance).is_none_or(|s| s.held != instance.held)
                 });
                 remarks.extend(own.map(|reason| {
                     format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))
                 }));
             }
             for instance in now[resource].iter().filter(|instance| {
-                instance.fault == Some(InstanceFault::Twice) && beside(&next[resource], instance).is_none()
+                instance.fault == Some(InstanceFault::MultipleActive)
+                    && find_same_instance(&next[resource], instance).is_none()
             }) {
                 remarks.push(format!(
                     "{name} stops on {}: {}",
                     on(instance),
-                    PlacementReason::Twice.text(rm)
+                    PlacementReason::MultipleActive.text(rm)
                 ));
             }
             let offered = rm.resources[resource].needs.map_or(&[][..], |needs| &next[needs]);
-            for instance in offered.iter().filter(|instance| beside(&next[resource], instance).is_none()) {
+            for instance in
+                offered.iter().filter(|instance| find_same_instance(&next[resource], instance).is_none())
+            {
                 let mut parts =
                     trace.parts.iter().filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
                 let ban = parts

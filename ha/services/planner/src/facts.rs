@@ -23,7 +23,7 @@ pub(crate) struct PlacementFacts<'a> {
     pub bans: Vec<Vec<(NodeMask, PlacementReason)>>,
     /// For each resource, the reason why it is neither started nor stopped, if any.
     pub untouched: Vec<Option<PlacementReason>>,
-    pub verdicts: FailureEffects,
+    pub failure_effects: FailureEffects,
     /// The current placement.
     pub now: Placement,
     /// The running instances that must be stopped because they are not configured or are left over.
@@ -81,7 +81,7 @@ impl<'a> PlacementFacts<'a> {
             closed: Vec::new(),
             bans: vec![Vec::new(); rm.resources.len()],
             untouched: Vec::new(),
-            verdicts: judge(rm, state, &index),
+            failure_effects: judge(rm, state, &index),
             now: vec![Vec::new(); rm.resources.len()],
             orphans: Vec::new(),
             links: ConstraintIndex::of(rm),
@@ -104,7 +104,9 @@ impl<'a> PlacementFacts<'a> {
         facts.find_nodes_to_fence(&running);
         facts.closed = (0..rm.hosts.len()).map(|node| facts.node_unavailable_reason(node)).collect();
         facts.find_bans();
-        running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
+        running
+            .iter()
+            .for_each(|&(resource, instance, run)| facts.add_running_instance(resource, instance, run));
         facts.now.iter_mut().for_each(|instances| instances.sort_by_key(PlacedInstance::place));
         facts.propagate_failures();
         if state.locked {
@@ -175,7 +177,8 @@ impl<'a> PlacementFacts<'a> {
 
     fn node_unavailable_reason(&self, node: usize) -> Option<PlacementReason> {
         let host = &self.rm.hosts[node];
-        let after_failure = self.verdicts.standby.iter().find(|(standby_node, _)| *standby_node == node);
+        let after_failure =
+            self.failure_effects.standby.iter().find(|(standby_node, _)| *standby_node == node);
         self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
             None => Some(PlacementReason::Away),
             Some(NodePresence::Lost) => Some(PlacementReason::Lost),
@@ -188,7 +191,7 @@ impl<'a> PlacementFacts<'a> {
 
     fn find_bans(&mut self) {
         let rm = self.rm;
-        for &(resource, nodes, reason) in &self.verdicts.bans {
+        for &(resource, nodes, reason) in &self.failure_effects.bans {
             self.bans[resource].push((nodes, reason));
         }
         for (index, resource) in rm.resources.iter().enumerate() {
@@ -204,7 +207,7 @@ impl<'a> PlacementFacts<'a> {
             let reason = match self.state.enabled.get(&service.name) {
                 _ if !keeps_running => Some(PlacementReason::NoQuorum),
                 Some(false) => Some(PlacementReason::Disabled),
-                _ if self.state.stopped.contains(&service.name) => Some(PlacementReason::StoppedForNow),
+                _ if self.state.stopped.contains(&service.name) => Some(PlacementReason::TemporarilyStopped),
                 None if service.tree.is_some_and(|tree| !tree.autostart) => {
                     Some(PlacementReason::NoAutostart)
                 }
@@ -214,7 +217,12 @@ impl<'a> PlacementFacts<'a> {
         }
     }
 
-    fn seat(&mut self, resource: Option<usize>, instance: &'a Instance, run: &'a RunningInstance) {
+    fn add_running_instance(
+        &mut self,
+        resource: Option<usize>,
+        instance: &'a Instance,
+        run: &'a RunningInstance,
+    ) {
         let is_fenced = self.fences.contains_key(&instance.node);
         if !is_fenced && !self.is_here(instance.node) {
             return;
@@ -253,7 +261,7 @@ impl<'a> PlacementFacts<'a> {
                 self.now[resource].iter().filter(|placed| placed.fault == Some(InstanceFault::Failed));
             for node in failed.map(|placed| placed.node).collect::<Vec<_>>() {
                 let subtree = scope(rm, resource);
-                let is_escalated = self.verdicts.escalated.contains(&(subtree, node));
+                let is_escalated = self.failure_effects.escalated.contains(&(subtree, node));
                 let restarted = if is_escalated { rm.service_of(resource).resources.start } else { subtree };
                 for placed in self.now[restarted].iter_mut().filter(|placed| placed.node == node) {
                     placed.fault.get_or_insert(InstanceFault::Failed);

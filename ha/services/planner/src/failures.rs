@@ -16,7 +16,7 @@ pub(crate) struct FailureEffects {
     /// The nodes that a failure put in standby, each with the resource that failed there.
     pub standby: Vec<(usize, usize)>,
     /// By service and node: the time of the failure since which the service prefers any other node.
-    pub shunned: BTreeMap<(usize, usize), u64>,
+    pub avoided_since: BTreeMap<(usize, usize), u64>,
     /// The (independent subtree, node) pairs whose last failure exceeded the limit and so counts for the whole service.
     pub escalated: Vec<(usize, usize)>,
     pub recheck_ms: Option<u64>,
@@ -34,7 +34,7 @@ pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
 
 /// Evaluates all recorded failures. `index` maps resource names to indexes.
 pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>) -> FailureEffects {
-    let mut verdicts = FailureEffects::default();
+    let mut failure_effects = FailureEffects::default();
     let mut scopes: BTreeMap<(usize, usize), Vec<Failure>> = BTreeMap::new();
     for ((name, id), failures) in &state.failures {
         let node = rm.hosts.iter().position(|host| host.id == *id);
@@ -43,7 +43,7 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
             let counted = failures.iter().filter(|failure| failure.operation != Operation::Stop);
             scopes.entry((scope(rm, resource), node)).or_default().extend(counted);
         } else {
-            verdicts.primitive(rm, resource, node, failures, state.now_ms);
+            failure_effects.primitive(rm, resource, node, failures, state.now_ms);
         }
     }
     // Go in reverse order, because a subtree comes after the root to which it escalates failures.
@@ -51,19 +51,22 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
         failures.sort_by_key(|failure| failure.at_ms);
         let root = rm.service_of(resource).resources.start;
         if resource == root {
-            verdicts.tree(rm, root, node, &failures);
+            failure_effects.tree(rm, root, node, &failures);
         } else {
-            scopes.entry((root, node)).or_default().extend(verdicts.subtree(rm, resource, node, &failures));
+            scopes
+                .entry((root, node))
+                .or_default()
+                .extend(failure_effects.subtree(rm, resource, node, &failures));
         }
     }
-    verdicts
+    failure_effects
 }
 
 /// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
 pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
-    bans.filter(|(_, _, reason)| *reason == PlacementReason::SwitchedOff)
+    bans.filter(|(_, _, reason)| *reason == PlacementReason::DisabledByFailure)
         .map(|(resource, ..)| resource)
         .collect()
 }
@@ -111,7 +114,7 @@ impl FailureEffects {
         }
         let on_fail = |failure: &Failure| resource.on_fail(failure.operation, failure.role);
         if failures.iter().any(|failure| on_fail(failure) == OnFail::Stop) {
-            self.bans.push((index, ALL_NODES, PlacementReason::SwitchedOff));
+            self.bans.push((index, ALL_NODES, PlacementReason::DisabledByFailure));
         }
         let counted =
             || failures.iter().filter(|failure| !failure.forgiven && on_fail(failure) != OnFail::Ignore);
@@ -121,7 +124,7 @@ impl FailureEffects {
         if counted().any(|failure| failure.severity == Severity::Fatal) {
             self.bans.push((index, ALL_NODES, PlacementReason::NotConfigured));
         } else if counted().any(|failure| failure.severity == Severity::Hard) {
-            self.bans.push((index, only(node), PlacementReason::Unfit));
+            self.bans.push((index, only(node), PlacementReason::HardError));
         } else if !rm.policy.retries_failed_starts
             && counted().any(|failure| failure.operation == Operation::Start)
         {
@@ -142,7 +145,7 @@ impl FailureEffects {
         let over_limit: Vec<usize> = (0..failures.len()).filter(is_over_limit).collect();
         if !subtree.critical {
             if over_limit.iter().any(|&at| !failures[at].forgiven) {
-                self.bans.push((resource, only(node), PlacementReason::GivenUp));
+                self.bans.push((resource, only(node), PlacementReason::NonCriticalFailed));
             }
             return Vec::new();
         }
@@ -165,10 +168,10 @@ impl FailureEffects {
             Recovery::Disable => (false, last.operation != Operation::Start),
         };
         if disables {
-            self.bans.push((root, ALL_NODES, PlacementReason::SwitchedOff));
+            self.bans.push((root, ALL_NODES, PlacementReason::DisabledByFailure));
         }
         if relocates && !last.forgiven {
-            self.shunned.insert((rm.resources[root].service, node), last.at_ms);
+            self.avoided_since.insert((rm.resources[root].service, node), last.at_ms);
         }
     }
 }

@@ -11,7 +11,7 @@ use ha_conf::rm::{OrderKind, Rm, Role, Score, Sequence, Service};
 
 use crate::converge::{PlacementDecision, decide};
 use crate::facts::PlacementFacts;
-use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, beside, has, only};
+use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, find_same_instance, has, only};
 use crate::{Action, Instance, NodePresence, Plan, PlannerState, Step};
 
 const DOWNWARD_OPERATIONS: &[Operation] = &[Demote, Stop];
@@ -53,7 +53,7 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
         for instance in now {
             let fence =
                 facts.fences.keys().position(|&node| node == rm.hosts[instance.node].id).map(|at| fences[at]);
-            graph.down(resource, instance, beside(next, instance), fence);
+            graph.down(resource, instance, find_same_instance(next, instance), fence);
         }
         for instance in next {
             for (role, operation) in [(Role::Started, Start), (Role::Promoted, Promote)] {
@@ -74,7 +74,7 @@ pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Pla
         step.after.sort_unstable();
         step.after.dedup();
     }
-    Plan { steps: graph.steps, recheck_ms: facts.verdicts.recheck_ms }
+    Plan { steps: graph.steps, recheck_ms: facts.failure_effects.recheck_ms }
 }
 
 fn up(role: Role) -> &'static [Operation] {
@@ -214,10 +214,10 @@ impl Graph<'_> {
                 self.steps[step].after.extend(before);
                 vec![step]
             }
-            Sequence::InTurn(all) => {
+            Sequence::Sequential(all) => {
                 all.iter().fold(before, |before, next| self.thread(next, operation, place, before))
             }
-            Sequence::AtOnce(all) => {
+            Sequence::Concurrent(all) => {
                 let mut ends: Vec<usize> =
                     all.iter().flat_map(|one| self.thread(one, operation, place, before.clone())).collect();
                 ends.sort_unstable();

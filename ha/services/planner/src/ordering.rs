@@ -4,7 +4,9 @@
 use ha_conf::rm::{Order, OrderKind, Rm, Role};
 
 use crate::facts::PlacementFacts;
-use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, beside, has, nodes};
+use crate::placement::{
+    ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, find_same_instance, has, nodes,
+};
 use crate::reasons::PlacementReason;
 
 /// The nodes on which resources were placed but cannot run. The next pass excludes those nodes.
@@ -28,7 +30,7 @@ impl NodeExclusions {
     }
 
     /// Lifts the exclusions whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
-    pub fn lift_order_bars(&mut self, rm: &Rm, next: &Placement) -> bool {
+    pub fn lift_order_exclusions(&mut self, rm: &Rm, next: &Placement) -> bool {
         let mut any = false;
         for (index, order) in rm.orders.iter().enumerate() {
             let open = self.by_order[index] & served(rm, order, next, |instance| instance.fault.is_none());
@@ -53,7 +55,7 @@ pub(crate) fn settle(
     facts: &PlacementFacts,
     now: &Placement,
     next: &mut Placement,
-    bars: &mut NodeExclusions,
+    exclusions: &mut NodeExclusions,
 ) -> bool {
     let (rm, mut is_feasible) = (facts.rm, true);
     for &(resource, role) in &rm.events {
@@ -85,7 +87,7 @@ pub(crate) fn settle(
             let lacking =
                 ALL_NODES & !(served(rm, order, next, |instance| instance.fault.is_none()) | stays & to_stay);
             if nodes(&instances, role, is_free) & lacking != 0 {
-                bars.by_order[index] |= lacking;
+                exclusions.by_order[index] |= lacking;
                 excluded |= lacking;
             }
         }
@@ -94,7 +96,7 @@ pub(crate) fn settle(
                 return true;
             }
             let needed = needs.map(|(needs, instances)| {
-                (needs, beside(instances, instance).filter(|other| other.role >= role))
+                (needs, find_same_instance(instances, instance).filter(|other| other.role >= role))
             });
             let unfit = match needed {
                 _ if role == Role::Promoted || instance.is_kept(role) => None,
@@ -104,7 +106,7 @@ pub(crate) fn settle(
                 }
                 _ => None,
             };
-            bars.unfit[resource].extend(unfit.map(|reason| (instance.node, reason)));
+            exclusions.unfit[resource].extend(unfit.map(|reason| (instance.node, reason)));
             if unfit.is_none() && !has(excluded, instance.node) && !matches!(needed, Some((_, None))) {
                 return true;
             }
@@ -126,7 +128,7 @@ fn keep(
     needs: Option<(usize, &[PlacedInstance])>,
     restarts: &[(NodeMask, PlacementReason)],
 ) {
-    let current = beside(now, instance).filter(|current| current.role >= role);
+    let current = find_same_instance(now, instance).filter(|current| current.role >= role);
     if role == Role::Started {
         (instance.kept, instance.replacement_reason, instance.held) =
             (None, None, current.and_then(|current| current.held));
@@ -134,13 +136,15 @@ fn keep(
     let Some(current) = current.filter(|_| role == Role::Started || instance.kept.is_some()) else { return };
     let reason = match current.fault {
         _ if current.held.is_some() => None,
-        Some(InstanceFault::Twice) => Some(PlacementReason::Twice),
+        Some(InstanceFault::MultipleActive) => Some(PlacementReason::MultipleActive),
         Some(InstanceFault::Outdated) => Some(PlacementReason::Outdated),
         Some(fault) if fault != InstanceFault::Role || role == Role::Promoted => {
             Some(PlacementReason::Failed)
         }
         _ => needs
-            .filter(|(_, instances)| beside(instances, instance).is_none_or(|needed| !needed.is_kept(role)))
+            .filter(|(_, instances)| {
+                find_same_instance(instances, instance).is_none_or(|needed| !needed.is_kept(role))
+            })
             .map(|(needs, _)| PlacementReason::RestartsWith(needs))
             .or_else(|| {
                 restarts.iter().find(|(nodes, _)| has(*nodes, instance.node)).map(|(_, reason)| *reason)
@@ -157,8 +161,9 @@ fn nodes_forced_to_stop(rm: &Rm, order: &Order, now: &Placement, next: &Placemen
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
     let steady = nodes(next, role, |instance| instance.is_kept(role));
     let starting = nodes(next, role, |instance| !instance.is_kept(role));
-    let stopping =
-        nodes(now, role, |instance| beside(next, instance).is_none_or(|wanted| !wanted.is_kept(role)));
+    let stopping = nodes(now, role, |instance| {
+        find_same_instance(next, instance).is_none_or(|wanted| !wanted.is_kept(role))
+    });
     let is_between_clones =
         rm.service_of(order.needed).clone.is_some() && rm.service_of(order.then.start).clone.is_some();
     match () {

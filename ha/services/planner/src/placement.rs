@@ -48,7 +48,7 @@ pub(crate) enum InstanceFault {
     /// The instance has not failed, but must be restarted.
     Outdated,
     /// The instance is also running on another node.
-    Twice,
+    MultipleActive,
     /// The instance has failed and is left alone.
     Blocked,
     /// The instance ends when its node is fenced.
@@ -78,12 +78,12 @@ impl PlacedInstance {
 
     /// Whether the instance is a reason to stay on its node.
     pub fn counts_for_stickiness(&self) -> bool {
-        !matches!(self.fault, Some(InstanceFault::Lost | InstanceFault::Twice))
+        !matches!(self.fault, Some(InstanceFault::Lost | InstanceFault::MultipleActive))
     }
 }
 
 /// Returns the entry in `instances` that has the same node and number as `instance`.
-pub(crate) fn beside<'a>(
+pub(crate) fn find_same_instance<'a>(
     instances: &'a [PlacedInstance],
     instance: &PlacedInstance,
 ) -> Option<&'a PlacedInstance> {

@@ -13,7 +13,9 @@ use ha_conf::rm::{Rm, Role, Score, Service};
 use crate::colocate::ColocationPin;
 use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
-use crate::placement::{ALL_NODES, NodeMask, PlacedInstance, Placement, beside, has, nodes, only};
+use crate::placement::{
+    ALL_NODES, NodeMask, PlacedInstance, Placement, find_same_instance, has, nodes, only,
+};
 use crate::reasons::PlacementReason;
 use crate::scores::{ScorePart, Scores, located, placement_scores, promotion_score_parts};
 
@@ -34,7 +36,7 @@ struct PlacementPass<'a> {
     facts: &'a PlacementFacts<'a>,
     rm: &'a Rm,
     now: &'a Placement,
-    bars: &'a NodeExclusions,
+    exclusions: &'a NodeExclusions,
     /// Each resource's own scores.
     own: Vec<Scores>,
     /// Each service's scores, combined from all its resources.
@@ -56,7 +58,7 @@ struct PlacementPass<'a> {
 pub(crate) fn place(
     facts: &PlacementFacts,
     now: &Placement,
-    bars: &NodeExclusions,
+    exclusions: &NodeExclusions,
     pins: &[ColocationPin],
     watch: Option<usize>,
 ) -> (Placement, PlacementTrace) {
@@ -64,14 +66,14 @@ pub(crate) fn place(
     let mut parts = Vec::new();
     let own = |resource| {
         parts.clear();
-        placement_scores(facts, now, bars, resource, &mut parts);
+        placement_scores(facts, now, exclusions, resource, &mut parts);
         Scores::zero(rm.hosts.len()).with(&parts)
     };
     let mut pass = PlacementPass {
         facts,
         rm,
         now,
-        bars,
+        exclusions,
         own: (0..rm.resources.len()).map(own).collect(),
         wishes: Vec::new(),
         next: vec![Vec::new(); rm.resources.len()],
@@ -294,7 +296,7 @@ impl PlacementPass<'_> {
             }
             if is_watched {
                 let mut own = Vec::new();
-                placement_scores(self.facts, self.now, self.bars, resource, &mut own);
+                placement_scores(self.facts, self.now, self.exclusions, resource, &mut own);
                 self.note(Role::Started, resource, &[own, parts].concat(), is_counted);
             }
             if is_counted {
@@ -316,7 +318,8 @@ impl PlacementPass<'_> {
                 }
             };
             let offered = self.rm.resources[resource].needs.map_or(&slots, |needs| &self.next[needs]);
-            self.next[resource] = self.seats(service, resource, offered.iter().filter(is_eligible));
+            self.next[resource] =
+                self.select_instances(service, resource, offered.iter().filter(is_eligible));
             if resource == leader || service.tree.is_none() {
                 self.next[resource].iter().for_each(|instance| self.load[instance.node] += 1);
             }
@@ -331,7 +334,7 @@ impl PlacementPass<'_> {
     }
 
     /// Returns the instances of `resource`: those that are held, and as many of those `offered` as it may have in addition.
-    fn seats<'s>(
+    fn select_instances<'s>(
         &self,
         service: &Service,
         resource: usize,
@@ -362,7 +365,7 @@ impl PlacementPass<'_> {
             // As in Pacemaker, a service with no preference at all goes to the least loaded node.
             let stays = is_current && (score > Score::ZERO || self.facts.state.stays_put);
             (
-                self.facts.verdicts.shunned.get(&(index, node)),
+                self.facts.failure_effects.avoided_since.get(&(index, node)),
                 Reverse(score),
                 !stays,
                 self.load[node],
@@ -378,7 +381,7 @@ impl PlacementPass<'_> {
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));
         let mut slots: Vec<PlacedInstance> = Vec::new();
         for instance in service.resources.clone().flat_map(|resource| &self.now[resource]) {
-            if instance.held.is_some() && beside(&slots, instance).is_none() {
+            if instance.held.is_some() && find_same_instance(&slots, instance).is_none() {
                 slots.push(*instance);
             }
         }
@@ -414,7 +417,7 @@ impl PlacementPass<'_> {
     fn promote(&mut self, service: &Service, max: usize) {
         let (leader, role) = (service.resources.start, Role::Promoted);
         let mut parts = Vec::new();
-        promotion_score_parts(self.facts, self.bars, leader, &mut parts);
+        promotion_score_parts(self.facts, self.exclusions, leader, &mut parts);
         parts.extend(self.rules(leader, role));
         let held = |role| service.resources.clone().fold(0, |all, resource| all | self.held(resource, role));
         let (fixed, promoted) = (held(Role::Started), held(role));
@@ -439,7 +442,7 @@ impl PlacementPass<'_> {
         ranked.sort_by_key(|&node| (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node)));
         for node in ranked.into_iter().take(max.saturating_sub(promoted.count_ones() as usize)) {
             let was = |instance: &PlacedInstance| {
-                beside(&self.now[leader], instance).is_some_and(|existing| existing.role == role)
+                find_same_instance(&self.now[leader], instance).is_some_and(|existing| existing.role == role)
             };
             if let Some(instance) = self.next[leader]
                 .iter_mut()
@@ -452,8 +455,8 @@ impl PlacementPass<'_> {
         for member in service.resources.clone().skip(1) {
             let (before, rest) = self.next.split_at_mut(member);
             for instance in rest[0].iter_mut().filter(|instance| instance.held.is_none()) {
-                instance.role =
-                    beside(&before[member - 1], instance).map_or(Role::Started, |needed| needed.role);
+                instance.role = find_same_instance(&before[member - 1], instance)
+                    .map_or(Role::Started, |needed| needed.role);
             }
         }
         if self.watch == Some(self.rm.resources[leader].service) {

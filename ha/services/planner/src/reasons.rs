@@ -25,21 +25,21 @@ pub(crate) enum PlacementReason {
     Unpromoted,
     Disabled,
     NoAutostart,
-    StoppedForNow,
+    TemporarilyStopped,
     Locked,
     MovedTo,
     MovedFrom,
     Outdated,
-    Unfit,
+    HardError,
     NotConfigured,
     StartFailed,
     Threshold {
         failures: usize,
     },
-    SwitchedOff,
-    GivenUp,
+    DisabledByFailure,
+    NonCriticalFailed,
     Failed,
-    Twice,
+    MultipleActive,
     OptIn,
     Location(usize),
     Member {
@@ -64,8 +64,8 @@ pub(crate) enum PlacementReason {
     NeedsFailed(usize),
     Occupied,
     Exclusive,
-    Fitness,
-    NoFitness,
+    PromotionScore,
+    NoPromotionScore,
     Partial,
     RoleHeld,
 }
@@ -100,25 +100,27 @@ impl PlacementReason {
             PlacementReason::Unpromoted => "target-role is Unpromoted".into(),
             PlacementReason::Disabled => "it is disabled".into(),
             PlacementReason::NoAutostart => "autostart is 0, and it has not been enabled".into(),
-            PlacementReason::StoppedForNow => "it is stopped until a node joins or leaves".into(),
+            PlacementReason::TemporarilyStopped => "it is stopped until a node joins or leaves".into(),
             PlacementReason::Locked => "services are locked".into(),
             PlacementReason::MovedTo => "an administrator moved it there".into(),
             PlacementReason::MovedFrom => "an administrator is moving it away from there".into(),
             PlacementReason::Outdated => {
                 "its parameters have changed, or an administrator requested a restart".into()
             }
-            PlacementReason::Unfit => "its agent reports that it cannot run there".into(),
+            PlacementReason::HardError => "its agent reports that it cannot run there".into(),
             PlacementReason::NotConfigured => "its agent reports a configuration error".into(),
             PlacementReason::StartFailed => "it failed to start there".into(),
             PlacementReason::Threshold { failures } => {
                 format!("it has failed there {failures} times (migration-threshold)")
             }
-            PlacementReason::SwitchedOff => {
+            PlacementReason::DisabledByFailure => {
                 "it has failed, and its policy rules out recovery (on-fail, recovery)".into()
             }
-            PlacementReason::GivenUp => "it is non-critical, and has exceeded its failure limit there".into(),
+            PlacementReason::NonCriticalFailed => {
+                "it is non-critical, and has exceeded its failure limit there".into()
+            }
             PlacementReason::Failed => "it has failed".into(),
-            PlacementReason::Twice => "it was found running on more than one node".into(),
+            PlacementReason::MultipleActive => "it was found running on more than one node".into(),
             PlacementReason::OptIn => {
                 "symmetric-cluster is 0, and no location constraint names the node".into()
             }
@@ -152,8 +154,8 @@ impl PlacementReason {
             PlacementReason::Exclusive => "an exclusive service occupies the node".into(),
             PlacementReason::Partial => "not all of its members run there".into(),
             PlacementReason::RoleHeld => "it must be left unchanged there, and keeps its role".into(),
-            PlacementReason::Fitness => "promotion score from its agent".into(),
-            PlacementReason::NoFitness => "its agent has not set a promotion score".into(),
+            PlacementReason::PromotionScore => "promotion score from its agent".into(),
+            PlacementReason::NoPromotionScore => "its agent has not set a promotion score".into(),
         }
     }
 

@@ -76,7 +76,7 @@ impl Scores {
 pub(crate) fn placement_scores(
     facts: &PlacementFacts,
     now: &Placement,
-    bars: &NodeExclusions,
+    exclusions: &NodeExclusions,
     resource: usize,
     parts: &mut Vec<ScorePart>,
 ) {
@@ -90,7 +90,7 @@ pub(crate) fn placement_scores(
             .filter_map(|(node, reason)| Some(ScorePart::never(only(node), (*reason)?))),
     );
     parts.extend(facts.bans[resource].iter().map(|&(nodes, reason)| ScorePart::never(nodes, reason)));
-    constrained(facts, bars, resource, Role::Started, parts);
+    constrained(facts, exclusions, resource, Role::Started, parts);
     if resource == service.resources.start && service.tree.is_none() && rm.policy.opt_in {
         let locations = service.resources.clone().flat_map(|member| &facts.links.locations[member]);
         let named =
@@ -137,15 +137,15 @@ pub(crate) fn placement_scores(
 /// Collects the score parts for promoting the service whose first resource is `resource`.
 pub(crate) fn promotion_score_parts(
     facts: &PlacementFacts,
-    bars: &NodeExclusions,
+    exclusions: &NodeExclusions,
     resource: usize,
     parts: &mut Vec<ScorePart>,
 ) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     for (node, host) in rm.hosts.iter().enumerate() {
         parts.push(match facts.state.promotion.get(&(service.name.clone(), host.id)) {
-            Some(&score) => ScorePart { nodes: only(node), score, why: PlacementReason::Fitness },
-            None => ScorePart::never(only(node), PlacementReason::NoFitness),
+            Some(&score) => ScorePart { nodes: only(node), score, why: PlacementReason::PromotionScore },
+            None => ScorePart::never(only(node), PlacementReason::NoPromotionScore),
         });
     }
     if rm.resources[resource].meta.unpromoted {
@@ -154,7 +154,7 @@ pub(crate) fn promotion_score_parts(
     if !facts.may_start {
         parts.push(ScorePart::never(ALL_NODES, PlacementReason::NoQuorum));
     }
-    constrained(facts, bars, resource, Role::Promoted, parts);
+    constrained(facts, exclusions, resource, Role::Promoted, parts);
 }
 
 /// Collects the location constraints of `resource` in `role`.
@@ -182,7 +182,7 @@ fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<Sc
     let has_failed = |reason| {
         matches!(
             reason,
-            PlacementReason::StartFailed | PlacementReason::Unfit | PlacementReason::Threshold { .. }
+            PlacementReason::StartFailed | PlacementReason::HardError | PlacementReason::Threshold { .. }
         )
     };
     if destination
@@ -201,7 +201,7 @@ fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<Sc
 
 fn constrained(
     facts: &PlacementFacts,
-    bars: &NodeExclusions,
+    exclusions: &NodeExclusions,
     resource: usize,
     role: Role,
     parts: &mut Vec<ScorePart>,
@@ -211,9 +211,11 @@ fn constrained(
     for &index in
         facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
     {
-        parts.push(ScorePart::never(bars.by_order[index], PlacementReason::Order(index)));
+        parts.push(ScorePart::never(exclusions.by_order[index], PlacementReason::Order(index)));
     }
     if role == Role::Started {
-        parts.extend(bars.unfit[resource].iter().map(|&(node, reason)| ScorePart::never(only(node), reason)));
+        parts.extend(
+            exclusions.unfit[resource].iter().map(|&(node, reason)| ScorePart::never(only(node), reason)),
+        );
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
         for instance in instances.iter_mut().filter(|instance| instance.held.is_none()) {
             let is_duplicate = alive.iter().filter(|number| **number == instance.number).count() > 1;
             if is_duplicate && !matches!(instance.fault, Some(InstanceFault::Lost | InstanceFault::Stuck)) {
-                instance.fault = Some(InstanceFault::Twice);
+                instance.fault = Some(InstanceFault::MultipleActive);
             }
         }
     }

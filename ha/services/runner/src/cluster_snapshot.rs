@@ -71,7 +71,7 @@ fn switches(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
 }
 
 /// Whether the host is so overloaded that anything may time out.
-pub(crate) fn is_strained() -> bool {
+pub(crate) fn is_overloaded() -> bool {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let pressure = |of: &str| {
         let text = read(&format!("/proc/pressure/{of}"));

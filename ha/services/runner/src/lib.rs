@@ -61,7 +61,7 @@ struct RunnerState {
     pending_leaves: usize,
     is_detach_requested: bool,
     /// Whether a caller is waiting for the cluster to be polled.
-    is_asked: bool,
+    is_poll_requested: bool,
 }
 
 /// Runs the service manager whenever this node is in a cluster that has services.
@@ -140,8 +140,9 @@ impl Runner {
                 drop(standing);
                 self.note_configuration(version);
             }
-            let waits =
-                |standing: &mut RunnerState| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
+            let waits = |standing: &mut RunnerState| {
+                !standing.is_ending && !std::mem::take(&mut standing.is_poll_requested)
+            };
             drop(self.changed.wait_timeout_while(lock(&self.standing), pause, waits));
         }
     }

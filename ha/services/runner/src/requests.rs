@@ -57,7 +57,7 @@ impl Runner {
         let snapshot = snapshot.ok_or_else(|| pending("this node is not a cluster member"))?;
         let mut standing = lock(&self.standing);
         if standing.configured.0 < snapshot.version {
-            standing.is_asked = true;
+            standing.is_poll_requested = true;
             standing
                 .session
                 .iter()
@@ -122,8 +122,8 @@ impl Runner {
     pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
         (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();
-        let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
-        let rejection = ConfRejection::Services(mistake.to_owned());
+        let Some(config_error) = catalog.as_ref().and_then(Catalog::config_error) else { return Ok(None) };
+        let rejection = ConfRejection::Services(config_error.to_owned());
         let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());
         if has_services {
             Err(rejection)
@@ -181,8 +181,8 @@ impl Runner {
     /// Implements `services.preview`.
     pub fn preview(&self, preview: &PreviewRequest) -> Result<Vec<Vec<String>>, RefusedRequest> {
         let catalog = preview.text.as_deref().map(Catalog::read).transpose().map_err(impossible)?;
-        if let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) {
-            return Err(impossible(mistake));
+        if let Some(config_error) = catalog.as_ref().and_then(Catalog::config_error) {
+            return Err(impossible(config_error));
         }
         self.wait_for_member_reports()?;
         self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
@@ -218,7 +218,7 @@ impl Runner {
         let ticket = shared.feed(|inner, now| inner.manager.wish(now, request))?;
         let is_complete = |inner: &RunnerSessionState, now| {
             let is_persisted = !inner.is_due && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
-            Ok(is_persisted && inner.manager.is_granted(now, ticket)?)
+            Ok(is_persisted && inner.manager.is_request_complete(now, ticket)?)
         };
         let waited = follow(&shared, WAIT_MAX, is_complete, progress);
         shared.inner().manager.forget(ticket);

@@ -19,7 +19,7 @@ use state::StateError;
 use task::Task;
 
 use crate::alerts::Alerts;
-use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot, is_strained};
+use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot, is_overloaded};
 use crate::power_switches::PowerSwitchCache;
 use crate::{Runner, SpawnError, lock, spawn, unix_ms};
 
@@ -204,7 +204,7 @@ fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), Persi
 struct Notices {
     told: Vec<String>,
     repeated: Instant,
-    looked: Instant,
+    checked_at: Instant,
     turn: u64,
 }
 
@@ -213,7 +213,7 @@ pub(crate) struct Session<'a> {
     runner: &'a Runner,
     engine: Arc<Engine>,
     ledger: PathBuf,
-    unsaid: SyncSender<Option<Vec<u8>>>,
+    send_queue: SyncSender<Option<Vec<u8>>>,
     alerts: Alerts,
     /// The threads that must finish before the group is left.
     threads: Vec<Task>,
@@ -233,8 +233,8 @@ impl<'a> Session<'a> {
         let ledger: Ledger =
             state::read(&ledger_path).map_err(SessionStartError::Ledger)?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
-            catalog.mistake().into_iter().for_each(|mistake| {
-                tracing::warn!(error = %mistake, "no services will run because cluster.conf has an error");
+            catalog.config_error().into_iter().for_each(|config_error| {
+                tracing::warn!(error = %config_error, "no services will run because cluster.conf has an error");
             });
             return Ok(None);
         }
@@ -257,15 +257,16 @@ impl<'a> Session<'a> {
         };
         let shared =
             Arc::new(RunnerSessionShared { inner: Mutex::new(inner), changed: Condvar::new(), group });
-        let (unsaid, queue) = sync_channel(UNSENT_MESSAGES_MAX);
+        let (send_queue, queue) = sync_channel(UNSENT_MESSAGES_MAX);
         let alerts = Alerts::start(&runner.root)?;
-        let notices = Notices { told: Vec::new(), repeated: Instant::now(), looked: Instant::now(), turn: 0 };
+        let notices =
+            Notices { told: Vec::new(), repeated: Instant::now(), checked_at: Instant::now(), turn: 0 };
         let mut session = Session {
             shared,
             runner,
             engine,
             ledger: ledger_path,
-            unsaid,
+            send_queue,
             alerts,
             threads: Vec::new(),
             notices,
@@ -297,7 +298,7 @@ impl<'a> Session<'a> {
 
     /// Runs until the manager leaves the group.
     pub fn run(mut self) {
-        let (shared, mut looked) = (Arc::clone(&self.shared), Instant::now());
+        let (shared, mut checked_at) = (Arc::clone(&self.shared), Instant::now());
         // Without this thread the node neither monitors its services nor takes part in a failover.
         let probe = health::Probe::new(health::ProbeSubject {
             name: "the service manager's thread".into(),
@@ -313,13 +314,13 @@ impl<'a> Session<'a> {
                 .manager
                 .deadline()
                 .since(clock::now())
-                .min(POLL_INTERVAL.saturating_sub(looked.elapsed()));
+                .min(POLL_INTERVAL.saturating_sub(checked_at.elapsed()));
             let mut inner = shared.wait(inner, limit, |inner| !inner.is_due);
-            if std::mem::take(&mut inner.needs_state_refresh) || looked.elapsed() >= POLL_INTERVAL {
+            if std::mem::take(&mut inner.needs_state_refresh) || checked_at.elapsed() >= POLL_INTERVAL {
                 let version = inner.manager.config_version();
                 drop(inner);
                 self.look(version);
-                looked = Instant::now();
+                checked_at = Instant::now();
                 continue;
             }
             if !std::mem::take(&mut inner.is_due) && clock::now() < inner.manager.deadline() {
@@ -365,19 +366,19 @@ impl<'a> Session<'a> {
         if snapshot.version != version {
             self.runner.note_configuration(snapshot.version);
         }
-        self.remind();
+        self.log_notices();
     }
 
     /// Logs the notices from the top of the status, and repeats them for as long as they apply.
-    fn remind(&mut self) {
+    fn log_notices(&mut self) {
         let (inner, notices) = (self.shared.inner(), &mut self.notices);
         if notices.repeated.elapsed() >= NOTICE_INTERVALS.1 {
             (notices.told, notices.repeated) = (Vec::new(), Instant::now());
-        } else if notices.looked.elapsed() < NOTICE_INTERVALS.0 || inner.turns == notices.turn {
+        } else if notices.checked_at.elapsed() < NOTICE_INTERVALS.0 || inner.turns == notices.turn {
             return;
         }
         let all = inner.manager.status(self.shared.now()).notices;
-        (notices.looked, notices.turn) = (Instant::now(), inner.turns);
+        (notices.checked_at, notices.turn) = (Instant::now(), inner.turns);
         drop(inner);
         all.iter()
             .filter(|notice| !notices.told.contains(notice))
@@ -406,7 +407,7 @@ impl<'a> Session<'a> {
                 }
             }
             ManagerAction::Announce => self.runner.agents.announce(),
-            ManagerAction::Tell(event) => self.tell(&event),
+            ManagerAction::LogEvent(event) => self.tell(&event),
             ManagerAction::Keep(_) => {}
             ManagerAction::Part => return false,
         }
@@ -414,7 +415,7 @@ impl<'a> Session<'a> {
     }
 
     fn queue(&self, message: Option<Vec<u8>>) {
-        if self.unsaid.try_send(message).is_err() {
+        if self.send_queue.try_send(message).is_err() {
             self.shared.give_up(format!(
                 "more than {UNSENT_MESSAGES_MAX} messages are waiting to be sent to the group"
             ));
@@ -425,9 +426,9 @@ impl<'a> Session<'a> {
         // Use a weak reference, so that a hung agent does not keep this node in the group.
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
         let report = move |outcome: &AgentOutcome| {
-            let is_strained = outcome.code == OcfCode::Late && is_strained();
+            let is_overloaded = outcome.code == OcfCode::Late && is_overloaded();
             shared.upgrade().inspect(|shared| {
-                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained));
+                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_overloaded));
             });
         };
         let (report_failure, is_monitor) = (report.clone(), call.operation == Operation::Monitor);
@@ -462,7 +463,7 @@ impl<'a> Session<'a> {
 impl Drop for Session<'_> {
     fn drop(&mut self) {
         self.shared.feed(|inner, _| inner.is_over = true);
-        self.unsaid = sync_channel(0).0;
+        self.send_queue = sync_channel(0).0;
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
         while !self.threads.iter().all(Task::is_finished) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));

@@ -46,7 +46,7 @@ impl StagedFiles {
         let staging = if is_same_fs { &self.staging } else { parent };
         let new = staging.join(format!("{TEMP_FILE_PREFIX}-{}", self.count));
         if self.count == 0 && new.exists() {
-            sweep(staging)?;
+            remove_stale_temp_files(staging)?;
         }
         self.count += 1;
         let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
@@ -60,7 +60,7 @@ impl StagedFiles {
     /// Unstages the file for `path`.
     pub fn forget(&mut self, path: &Path) -> io::Result<()> {
         match self.files.iter().position(|(_, at)| at == path) {
-            Some(index) => gone(std::fs::remove_file(self.files.remove(index).0)),
+            Some(index) => ignore_not_found(std::fs::remove_file(self.files.remove(index).0)),
             None => Ok(()),
         }
     }
@@ -72,7 +72,7 @@ impl StagedFiles {
     }
 
     /// Moves everything into place and makes it durable. An error includes the affected path.
-    pub fn settle(mut self) -> Result<(), (PathBuf, io::Error)> {
+    pub fn commit(mut self) -> Result<(), (PathBuf, io::Error)> {
         let at = |path: &Path| {
             let path = path.to_owned();
             move |e| (path, e)
@@ -80,7 +80,7 @@ impl StagedFiles {
         sync(self.files.iter().map(|(new, _)| new.as_path()), &self.staging)?;
         for (new, path) in std::mem::take(&mut self.files) {
             if let Err(e) = std::fs::rename(&new, &path) {
-                gone(std::fs::remove_file(&new)).map_err(at(&new))?;
+                ignore_not_found(std::fs::remove_file(&new)).map_err(at(&new))?;
                 return Err((path, e));
             }
         }
@@ -105,11 +105,11 @@ impl Drop for StagedFiles {
 }
 
 /// Removes the temporary files of a command that was killed.
-fn sweep(staging: &Path) -> io::Result<()> {
+fn remove_stale_temp_files(staging: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(staging)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
-            gone(std::fs::remove_file(entry.path()))?;
+            ignore_not_found(std::fs::remove_file(entry.path()))?;
         }
     }
     Ok(())
@@ -139,7 +139,7 @@ fn sync<'a>(
 }
 
 /// Whether the file at `path` already contains `text`.
-pub fn holds(path: &Path, text: &str) -> bool {
+pub fn has_content(path: &Path, text: &str) -> bool {
     std::fs::read(path).is_ok_and(|old| old == text.as_bytes())
 }
 
@@ -159,7 +159,7 @@ pub fn make_dir(dir: &Path, touched: &mut dyn FnMut(&Path)) -> io::Result<()> {
 }
 
 /// Treats the removal of a missing file as a success.
-pub fn gone(removed: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -183,14 +183,14 @@ mod tests {
             staged.put(path, text).unwrap();
             staged
         };
-        put(&path, "old").settle().unwrap();
+        put(&path, "old").commit().unwrap();
         drop(put(&path, "given up"));
-        assert!(holds(&path, "old"));
-        put(&path, "new").settle().unwrap();
-        assert!(holds(&path, "new"));
+        assert!(has_content(&path, "old"));
+        put(&path, "new").commit().unwrap();
+        assert!(has_content(&path, "new"));
         // A directory with that name makes the rename fail, just as a full disk would make the write fail.
         std::fs::create_dir(dir.join("taken")).unwrap();
-        assert_eq!(put(&dir.join("taken"), "x").settle().unwrap_err().0, dir.join("taken"));
+        assert_eq!(put(&dir.join("taken"), "x").commit().unwrap_err().0, dir.join("taken"));
         let mut staged = StagedFiles::new(root.path());
         (0..40).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
         staged.link("/nowhere".into(), dir.join("link"));
@@ -200,8 +200,8 @@ mod tests {
         });
         (0..20).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
         staged.link("/nowhere".into(), dir.join("link"));
-        staged.settle().unwrap();
-        assert!(holds(&dir.join("19"), "text") && dir.join("link").is_symlink());
+        staged.commit().unwrap();
+        assert!(has_content(&dir.join("19"), "text") && dir.join("link").is_symlink());
         assert_eq!(
             std::fs::read_dir(root.path()).unwrap().count(),
             1,

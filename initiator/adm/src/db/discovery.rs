@@ -11,7 +11,7 @@ use super::{Database, DatabaseLock, DbError, names, part, read};
 pub type DiscoveryEntry = (String, Result<DiscoveryRecord, DbError>);
 
 /// Returns the directory and file name for a discovery method.
-fn place(method: Method) -> (&'static str, &'static str) {
+fn record_location(method: Method) -> (&'static str, &'static str) {
     match method {
         Method::SendTargets => ("send_targets", "st_config"),
         Method::Isns => ("isns", "isns_config"),
@@ -25,7 +25,7 @@ impl Database {
         address: &str,
         port: i32,
     ) -> Result<PathBuf, DbError> {
-        Ok(self.dir.join(place(method).0).join(format!("{},{port}", part(address)?)))
+        Ok(self.dir.join(record_location(method).0).join(format!("{},{port}", part(address)?)))
     }
 
     /// Returns the record for a portal, if there is one.
@@ -37,7 +37,7 @@ impl Database {
     ) -> Result<Option<DiscoveryRecord>, DbError> {
         let dir = self.discovery_path(method, address, port)?;
         // In the old layout, which had no links, the record was a file in place of the directory.
-        let path = if dir.is_dir() { dir.join(place(method).1) } else { dir };
+        let path = if dir.is_dir() { dir.join(record_location(method).1) } else { dir };
         let Some(text) = read(&path)? else { return Ok(None) };
         DiscoveryRecord::parse(&text).map(Some).map_err(|source| DbError::Line { path, source })
     }
@@ -45,7 +45,7 @@ impl Database {
     /// All records of a method.
     pub fn discoveries(&self, method: Method) -> Result<Vec<DiscoveryEntry>, DbError> {
         let mut records = Vec::new();
-        for name in names(&self.dir.join(place(method).0))? {
+        for name in names(&self.dir.join(record_location(method).0))? {
             let Some((address, port)) = name.split_once(',') else { continue };
             // Links from old open-iscsi versions have more fields.
             let Ok(port) = port.parse() else { continue };
@@ -62,7 +62,7 @@ impl Database {
         if dir.is_file() {
             std::fs::remove_file(&dir).map_err(DbError::system("remove", &dir))?;
         }
-        self.put(lock, &dir.join(place(record.method).1), &record.write())
+        self.put(lock, &dir.join(record_location(record.method).1), &record.write())
     }
 
     /// Removes a record and its links. The caller is responsible for the node records that it discovered.

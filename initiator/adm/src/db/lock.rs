@@ -29,7 +29,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 pub struct DatabaseLock {
     link: PathBuf,
     _file: File,
-    /// The changes made under the lock, which [`super::Database::settle`] makes durable.
+    /// The changes made under the lock, which [`super::Database::commit`] makes durable.
     staged: RefCell<StagedFiles>,
 }
 

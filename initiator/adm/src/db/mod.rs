@@ -10,7 +10,7 @@
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!
-//! Changes require the [`DatabaseLock`], and are durable after [`Database::settle`]. A record is replaced atomically. A name that comes
+//! Changes require the [`DatabaseLock`], and are durable after [`Database::commit`]. A record is replaced atomically. A name that comes
 //! from the network either forms exactly one path component, or is rejected.
 
 mod atomic_write;
@@ -147,7 +147,7 @@ impl Database {
         };
         let text: String = before.lines().map(line).collect();
         self.put(&lock, &path, &text)?;
-        self.settle(lock)?;
+        self.commit(lock)?;
         InitiatorName::parse(&text).map_err(|source| DbError::Line { path, source })
     }
 
@@ -158,7 +158,7 @@ impl Database {
     }
 
     fn put(&self, lock: &DatabaseLock, path: &Path, text: &str) -> Result<(), DbError> {
-        if atomic_write::holds(path, text) {
+        if atomic_write::has_content(path, text) {
             return Ok(());
         }
         let parent = path.parent().unwrap_or(&self.dir);
@@ -168,9 +168,9 @@ impl Database {
 
     /// Moves the files staged under `lock` into place, makes all changes durable, and releases the lock. Do not report success
     /// before this returns.
-    pub fn settle(&self, lock: DatabaseLock) -> Result<(), DbError> {
+    pub fn commit(&self, lock: DatabaseLock) -> Result<(), DbError> {
         let staged = std::mem::replace(&mut *lock.staged(), atomic_write::StagedFiles::new(&self.dir));
-        let done = staged.settle().map_err(|(path, e)| DbError::system("write", &path)(e));
+        let done = staged.commit().map_err(|(path, e)| DbError::system("write", &path)(e));
         drop(lock);
         done
     }

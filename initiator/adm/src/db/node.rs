@@ -101,7 +101,7 @@ impl Database {
     }
 
     /// Returns a target's name as its records spell it. Records preserve case, but names are compared case-insensitively.
-    pub fn spelled(&self, target: &str) -> String {
+    pub fn stored_target_name(&self, target: &str) -> String {
         let nodes_dir = self.dir.join("nodes");
         if part(target).is_ok_and(|name| nodes_dir.join(name).is_dir()) {
             return target.to_owned();
@@ -159,7 +159,7 @@ impl Database {
     pub fn put_node(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let path = self.node_path(node)?;
         let text = node.write();
-        if !atomic_write::holds(&path, &text)
+        if !atomic_write::has_content(&path, &text)
             && let Ok(StoredNode { node: old, .. }) = read_node(&path)
             && self.link_of(&old)? != self.link_of(node)?
         {
@@ -273,7 +273,7 @@ impl Database {
     fn remove_link(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let Some(link) = self.link_of(node)? else { return Ok(()) };
         lock.touch(link.parent().unwrap_or(&self.dir));
-        atomic_write::gone(std::fs::remove_file(&link)).map_err(DbError::system("remove", &link))
+        atomic_write::ignore_not_found(std::fs::remove_file(&link)).map_err(DbError::system("remove", &link))
     }
 }
 

@@ -7,7 +7,7 @@ use initiator_records::iface::{DEFAULT, TRANSPORT};
 use initiator_records::value::{BoundedString, Method, Origin};
 use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Record, ShowOptions};
 
-use super::node::{RecordsInUse, brief, flat, whole};
+use super::node::{RecordsInUse, flat, summary_json, whole};
 use super::options::{DiscoveryType, OperationSet};
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::daemon_client::{login_reply_timeout, request};
@@ -92,7 +92,7 @@ impl Iscsiadm<'_, '_> {
             let record = self.new_record(method, &host, port)?;
             let lock = self.db.lock()?;
             self.db.put_discovery(&lock, &record)?;
-            self.db.settle(lock)?;
+            self.db.commit(lock)?;
             self.info(&format!("New discovery record for [{host},{port}] added."));
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl Iscsiadm<'_, '_> {
         }
         let lock = self.db.lock()?;
         self.db.put_discovery(&lock, record)?;
-        Ok(self.db.settle(lock)?)
+        Ok(self.db.commit(lock)?)
     }
 
     /// Removes a discovery record and the node records that it found. Fails if a session uses one of them.
@@ -176,7 +176,7 @@ impl Iscsiadm<'_, '_> {
             self.db.remove_node(&lock, stored)?;
         }
         self.db.remove_discovery(&lock, record.method, &record.address, record.port)?;
-        Ok(self.db.settle(lock)?)
+        Ok(self.db.commit(lock)?)
     }
 
     /// Lists all discovery records. From print level 1, includes the nodes that each one found.
@@ -207,22 +207,22 @@ impl Iscsiadm<'_, '_> {
             let nodes: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
             let (text, found) = discovery_tree(&records, &nodes);
             self.t.print(&text);
-            return if found { Ok(()) } else { Err(EarlyExit::Said(AdmExitCode::NothingFound)) };
+            return if found { Ok(()) } else { Err(EarlyExit::Reported(AdmExitCode::NothingFound)) };
         }
-        if records.is_empty() { Err(EarlyExit::Said(AdmExitCode::NothingFound)) } else { Ok(()) }
+        if records.is_empty() { Err(EarlyExit::Reported(AdmExitCode::NothingFound)) } else { Ok(()) }
     }
 
     /// Queries the portal, and updates the node records from its reply. With `save_record`, writes the discovery record first.
     fn discover(&mut self, record: &DiscoveryRecord, save_record: bool) -> AdmResult {
         let ifaces = self.discovery_ifaces()?;
         let op = match self.options.op {
-            OperationSet::NONE => OperationSet::ALL_OF_A_DISCOVERY,
+            OperationSet::NONE => OperationSet::DISCOVERY_DEFAULTS,
             op => op,
         };
         if save_record && !op.has(OperationSet::NONPERSISTENT) {
             let lock = self.db.lock()?;
             self.db.put_discovery(&lock, record)?;
-            self.db.settle(lock)?;
+            self.db.commit(lock)?;
         }
         let names = self.initiator()?;
         let defaults = self.config()?.node;
@@ -251,11 +251,15 @@ impl Iscsiadm<'_, '_> {
         if found.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No portals found");
         }
-        let saved = if op.has(OperationSet::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
+        let saved = if op.has(OperationSet::NONPERSISTENT) {
+            Ok(())
+        } else {
+            self.update_node_records(record, &found, op)
+        };
         self.show_discovered(&found)?;
         saved?;
         if self.options.login {
-            return self.login_nodes(&found, false).map_err(EarlyExit::Said);
+            return self.login_nodes(&found, false).map_err(EarlyExit::Reported);
         }
         Ok(())
     }
@@ -280,7 +284,7 @@ impl Iscsiadm<'_, '_> {
         }
         if !named.is_empty() {
             return if ifaces.is_empty() {
-                Err(EarlyExit::Said(AdmExitCode::NothingFound))
+                Err(EarlyExit::Reported(AdmExitCode::NothingFound))
             } else {
                 Ok(ifaces)
             };
@@ -303,9 +307,9 @@ impl Iscsiadm<'_, '_> {
         iface: &IfaceRecord,
         found: &DiscoveredTarget,
     ) -> Option<NodeRecord> {
-        if let Some(odd) = &found.odd {
+        if let Some(invalid_entry) = &found.invalid_entry {
             self.error(&format!(
-                "skipping an invalid entry in the discovery response from {}:{}: {odd}",
+                "skipping an invalid entry in the discovery response from {}:{}: {invalid_entry}",
                 from.address, from.port
             ));
             return None;
@@ -333,7 +337,12 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Deletes, adds and updates node records, as selected by `op`.
-    fn keep(&mut self, from: &DiscoveryRecord, found: &[NodeRecord], op: OperationSet) -> AdmResult {
+    fn update_node_records(
+        &mut self,
+        from: &DiscoveryRecord,
+        found: &[NodeRecord],
+        op: OperationSet,
+    ) -> AdmResult {
         let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         if op.has(OperationSet::DELETE) {
@@ -362,7 +371,7 @@ impl Iscsiadm<'_, '_> {
                 first = first.and(self.report_save_failure(node, e));
             }
         }
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         first
     }
 
@@ -381,7 +390,7 @@ impl Iscsiadm<'_, '_> {
 
     fn show_discovered(&mut self, found: &[NodeRecord]) -> AdmResult {
         if self.options.json {
-            return self.json(&found.iter().map(brief).collect::<Vec<_>>());
+            return self.json(&found.iter().map(summary_json).collect::<Vec<_>>());
         }
         let text = match self.options.level {
             -1 | 0 => found.iter().map(|n| flat(n, &n.tpgt.to_string())).collect(),

@@ -5,7 +5,7 @@ use initiator_records::value::BoundedString;
 use initiator_records::{IfaceRecord, NodeRecord, Record, ShowOptions};
 use serde_json::json;
 
-use super::node::{DeleteOutcome, RecordFilter, brief, whole};
+use super::node::{DeleteOutcome, RecordFilter, summary_json, whole};
 use super::options::OperationSet;
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::db::BUILT_IN;
@@ -32,7 +32,7 @@ impl Iscsiadm<'_, '_> {
                 Some(name) => self.new_iface(&name),
                 None => {
                     self.error("Could not add interface. No interface passed in.");
-                    Err(EarlyExit::Said(AdmExitCode::Sysfs))
+                    Err(EarlyExit::Reported(AdmExitCode::Sysfs))
                 }
             },
             OperationSet::DELETE => match name {
@@ -98,7 +98,7 @@ impl Iscsiadm<'_, '_> {
         };
         if self.options.json {
             let all = ifaces.iter().map(|i| {
-                json!({ "iface": &*i.name, "nodes": bound(i).into_iter().map(brief).collect::<Vec<_>>() })
+                json!({ "iface": &*i.name, "nodes": bound(i).into_iter().map(summary_json).collect::<Vec<_>>() })
             });
             self.json(&all.collect::<Vec<_>>())?;
         } else if !nodes.good.is_empty() {
@@ -126,7 +126,7 @@ impl Iscsiadm<'_, '_> {
         self.change_iface(&mut iface)?;
         let lock = self.db.lock()?;
         self.db.put_iface(&lock, &iface)?;
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         self.info(&format!("{name} updated."));
         self.info(&format!("New interface {name} added"));
         Ok(())
@@ -190,7 +190,7 @@ impl Iscsiadm<'_, '_> {
             stored.node.iface = iface.clone();
             self.db.update_node(&lock, &stored)?;
         }
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         self.info(&format!("{name} updated."));
         self.report_broken_records(&nodes, &bound)
     }
@@ -210,13 +210,13 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, &text);
         }
         let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
-        if self.delete_records(&bound)? == DeleteOutcome::NotThoseInUse {
+        if self.delete_records(&bound)? == DeleteOutcome::SomeInUse {
             let text = format!("Could not delete iface {name}: session exists");
             return self.stop(AdmExitCode::SessionExists, &text);
         }
         let lock = self.db.lock()?;
         self.db.remove_iface(&lock, name)?;
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         self.info(&format!("{name} unbound and deleted."));
         Ok(())
     }

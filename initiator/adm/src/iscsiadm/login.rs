@@ -22,7 +22,7 @@ const NO_WAIT: Duration = Duration::from_millis(10);
 /// A session to create.
 struct LoginJob {
     /// The session's description in messages: `[iface: ..., target: ..., portal: ...]`.
-    words: String,
+    description: String,
     login: Result<LoginParams, AdmError>,
 }
 
@@ -53,7 +53,7 @@ impl Iscsiadm<'_, '_> {
     pub(super) fn login_all(&mut self, when: &str) -> AdmResult {
         let Some(startup) = startup(when) else {
             self.error(&format!("Invalid loginall option {when}."));
-            return Err(EarlyExit::Said(usage(self.t)));
+            return Err(EarlyExit::Reported(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
         let broken = self.report_broken_records(&nodes, &RecordFilter::default());
@@ -71,12 +71,12 @@ impl Iscsiadm<'_, '_> {
             && let Err(code) = self.login_nodes(&all, false)
         {
             self.error("Could not log into all portals");
-            first = Err(EarlyExit::Said(code));
+            first = Err(EarlyExit::Reported(code));
         }
         let missed = self.login_leading(&leading)?;
         if missed {
             self.error("Could not login all leading-login portals");
-            first = first.and(Err(EarlyExit::Said(AdmExitCode::FatalLogin)));
+            first = first.and(Err(EarlyExit::Reported(AdmExitCode::FatalLogin)));
         }
         first.and(broken)
     }
@@ -99,7 +99,7 @@ impl Iscsiadm<'_, '_> {
     /// Creates the missing sessions of `nodes`. Returns the code of the first failure.
     pub(super) fn login_nodes(&mut self, nodes: &[NodeRecord], more: bool) -> Result<(), AdmExitCode> {
         let known = self.sessions().and_then(|sessions| Ok((sessions, self.initiator()?)));
-        let (sessions, names) = known.map_err(|error| self.told(&error))?;
+        let (sessions, names) = known.map_err(|error| self.report_failure(&error))?;
         let mut first = Ok(());
         let mut jobs = Vec::new();
         for node in nodes {
@@ -108,7 +108,7 @@ impl Iscsiadm<'_, '_> {
                     let suffix = if more || node.session.nr_sessions > 1 { " (multiple)" } else { "" };
                     for qualifier in qualifiers {
                         let job = LoginJob::new(node, &names, qualifier);
-                        self.info(&format!("Logging in to {}{suffix}", job.words));
+                        self.info(&format!("Logging in to {}{suffix}", job.description));
                         jobs.push(job);
                     }
                 }
@@ -121,7 +121,7 @@ impl Iscsiadm<'_, '_> {
         first.and(self.run(&jobs))
     }
 
-    fn told(&mut self, error: &AdmError) -> AdmExitCode {
+    fn report_failure(&mut self, error: &AdmError) -> AdmExitCode {
         self.error(&error.message);
         error.code
     }
@@ -133,14 +133,14 @@ impl Iscsiadm<'_, '_> {
         run_concurrently(jobs, &|job: &LoginJob| job.run(&root, wait), |job, result| match result {
             Ok(None) => {}
             Ok(Some(done)) => {
-                self.info(&format!("Login to {} successful.", job.words));
+                self.info(&format!("Login to {} successful.", job.description));
                 done.problems.iter().for_each(|problem| self.error(problem));
             }
             Err(error) => {
                 if error.code == AdmExitCode::NoDaemon {
                     self.error("can not connect to iSCSI daemon (111)!");
                 }
-                self.error(&format!("Could not login to {}.", job.words));
+                self.error(&format!("Could not login to {}.", job.description));
                 self.report(&error);
                 first = first.and(Err(error.code));
             }
@@ -151,13 +151,13 @@ impl Iscsiadm<'_, '_> {
 
 impl LoginJob {
     fn new(node: &NodeRecord, names: &InitiatorName, qualifier: u16) -> LoginJob {
-        let words = format!(
+        let description = format!(
             "[iface: {}, target: {}, portal: {},{}]",
             node.iface.name, node.name, node.conn.address, node.conn.port
         );
         let login =
             session_params::session(node, names, qualifier).map(|connect| LoginParams::of(node, connect));
-        LoginJob { words, login }
+        LoginJob { description, login }
     }
 
     /// Sends the login request. Returns `None` if the caller does not wait for the result.

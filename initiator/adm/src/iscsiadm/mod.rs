@@ -51,7 +51,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     match done {
         Ok(()) => AdmExitCode::Done as i32,
-        Err(EarlyExit::Said(code)) => code as i32,
+        Err(EarlyExit::Reported(code)) => code as i32,
         Err(EarlyExit::Fault(error)) => {
             adm.error(&error.message);
             error.code as i32
@@ -63,7 +63,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 #[derive(Debug)]
 enum EarlyExit {
     /// The error has already been reported.
-    Said(AdmExitCode),
+    Reported(AdmExitCode),
     /// The error still has to be reported.
     Fault(AdmError),
 }
@@ -95,7 +95,7 @@ impl Iscsiadm<'_, '_> {
     /// Reports an error and ends the command with `code`.
     fn stop<T>(&mut self, code: AdmExitCode, text: &str) -> Result<T, EarlyExit> {
         self.error(text);
-        Err(EarlyExit::Said(code))
+        Err(EarlyExit::Reported(code))
     }
 
     /// Prints `initiator reported error`, followed by any details from the daemon or the database.

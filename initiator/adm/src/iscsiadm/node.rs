@@ -112,7 +112,7 @@ fn same_host(a: &str, b: &str) -> bool {
 pub(super) enum DeleteOutcome {
     Nothing,
     All,
-    NotThoseInUse,
+    SomeInUse,
 }
 
 /// Returns the first address of a host name. Each name is looked up once, with the timeout [`RESOLVE_TIMEOUT`].
@@ -160,13 +160,13 @@ impl Iscsiadm<'_, '_> {
             None => {
                 self.error(&format!("Could not read iface info for {name}."));
                 // open-iscsi exits with its out-of-memory code here.
-                Err(EarlyExit::Said(AdmExitCode::NoMemory))
+                Err(EarlyExit::Reported(AdmExitCode::NoMemory))
             }
         }
     }
 
     fn pattern(&self, iface: Option<&IfaceRecord>) -> RecordFilter {
-        let target = self.options.target.as_ref().map(|name| self.db.spelled(name));
+        let target = self.options.target.as_ref().map(|name| self.db.stored_target_name(name));
         let portal = self.options.portal.as_ref();
         RecordFilter {
             target,
@@ -222,7 +222,7 @@ impl Iscsiadm<'_, '_> {
         let mut done = Ok(());
         for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
             self.error(&broken.error.to_string());
-            done = Err(EarlyExit::Said(AdmExitCode::Database));
+            done = Err(EarlyExit::Reported(AdmExitCode::Database));
         }
         done
     }
@@ -249,7 +249,7 @@ impl Iscsiadm<'_, '_> {
         }
         let records: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
         if self.options.json {
-            self.json(&records.iter().map(|n| brief(n)).collect::<Vec<_>>())?;
+            self.json(&records.iter().map(|n| summary_json(n)).collect::<Vec<_>>())?;
         } else if level == 1 {
             let text = tree::nodes(&records, "", true);
             self.t.print(&text);
@@ -324,7 +324,7 @@ impl Iscsiadm<'_, '_> {
             let iface = format_iface(&iface);
             added.push_str(&format!("New iSCSI node [{iface} {host},{port},{group} {target}] added\n"));
         }
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         self.t.print(&added);
         Ok(())
     }
@@ -377,7 +377,7 @@ impl Iscsiadm<'_, '_> {
         for stored in &matching {
             self.db.update_node(&lock, stored)?;
         }
-        self.db.settle(lock)?;
+        self.db.commit(lock)?;
         self.report_broken_records(&nodes, pattern)
     }
 
@@ -385,7 +385,7 @@ impl Iscsiadm<'_, '_> {
         match self.delete_records(pattern)? {
             DeleteOutcome::Nothing => self.stop(AdmExitCode::NothingFound, "No records found"),
             DeleteOutcome::All => Ok(()),
-            DeleteOutcome::NotThoseInUse => {
+            DeleteOutcome::SomeInUse => {
                 let text = "Could not execute operation on all records: session exists";
                 self.stop(AdmExitCode::SessionExists, text)
             }
@@ -412,8 +412,8 @@ impl Iscsiadm<'_, '_> {
                 deleted = DeleteOutcome::All;
             }
         }
-        self.db.settle(lock)?;
-        Ok(if any_in_use { DeleteOutcome::NotThoseInUse } else { deleted })
+        self.db.commit(lock)?;
+        Ok(if any_in_use { DeleteOutcome::SomeInUse } else { deleted })
     }
 
     pub(super) fn in_use(&mut self, node: &NodeRecord) {
@@ -447,7 +447,7 @@ pub(super) fn format_iface(iface: &IfaceRecord) -> String {
 }
 
 /// Returns a summary of a record as JSON.
-pub(super) fn brief(node: &NodeRecord) -> Value {
+pub(super) fn summary_json(node: &NodeRecord) -> Value {
     json!({
         "target": &*node.name, "address": &*node.conn.address, "port": node.conn.port, "group": node.tpgt,
         "iface": &*node.iface.name, "startup": node.startup.word(),

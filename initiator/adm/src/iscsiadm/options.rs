@@ -99,7 +99,7 @@ impl OperationSet {
     pub const APPLY: OperationSet = OperationSet(32);
     pub const APPLY_ALL: OperationSet = OperationSet(64);
     /// The default operations of a discovery: new, delete and update.
-    pub const ALL_OF_A_DISCOVERY: OperationSet = OperationSet(1 | 2 | 4);
+    pub const DISCOVERY_DEFAULTS: OperationSet = OperationSet(1 | 2 | 4);
 
     fn of(word: &str) -> OperationSet {
         match word {
@@ -203,7 +203,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
         };
         match c {
             'm' => mode = Some(mode_of(&argument, &items, t)?),
-            'k' => kill = Some(killed(&argument, t)?),
+            'k' => kill = Some(parse_kill_priority(&argument, t)?),
             'n' => name = Some(argument),
             'v' => value = Some(argument),
             'V' => {
@@ -332,7 +332,7 @@ fn mode_of(word: &str, items: &[ParsedOption], t: &mut Terminal<'_>) -> Result<I
     Ok(*mode)
 }
 
-fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, AdmExitCode> {
+fn parse_kill_priority(argument: &str, t: &mut Terminal<'_>) -> Result<i32, AdmExitCode> {
     match number(argument) {
         priority if priority < 0 => Err(invalid(
             t,

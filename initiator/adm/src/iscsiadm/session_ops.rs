@@ -16,7 +16,7 @@ use crate::operations::{Logout, LogoutRequest, Rescan, RescanRequest};
 type SessionFilter<'a> = &'a dyn Fn(&SessionView) -> bool;
 
 /// Describes a session for messages: `[sid: ..., target: ..., portal: ...]`.
-fn words(session: &SessionView) -> String {
+fn description(session: &SessionView) -> String {
     format!(
         "[sid: {}, target: {}, portal: {},{}]",
         session.sid,
@@ -31,7 +31,7 @@ impl Iscsiadm<'_, '_> {
     pub(super) fn logout_all(&mut self, when: &str) -> AdmResult {
         let Some(selected) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
             self.error(&format!("Invalid logoutall option {when}."));
-            return Err(EarlyExit::Said(usage(self.t)));
+            return Err(EarlyExit::Reported(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
         let should_log_out =
@@ -50,16 +50,16 @@ impl Iscsiadm<'_, '_> {
         // If the configuration explicitly disables safe logout, force the logout as open-iscsi does.
         let force = self.options.force || self.db.config()?.safe_logout == Some(false);
         for session in &sessions {
-            self.info(&format!("Logging out of session {}", words(session)));
+            self.info(&format!("Logging out of session {}", description(session)));
         }
         let mut first = Ok(());
         for session in &sessions {
             let body = LogoutRequest { sid: session.sid, force };
             let limit = logout_reply_timeout(&session.connect);
             match request::<Logout>(&self.t.root, &body, limit) {
-                Ok(_) => self.info(&format!("Logout of {} successful.", words(session))),
+                Ok(_) => self.info(&format!("Logout of {} successful.", description(session))),
                 Err(error) => {
-                    self.error(&format!("Could not logout of {}.", words(session)));
+                    self.error(&format!("Could not logout of {}.", description(session)));
                     self.report(&error);
                     first = first.and(Err(error.code));
                 }
@@ -74,9 +74,9 @@ impl Iscsiadm<'_, '_> {
     /// `--rescan`. Sessions are rescanned concurrently, so that an unresponsive target does not delay finding the LUNs of other
     /// targets.
     pub(super) fn rescan(&mut self, filter: SessionFilter<'_>) -> AdmResult {
-        let mut sessions = self.meant(filter)?;
+        let mut sessions = self.matching_sessions(filter)?;
         for session in &sessions {
-            self.info(&format!("Rescanning session {}", words(session)));
+            self.info(&format!("Rescanning session {}", description(session)));
         }
         // Put logged-in sessions first, in case there are more sessions than concurrent requests.
         sessions.sort_by_key(|s| !s.is_logged_in());
@@ -102,7 +102,7 @@ impl Iscsiadm<'_, '_> {
 
     /// `--stats`.
     pub(super) fn stats(&mut self, filter: SessionFilter<'_>) -> AdmResult {
-        let sessions = self.meant(filter)?;
+        let sessions = self.matching_sessions(filter)?;
         if self.options.json {
             let all = sessions.iter().map(|s| {
                 let counters = s.stats.iter().map(|(name, count)| (name.clone(), Value::from(*count)));
@@ -117,7 +117,7 @@ impl Iscsiadm<'_, '_> {
         Ok(())
     }
 
-    fn meant(&mut self, filter: SessionFilter<'_>) -> Result<Vec<SessionView>, EarlyExit> {
+    fn matching_sessions(&mut self, filter: SessionFilter<'_>) -> Result<Vec<SessionView>, EarlyExit> {
         let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| filter(s)).collect();
         if sessions.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No session found.");
@@ -130,7 +130,7 @@ impl Iscsiadm<'_, '_> {
 const LAST_STANDARD_COUNTER: &str = "timeout_err";
 
 fn counters(session: &SessionView) -> String {
-    let mut text = format!("Stats for session {}\niSCSI SNMP:\n", words(session));
+    let mut text = format!("Stats for session {}\niSCSI SNMP:\n", description(session));
     let mut extended = false;
     for (name, count) in &session.stats {
         if extended {

@@ -169,8 +169,8 @@ fn libvirt_and_proxmox_workflows_succeed() {
         &[0],
     );
     let sessions = call(&stage, "--mode session", &[0]).0;
-    let words: Vec<&str> = sessions.split_whitespace().collect();
-    assert_eq!((words[1], words[3]), ("[1]", A));
+    let description: Vec<&str> = sessions.split_whitespace().collect();
+    assert_eq!((description[1], description[3]), ("[1]", A));
     call(&stage, "--mode session -r 1 -R", &[0]);
     call(
         &stage,

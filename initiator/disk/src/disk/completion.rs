@@ -6,7 +6,7 @@ use base::Mono;
 use block::{Bufs, IoError, IoErrorKind, Op};
 use initiator_scsi::CompletedCommand;
 
-use super::disposition::{Disposition, judge};
+use super::disposition::{Disposition, evaluate_outcome};
 use super::job::{CommandKind, JobOrigin};
 use super::path::{DiskPath, PathState, ProbeNeeded};
 use super::path_events::{LOST_COMMAND_DELAY, PROBE_TOKEN_BIT};
@@ -38,7 +38,8 @@ impl Disk {
         let block = self.info.geometry.logical_block_bytes;
         let Some(job) = self.jobs.get_mut(key).filter(|j| j.serial == serial) else { return };
         job.serial = 0;
-        let mut disposition = judge(&completed.outcome, job.means, job.piece_span().start, job.piece, block);
+        let mut disposition =
+            evaluate_outcome(&completed.outcome, job.command_kind, job.piece_span().start, job.piece, block);
         if !std::mem::take(&mut job.aborted) {
             self.out -= 1;
         } else if disposition == Disposition::Done {
@@ -53,17 +54,17 @@ impl Disk {
                 path.failed += 1;
             }
         }
-        if disposition == Disposition::Done && job.means == CommandKind::Status {
+        if disposition == Disposition::Done && job.command_kind == CommandKind::Status {
             job.map(&completed.received(), u64::from(block));
         }
         let reserved = std::mem::take(&mut job.reserved);
         let failed_flush =
-            (job.means == CommandKind::Sync && disposition != Disposition::Done).then_some(job.turn);
-        self.kept.release(reserved);
+            (job.command_kind == CommandKind::Sync && disposition != Disposition::Done).then_some(job.turn);
+        self.retained.release(reserved);
         if disposition == Disposition::Done {
-            self.keep(cx, key, &completed.bufs);
+            self.retain_write(cx, key, &completed.bufs);
         }
-        self.jobs[key].give_back(completed.bufs);
+        self.jobs[key].restore_bufs(completed.bufs);
         self.settle(cx, key, disposition);
         if let Some(turn) = failed_flush {
             self.retry_overtaking_flushes(turn);
@@ -72,10 +73,11 @@ impl Disk {
     }
 
     /// Retains a written piece if the target could lose it with its cache.
-    fn keep(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
+    fn retain_write(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
         let job = &self.jobs[key];
         // A durable write must also be retained if older writes are, because replaying those would overwrite it.
-        let volatile = self.info.features.volatile_cache && job.means != CommandKind::Write { fua: true };
+        let volatile =
+            self.info.features.volatile_cache && job.command_kind != CommandKind::Write { fua: true };
         let written = match job.request.op {
             Op::Write { .. } | Op::WriteZeroes { .. } => true,
             // Only a shared LUN needs this, because its retained writes are compared instead of replayed.
@@ -84,24 +86,24 @@ impl Disk {
         };
         if !written
             || job.role != JobOrigin::User
-            || job.means == CommandKind::Sync
+            || job.command_kind == CommandKind::Sync
             || !holds(SafetyRule::KeepWrites)
         {
             return;
         }
-        if volatile || (!self.kept.is_empty() && holds(SafetyRule::KeepDurable)) {
-            if self.kept.is_empty() {
+        if volatile || (!self.retained.is_empty() && holds(SafetyRule::KeepDurable)) {
+            if self.retained.is_empty() {
                 self.writes_retained_since = cx.now;
             }
-            self.kept.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
-            if self.kept.is_half_full(cx.pool) {
+            self.retained.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
+            if self.retained.is_half_full(cx.pool) {
                 self.start_internal_flush();
             }
         }
     }
 
     /// Requeues a job at the front of its queue.
-    fn again(&mut self, key: usize) {
+    fn requeue(&mut self, key: usize) {
         let job = &self.jobs[key];
         match job.role {
             JobOrigin::Replay(_) if self.mode == RecoveryPhase::Replaying && job.epoch == self.epoch => {
@@ -117,22 +119,22 @@ impl Disk {
     fn retry(&mut self, key: usize, weight: u32, error: IoError) {
         let job = &mut self.jobs[key];
         job.tries += weight;
-        if job.tries >= RETRY_BUDGET { self.fail(key, error) } else { self.again(key) }
+        if job.tries >= RETRY_BUDGET { self.fail(key, error) } else { self.requeue(key) }
     }
 
     /// Retries a job, unless the LUN has been busy or not ready for too long.
-    fn put_off(&mut self, cx: &DiskContext<'_>, key: usize) {
-        let since = *self.jobs[key].put_off.get_or_insert(cx.now);
+    fn retry_later(&mut self, cx: &DiskContext<'_>, key: usize) {
+        let since = *self.jobs[key].retry_later.get_or_insert(cx.now);
         if cx.now.since(since) >= NOT_READY_TIMEOUT {
             self.fail(key, IoErrorKind::TimedOut.into());
         } else {
-            self.again(key);
+            self.requeue(key);
         }
     }
 
     fn fail(&mut self, key: usize, error: IoError) {
         let may_drop_data = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
-        if self.jobs[key].means == CommandKind::Sync && may_drop_data {
+        if self.jobs[key].command_kind == CommandKind::Sync && may_drop_data {
             // The LUN may have dropped the data that it could not write, and report success next time.
             if self.config.shared {
                 self.discard_retained_writes();
@@ -150,12 +152,12 @@ impl Disk {
 
     fn settle(&mut self, cx: &mut DiskContext<'_>, key: usize, disposition: Disposition) {
         let job = &self.jobs[key];
-        let (path, means, turn) = (job.path, job.means, job.turn);
+        let (path, command_kind, turn) = (job.path, job.command_kind, job.turn);
         match disposition {
             Disposition::Done => self.piece_done(cx.now, key),
             Disposition::Lost { sent } => {
                 self.on_command_lost(cx, key, sent);
-                self.jobs[key].put_off = None;
+                self.jobs[key].retry_later = None;
                 self.retry(key, if sent { LOST_RETRY_COST } else { 0 }, IoErrorKind::TimedOut.into());
             }
             Disposition::Ended => self.retry(key, LOST_RETRY_COST, IoErrorKind::TimedOut.into()),
@@ -163,15 +165,15 @@ impl Disk {
                 self.rest(cx, path);
                 self.retry(key, ABORTED_RETRY_COST, IoErrorKind::TimedOut.into());
             }
-            Disposition::PutOff => {
+            Disposition::RetryLater => {
                 self.rest(cx, path);
-                self.put_off(cx, key);
+                self.retry_later(cx, key);
             }
             Disposition::Full => {
                 if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
-                    p.is_full(cx.now);
+                    p.on_task_set_full(cx.now);
                 }
-                self.put_off(cx, key);
+                self.retry_later(cx, key);
             }
             Disposition::Attention(asc) => {
                 self.attention(cx, path, turn, asc);
@@ -179,7 +181,7 @@ impl Disk {
             }
             Disposition::Access(access) => {
                 self.on_access_refused(cx, path, access);
-                self.put_off(cx, key);
+                self.retry_later(cx, key);
             }
             Disposition::Reserved(e) | Disposition::Absent(e) => {
                 let delay = if matches!(disposition, Disposition::Absent(_)) {
@@ -191,14 +193,15 @@ impl Disk {
                 // return.
                 let is_absent = matches!(disposition, Disposition::Absent(_));
                 let may_recover =
-                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Asking | PathState::Down);
-                let is_alternative = |p: &DiskPath| (p.is_usable() || may_recover(p)) && p.shut <= cx.now;
+                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Probing | PathState::Down);
+                let is_alternative =
+                    |p: &DiskPath| (p.is_usable() || may_recover(p)) && p.excluded_until <= cx.now;
                 let others = self.paths.iter().any(|p| p.id != path && is_alternative(p));
                 match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
                     // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
                     Some(p) => {
                         p.pause = p.pause.max(cx.now + delay);
-                        p.shut = cx.now + delay;
+                        p.excluded_until = cx.now + delay;
                         self.retry(key, ATTENTION_RETRY_COST, e);
                     }
                     None => self.fail(key, e),
@@ -206,7 +209,7 @@ impl Disk {
             }
             Disposition::NoUnit => {
                 self.on_lun_missing(cx, path);
-                self.again(key);
+                self.requeue(key);
             }
             Disposition::Deferred => {
                 if self.config.shared {
@@ -219,9 +222,11 @@ impl Disk {
             Disposition::Cleared => self.retry(key, LOST_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Unknown(asc) => self.unknown(cx.now, key, asc),
-            Disposition::Broken(e) if means == CommandKind::Sync && self.config.shared => self.fail(key, e),
+            Disposition::Broken(e) if command_kind == CommandKind::Sync && self.config.shared => {
+                self.fail(key, e)
+            }
             Disposition::Broken(e) => {
-                if means == CommandKind::Sync && holds(SafetyRule::LossByFlushError) {
+                if command_kind == CommandKind::Sync && holds(SafetyRule::LossByFlushError) {
                     self.cache_lost();
                 }
                 self.retry(key, HARDWARE_RETRY_COST, e);
@@ -234,30 +239,31 @@ impl Disk {
     /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
     fn piece_done(&mut self, now: Mono, key: usize) {
         let job = &mut self.jobs[key];
-        (job.tries, job.put_off) = (0, None);
+        (job.tries, job.retry_later) = (0, None);
         let stale = job.epoch != self.epoch;
-        if job.means == CommandKind::Sync {
+        if job.command_kind == CommandKind::Sync {
             if holds(SafetyRule::FlushInOrder) && self.overtook_earlier_flush(key) {
-                return self.passed.push(key);
+                return self.overtaking_flushes.push(key);
             }
             return self.synced(now, key, stale);
         }
-        if job.means == CommandKind::Read
+        if job.command_kind == CommandKind::Read
             && stale
-            && !self.kept.is_empty()
+            && !self.retained.is_empty()
             && holds(SafetyRule::DropStaleRead)
         {
             // The read may have returned data from before the writes that are being replayed.
-            return self.again(key);
+            return self.requeue(key);
         }
         job.done += job.piece;
         if job.done < job.request.len {
-            return self.again(key);
+            return self.requeue(key);
         }
-        let durable = !self.info.features.volatile_cache || job.means == CommandKind::Write { fua: true };
+        let durable =
+            !self.info.features.volatile_cache || job.command_kind == CommandKind::Write { fua: true };
         if job.request.op == (Op::Write { fua: true }) && !durable && holds(SafetyRule::SyncForFua) {
             job.syncing = true;
-            return self.again(key);
+            return self.requeue(key);
         }
         if job.role == JobOrigin::User && !stale {
             self.losses = 0;
@@ -270,22 +276,22 @@ impl Disk {
         let turn = self.jobs[key].turn;
         self.jobs
             .iter()
-            .any(|(_, j)| j.means == CommandKind::Sync && j.serial != 0 && !j.aborted && j.turn < turn)
+            .any(|(_, j)| j.command_kind == CommandKind::Sync && j.serial != 0 && !j.aborted && j.turn < turn)
     }
 
     /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
     /// reports a failure once, and then has nothing left to write.
     fn retry_overtaking_flushes(&mut self, turn: u64) {
-        for key in std::mem::take(&mut self.passed) {
-            if self.jobs[key].turn > turn { self.again(key) } else { self.passed.push(key) }
+        for key in std::mem::take(&mut self.overtaking_flushes) {
+            if self.jobs[key].turn > turn { self.requeue(key) } else { self.overtaking_flushes.push(key) }
         }
     }
 
     /// Finishes the successful flushes for which no earlier flush is still in flight.
     pub(super) fn finish_overtaking_flushes(&mut self, now: Mono) {
-        for key in std::mem::take(&mut self.passed) {
+        for key in std::mem::take(&mut self.overtaking_flushes) {
             if self.overtook_earlier_flush(key) {
-                self.passed.push(key);
+                self.overtaking_flushes.push(key);
             } else {
                 self.synced(now, key, self.jobs[key].epoch != self.epoch);
             }
@@ -298,17 +304,17 @@ impl Disk {
         if self.config.shared && job.syncing && job.began != self.epoch {
             // The written data may be lost, and nothing else would replay it.
             (job.done, job.syncing) = (0, false);
-            return self.again(key);
+            return self.requeue(key);
         }
         if stale && holds(SafetyRule::DropStaleFlush) {
-            return self.again(key);
+            return self.requeue(key);
         }
-        let covers = if holds(SafetyRule::CoverAnswered) { job.covers } else { self.kept.newest() };
-        let (doomed, flush) = (job.doomed, job.role == JobOrigin::User && !job.syncing);
-        self.kept.flushed(covers);
+        let covers = if holds(SafetyRule::CoverAcknowledged) { job.covers } else { self.retained.newest() };
+        let (must_fail, flush) = (job.must_fail, job.role == JobOrigin::User && !job.syncing);
+        self.retained.flushed(covers);
         self.writes_retained_since = now;
         self.settled = self.settled.max(covers);
-        let lost = flush && (doomed || self.doubt) && holds(SafetyRule::FailInDoubt);
+        let lost = flush && (must_fail || self.doubt) && holds(SafetyRule::FailInDoubt);
         if flush && self.doubt {
             self.fail_pending_flushes();
         }
@@ -321,16 +327,16 @@ impl Disk {
         let job = &self.jobs[key];
         let discards = job.request.op == Op::Discard;
         let error = IoError::at(IoErrorKind::Unsupported, job.request.offset);
-        if !self.lacks.note(job.means, discards, asc) {
+        if !self.unsupported_features.note(job.command_kind, discards, asc) {
             return self.retry(key, HARDWARE_RETRY_COST, error);
         }
         let features = self.info.features;
-        self.lacks.apply(&mut self.info);
+        self.unsupported_features.apply(&mut self.info);
         if features != self.info.features {
             self.actions.push_back(DiskAction::Changed);
         }
         let job = &mut self.jobs[key];
-        match job.means {
+        match job.command_kind {
             CommandKind::Status => {
                 let (start, end) = (job.request.offset + job.done, job.request.offset + job.request.len);
                 job.extent(start, end, block::ExtentState::Mapped);
@@ -339,7 +345,7 @@ impl Disk {
             // A LUN without SYNCHRONIZE CACHE has no volatile cache.
             CommandKind::Sync => self.synced(now, key, false),
             _ if discards => self.finish(key, Ok(())),
-            _ => self.again(key),
+            _ => self.requeue(key),
         }
     }
 
@@ -357,7 +363,7 @@ impl Disk {
             // Either the session's loss is reported next, or the LUN was reset.
             path.pause = path.pause.max(cx.now + LOST_COMMAND_DELAY);
         }
-        if sent && job.number != 0 && job.means != CommandKind::Sync {
+        if sent && job.number != 0 && job.command_kind != CommandKind::Sync {
             let (number, span) = (job.number, job.piece_span());
             let stale = StaleWrite { number, span, path: path.id, session: job.session, since: cx.now };
             self.add_stale_write(stale);
@@ -372,11 +378,13 @@ impl Disk {
                 self.aborted_by_reset(path, turn);
             }
             // The ALUA access states changed, or a transition failed.
-            0x2a06 | 0x2a07 => self.paths.iter_mut().for_each(|p| p.wants(cx.now, ProbeNeeded::Access)),
+            0x2a06 | 0x2a07 => {
+                self.paths.iter_mut().for_each(|p| p.schedule_probe(cx.now, ProbeNeeded::Access))
+            }
             // The mode parameters, capacity, medium, INQUIRY data or identity changed.
             0x2a01 | 0x2a09 | 0x2800..=0x28ff | 0x3f03 | 0x3f05 => {
                 if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
-                    p.wants(cx.now, ProbeNeeded::All);
+                    p.schedule_probe(cx.now, ProbeNeeded::All);
                 }
             }
             0x3f0e => self.actions.push_back(DiskAction::Rescan(path)),

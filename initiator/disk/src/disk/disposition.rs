@@ -20,7 +20,7 @@ pub(super) enum Disposition {
     /// The command timed out and has been terminated.
     TimedOut,
     /// The LUN is busy or not ready yet. Retry after a delay.
-    PutOff,
+    RetryLater,
     /// The LUN's queue is full.
     Full,
     /// A unit attention prevented the command. Retry immediately.
@@ -47,9 +47,9 @@ pub(super) enum Disposition {
 }
 
 /// Classifies the outcome of a command for `piece` bytes at `offset`.
-pub(super) fn judge(
+pub(super) fn evaluate_outcome(
     outcome: &CommandOutcome,
-    means: CommandKind,
+    command_kind: CommandKind,
     offset: u64,
     piece: u64,
     block: u32,
@@ -59,17 +59,17 @@ pub(super) fn judge(
         CommandOutcome::Aborted => Disposition::Ended,
         CommandOutcome::TimedOut => Disposition::TimedOut,
         CommandOutcome::Answered { status, sense, received } => match status {
-            Status::Good | Status::ConditionMet => whole(means, piece, *received),
+            Status::Good | Status::ConditionMet => check_transfer_length(command_kind, piece, *received),
             Status::CheckCondition => {
                 let sense = Sense::parse(sense);
                 match sense.key {
                     SenseKey::RecoveredError | SenseKey::NoSense | SenseKey::Completed if !sense.deferred => {
-                        whole(means, piece, *received)
+                        check_transfer_length(command_kind, piece, *received)
                     }
-                    _ => explain(&sense, means, offset, piece, block),
+                    _ => classify_sense(&sense, command_kind, offset, piece, block),
                 }
             }
-            Status::Busy | Status::AcaActive => Disposition::PutOff,
+            Status::Busy | Status::AcaActive => Disposition::RetryLater,
             Status::TaskSetFull => Disposition::Full,
             Status::ReservationConflict => {
                 Disposition::Reserved(IoError::at(IoErrorKind::ReservationConflict, offset))
@@ -81,21 +81,28 @@ pub(super) fn judge(
 }
 
 /// Treats a short read as aborted.
-fn whole(means: CommandKind, piece: u64, received: u32) -> Disposition {
-    if means == CommandKind::Read && u64::from(received) < piece {
+fn check_transfer_length(command_kind: CommandKind, piece: u64, received: u32) -> Disposition {
+    if command_kind == CommandKind::Read && u64::from(received) < piece {
         Disposition::Aborted
     } else {
         Disposition::Done
     }
 }
 
-fn explain(sense: &Sense, means: CommandKind, offset: u64, piece: u64, block: u32) -> Disposition {
+fn classify_sense(
+    sense: &Sense,
+    command_kind: CommandKind,
+    offset: u64,
+    piece: u64,
+    block: u32,
+) -> Disposition {
     // INFORMATION is the first block that failed. A value outside the command's range is ignored.
     let failed = sense.information.and_then(|lba| lba.checked_mul(u64::from(block)));
     let error_offset =
         failed.filter(|at| (offset..offset.saturating_add(piece.max(1))).contains(at)).unwrap_or(offset);
-    let at =
-        |kind| if means == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, error_offset) };
+    let at = |kind| {
+        if command_kind == CommandKind::Sync { IoError::new(kind) } else { IoError::at(kind, error_offset) }
+    };
     if sense.deferred && !matches!(sense.key, SenseKey::NoSense | SenseKey::RecoveredError) {
         return Disposition::Deferred;
     }
@@ -108,10 +115,10 @@ fn explain(sense: &Sense, means: CommandKind, offset: u64, piece: u64, block: u3
         (
             SenseKey::NotReady,
             0x0400 | 0x0401 | 0x0404..=0x0409 | 0x040d..=0x0411 | 0x0414 | 0x041a | 0x041b,
-        ) => Disposition::PutOff,
+        ) => Disposition::RetryLater,
         (SenseKey::NotReady, _) => Disposition::Absent(at(IoErrorKind::Other)),
         // The LUN has already retried internally.
-        (SenseKey::MediumError | SenseKey::BlankCheck, _) if means != CommandKind::Sync => {
+        (SenseKey::MediumError | SenseKey::BlankCheck, _) if command_kind != CommandKind::Sync => {
             Disposition::Refused(at(IoErrorKind::Medium))
         }
         (SenseKey::MediumError | SenseKey::BlankCheck | SenseKey::HardwareError, _) => {

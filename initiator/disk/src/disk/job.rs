@@ -74,7 +74,7 @@ pub(super) struct RequestJob {
     /// Whether the data is written and now needs a flush to become durable.
     pub(super) syncing: bool,
     /// The kind of the current or most recent command.
-    pub(super) means: CommandKind,
+    pub(super) command_kind: CommandKind,
     pub(super) piece: u64,
     /// Identifies the command in flight, or 0 if there is none.
     pub(super) serial: u32,
@@ -97,9 +97,9 @@ pub(super) struct RequestJob {
     /// The part of the retry budget that failed attempts have used.
     pub(super) tries: u32,
     /// The time since which the LUN has been busy or not ready for this job.
-    pub(super) put_off: Option<Mono>,
+    pub(super) retry_later: Option<Mono>,
     /// Whether this flush must fail, because writes that it covers were lost.
-    pub(super) doomed: bool,
+    pub(super) must_fail: bool,
     cut: BufferWindow,
 }
 
@@ -111,7 +111,7 @@ impl RequestJob {
             number,
             done: 0,
             syncing: false,
-            means: CommandKind::Read,
+            command_kind: CommandKind::Read,
             piece: 0,
             serial: 0,
             path: PathId(0),
@@ -125,8 +125,8 @@ impl RequestJob {
             covers: 0,
             reserved: 0,
             tries: 0,
-            put_off: None,
-            doomed: false,
+            retry_later: None,
+            must_fail: false,
             cut: BufferWindow::default(),
         }
     }
@@ -143,7 +143,7 @@ impl RequestJob {
     }
 
     /// Whether the request leaves the block `data` at offset `at` of the device.
-    pub(super) fn leaves(&self, at: u64, data: &[u8]) -> bool {
+    pub(super) fn writes_block(&self, at: u64, data: &[u8]) -> bool {
         if at < self.request.offset || at >= self.request.offset + self.request.len {
             return false;
         }
@@ -154,7 +154,7 @@ impl RequestJob {
     }
 
     /// Selects the next command and the size of its piece.
-    pub(super) fn plan(&mut self, info: &UnitInfo, lacks: UnsupportedFeatures) {
+    pub(super) fn plan(&mut self, info: &UnitInfo, unsupported_features: UnsupportedFeatures) {
         let left = self.request.len - self.done;
         let transfer = match info.transfer_bytes_max {
             0 => TRANSFER_DEFAULT,
@@ -164,7 +164,7 @@ impl RequestJob {
             0 => limit,
             n => n.min(limit),
         };
-        let (means, limit) = match self.request.op {
+        let (command_kind, limit) = match self.request.op {
             _ if self.syncing => (CommandKind::Sync, 0),
             Op::Flush => (CommandKind::Sync, 0),
             Op::Read => (CommandKind::Read, transfer),
@@ -175,7 +175,7 @@ impl RequestJob {
                 (CommandKind::Unmap, info.unmap_bytes_max.min(UNMAP_MAX))
             }
             Op::Discard => (CommandKind::WriteSame { unmap: true }, same(UNMAP_MAX)),
-            Op::WriteZeroes { .. } if lacks.write_same => {
+            Op::WriteZeroes { .. } if unsupported_features.write_same => {
                 (CommandKind::Zeroes, transfer.min(TRANSFER_DEFAULT))
             }
             Op::WriteZeroes { unmap } if unmap && info.write_same_unmaps => {
@@ -185,7 +185,7 @@ impl RequestJob {
             Op::Map => (CommandKind::Status, u64::MAX),
         };
         let block = u64::from(info.geometry.logical_block_bytes);
-        self.means = means;
+        self.command_kind = command_kind;
         self.piece = left.min((limit - limit % block).max(if limit == 0 { 0 } else { block }));
     }
 
@@ -195,7 +195,7 @@ impl RequestJob {
         let lba = (self.request.offset + self.done) / u64::from(block);
         let blocks = u32::try_from(self.piece / u64::from(block)).unwrap_or(u32::MAX);
         let one = |b: Buf| CommandData::Out(std::iter::once(b).collect());
-        match self.means {
+        match self.command_kind {
             CommandKind::Read => (cdb::read(lba, blocks), CommandData::In(self.take_bufs())),
             CommandKind::Write { fua } => (cdb::write(lba, blocks, fua), CommandData::Out(self.take_bufs())),
             CommandKind::Sync => (cdb::synchronize_cache(), CommandData::None),
@@ -251,8 +251,8 @@ impl RequestJob {
     }
 
     /// Returns a command's buffers to the request, and restores their views.
-    pub(super) fn give_back(&mut self, bufs: Bufs) {
-        if !matches!(self.means, CommandKind::Read | CommandKind::Write { .. }) {
+    pub(super) fn restore_bufs(&mut self, bufs: Bufs) {
+        if !matches!(self.command_kind, CommandKind::Read | CommandKind::Write { .. }) {
             return;
         }
         let Some((first, last)) = self.cut.views.take() else {

@@ -66,9 +66,9 @@ pub struct Disk {
     /// The writes that are waiting for earlier writes, or for memory to retain them.
     held: VecDeque<usize>,
     /// The successful flushes that completed before flushes that were sent earlier.
-    passed: Vec<usize>,
+    overtaking_flushes: Vec<usize>,
     order: WriteOrder,
-    lacks: UnsupportedFeatures,
+    unsupported_features: UnsupportedFeatures,
     /// The index of the most recently selected path.
     turn: usize,
     serial: u32,
@@ -79,7 +79,7 @@ pub struct Disk {
     starved: Option<Mono>,
     /// The time at which a session last recovered. Any earlier waiting counts against the session, not the LUN.
     reached: Mono,
-    kept: RetainedWriteLog,
+    retained: RetainedWriteLog,
     mode: RecoveryPhase,
     /// The parts that remain to be replayed, in reverse order (`parts`), and the replay jobs that are not yet sent (`replays`).
     parts: Vec<retained_writes::RetainedExtent>,
@@ -90,7 +90,7 @@ pub struct Disk {
     losses: u32,
     /// Whether anything was replayed since the last loss.
     repeated: bool,
-    /// The index in `kept` up to which all writes are either on stable storage, or discarded and recorded in `doubt`.
+    /// The index in `retained` up to which all writes are either on stable storage, or discarded and recorded in `doubt`.
     settled: u64,
     /// Whether acknowledged writes may be lost without any user having been told. If so, the next flush fails.
     doubt: bool,
@@ -112,16 +112,16 @@ impl Disk {
             jobs: Slab::new(),
             ready: VecDeque::new(),
             held: VecDeque::new(),
-            passed: Vec::new(),
+            overtaking_flushes: Vec::new(),
             order: WriteOrder::default(),
-            lacks: UnsupportedFeatures::default(),
+            unsupported_features: UnsupportedFeatures::default(),
             turn: 0,
             serial: 0,
             sent: 0,
             out: 0,
             starved: None,
             reached: Mono::ZERO,
-            kept: RetainedWriteLog::default(),
+            retained: RetainedWriteLog::default(),
             mode: RecoveryPhase::default(),
             parts: Vec::new(),
             replays: VecDeque::new(),
@@ -156,7 +156,7 @@ impl Disk {
         match request.op {
             // A flush is trivial if every acknowledged write is already on stable storage.
             Op::Flush => {
-                !self.info.features.volatile_cache && self.settled == self.kept.newest() && !self.doubt
+                !self.info.features.volatile_cache && self.settled == self.retained.newest() && !self.doubt
             }
             _ if request.len == 0 => true,
             Op::Discard => !self.info.features.discard,
@@ -227,13 +227,13 @@ impl Disk {
     /// Sends the next piece of the first job in the queue. Returns false if no path accepts it.
     fn send(&mut self, cx: &mut DiskContext<'_>, key: usize) -> bool {
         let job = &mut self.jobs[key];
-        job.plan(&self.info, self.lacks);
-        let (means, piece, number, span) = (job.means, job.piece, job.number, job.piece_span());
+        job.plan(&self.info, self.unsupported_features);
+        let (command_kind, piece, number, span) = (job.command_kind, job.piece, job.number, job.piece_span());
         let replay = matches!(job.role, JobOrigin::Replay(_));
         let chosen = choose(&self.paths, cx.now, self.config.selector, piece, &mut self.turn);
         let Some(chosen) = chosen else { return false };
         let waits = match replay {
-            _ if number == 0 || means == CommandKind::Sync => false,
+            _ if number == 0 || command_kind == CommandKind::Sync => false,
             true => self.order.conflicts_with_stale_write(number, &span),
             false => self.order.overtaken(number, &span),
         };
@@ -246,7 +246,7 @@ impl Disk {
             self.held.push_back(key);
             return true;
         }
-        if number != 0 && !replay && !self.make_room(cx.pool, key) {
+        if number != 0 && !replay && !self.reserve_retention_memory(cx.pool, key) {
             self.ready.pop_front();
             self.held.push_back(key);
             return true;
@@ -266,7 +266,7 @@ impl Disk {
         if job.done == 0 {
             job.began = self.epoch;
         }
-        job.covers = self.kept.newest();
+        job.covers = self.retained.newest();
         self.out += 1;
         self.repeated |= replay;
         self.starved = None;
@@ -338,13 +338,13 @@ impl Disk {
                 .then_some(IoErrorKind::TimedOut)
         });
         if let Some(kind) = kind {
-            self.give_up(kind);
+            self.fail_waiting_requests(kind);
         }
     }
 
     /// Fails all requests that are not in flight, and discards the retained writes. Another host may have taken over the LUN by
     /// now, so no old data may be written to it.
-    fn give_up(&mut self, kind: IoErrorKind) {
+    fn fail_waiting_requests(&mut self, kind: IoErrorKind) {
         self.discard_retained_writes();
         let mut is_loss_reported = false;
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.held)) {
@@ -388,7 +388,7 @@ impl fmt::Debug for Disk {
             .field("ready", &self.ready.len())
             .field("held", &self.held.len())
             .field("stale", &self.order.stale)
-            .field("kept", &(self.kept.newest() - self.settled))
+            .field("kept", &(self.retained.newest() - self.settled))
             .finish_non_exhaustive()
     }
 }

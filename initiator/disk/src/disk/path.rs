@@ -18,7 +18,7 @@ pub(super) enum PathState {
     /// The LUN responds on this path.
     Up,
     /// The session is up, and a probe is checking that the same LUN is still there.
-    Asking,
+    Probing,
     /// The session was lost and may recover.
     Down,
     /// The session has been down for the replacement timeout.
@@ -55,11 +55,11 @@ pub(super) struct DiskPath {
     good: u32,
     pub(super) pause: Mono,
     /// The time until which the path is no alternative, because of a reservation conflict or a missing medium.
-    pub(super) shut: Mono,
+    pub(super) excluded_until: Mono,
     /// Whether the LUN is write-protected on this path.
     pub(super) is_protected: bool,
     /// Whether the path is suspended until the LUN has been reset on another path.
-    pub(super) rests: bool,
+    pub(super) is_suspended: bool,
     busy: Duration,
     /// The average service time per 64 KiB in nanoseconds, counting all bytes queued ahead.
     cost: u64,
@@ -89,9 +89,9 @@ impl DiskPath {
             depth: depth.max(1),
             good: 0,
             pause: Mono::ZERO,
-            shut: Mono::ZERO,
+            excluded_until: Mono::ZERO,
             is_protected: false,
-            rests: false,
+            is_suspended: false,
             busy: BUSY_BACKOFF.0,
             cost: 0,
             last: Mono::ZERO,
@@ -110,8 +110,8 @@ impl DiskPath {
         self.link == PathState::Up && self.access.is_active()
     }
 
-    fn has_room(&self, now: Mono) -> bool {
-        self.commands < self.depth && self.pause <= now && !self.rests
+    fn can_accept_command(&self, now: Mono) -> bool {
+        self.commands < self.depth && self.pause <= now && !self.is_suspended
     }
 
     pub(super) fn view(&self) -> PathView {
@@ -161,7 +161,7 @@ impl DiskPath {
     }
 
     /// Handles TASK SET FULL by reducing the queue depth to the number of commands in flight.
-    pub(super) fn is_full(&mut self, now: Mono) {
+    pub(super) fn on_task_set_full(&mut self, now: Mono) {
         self.depth = self.commands.clamp(1, self.depth);
         self.good = 0;
         if self.commands == 0 {
@@ -191,7 +191,7 @@ pub(super) fn choose(
     turn: &mut usize,
 ) -> Option<usize> {
     if let [only] = paths {
-        return (only.is_usable() && only.has_room(now)).then_some(0);
+        return (only.is_usable() && only.can_accept_command(now)).then_some(0);
     }
     let best = paths.iter().filter(|p| p.is_usable()).map(|p| p.access).min()?;
     let n = paths.len();
@@ -199,7 +199,7 @@ pub(super) fn choose(
     let around = (0..n).map(|i| (*turn + i) % n);
     let mut candidates = around.filter(|&i| {
         let p = &paths[i];
-        p.is_usable() && p.access == best && p.has_room(now)
+        p.is_usable() && p.access == best && p.can_accept_command(now)
     });
     match selector {
         PathSelector::RoundRobin => candidates.next().inspect(|&i| *turn = i),
@@ -251,14 +251,14 @@ mod tests {
             path.begun(now, 0);
         }
         path.ended(now, 0);
-        path.is_full(now);
-        assert!(!path.has_room(now), "the queue depth is reduced to nine");
+        path.on_task_set_full(now);
+        assert!(!path.can_accept_command(now), "the queue depth is reduced to nine");
         (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.record_success(Duration::from_micros(1), 0, 32));
-        assert!(path.has_room(now), "the queue depth has grown by one");
+        assert!(path.can_accept_command(now), "the queue depth has grown by one");
         (0..9).for_each(|_| path.ended(now, 0));
-        path.is_full(now);
+        path.on_task_set_full(now);
         assert!(
-            !path.has_room(now) && path.pause > now,
+            !path.can_accept_command(now) && path.pause > now,
             "the path pauses if other initiators fill the queue"
         );
     }

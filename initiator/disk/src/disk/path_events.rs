@@ -27,7 +27,7 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABSENT_POLL: Duration = Duration::from_secs(5);
 impl DiskPath {
     /// Schedules a probe of the LUN on this path.
-    pub(super) fn wants(&mut self, at: Mono, needed: ProbeNeeded) {
+    pub(super) fn schedule_probe(&mut self, at: Mono, needed: ProbeNeeded) {
         self.probe_due_at = if self.ask == ProbeNeeded::Nothing { at } else { self.probe_due_at.min(at) };
         self.ask = self.ask.max(needed);
     }
@@ -38,16 +38,16 @@ impl DiskPath {
         self.probe_serial = self.probe_serial % SERIAL_MAX + 1;
     }
 
-    fn is_asked(&self) -> bool {
-        matches!(self.link, PathState::Up | PathState::Asking | PathState::Absent)
+    fn can_probe(&self) -> bool {
+        matches!(self.link, PathState::Up | PathState::Probing | PathState::Absent)
     }
 
     /// Schedules the next poll of the access state, unless the path is optimized.
-    fn follow(&mut self, now: Mono) {
+    fn schedule_access_poll(&mut self, now: Mono) {
         match self.access {
             PathAccessState::Optimized => {}
-            PathAccessState::Transitioning => self.wants(now + TRANSITION_POLL, ProbeNeeded::Access),
-            _ => self.wants(now + ACCESS_POLL, ProbeNeeded::Access),
+            PathAccessState::Transitioning => self.schedule_probe(now + TRANSITION_POLL, ProbeNeeded::Access),
+            _ => self.schedule_probe(now + ACCESS_POLL, ProbeNeeded::Access),
         }
     }
 }
@@ -65,10 +65,10 @@ impl Disk {
         self.paths.retain(|p| p.id != path);
         let mut new = DiskPath::new(path, info.lun, info.access, self.config.queue_depth);
         new.is_protected = info.features.read_only;
-        new.follow(cx.now);
+        new.schedule_access_poll(cx.now);
         if !same_block_size(&info, &self.info.geometry) {
             new.link = PathState::Absent;
-            new.wants(cx.now + ABSENT_POLL, ProbeNeeded::All);
+            new.schedule_probe(cx.now + ABSENT_POLL, ProbeNeeded::All);
             return self.paths.push(new);
         }
         self.paths.push(new);
@@ -85,10 +85,10 @@ impl Disk {
     pub fn path_up(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         let Some(p) = self.path_mut(path) else { return };
         p.session += 1;
-        p.link = PathState::Asking;
-        (p.pause, p.shut) = (Mono::ZERO, Mono::ZERO);
+        p.link = PathState::Probing;
+        (p.pause, p.excluded_until) = (Mono::ZERO, Mono::ZERO);
         p.probe = None;
-        p.wants(cx.now, ProbeNeeded::All);
+        p.schedule_probe(cx.now, ProbeNeeded::All);
         self.reached = cx.now;
         if !holds(SafetyRule::OutliveLogins) {
             self.order.stale.retain(|g| g.path != path);
@@ -127,7 +127,7 @@ impl Disk {
     /// waiting.
     fn fail_if_no_path(&mut self) {
         if let Some(kind) = self.unreachable() {
-            self.give_up(kind);
+            self.fail_waiting_requests(kind);
         }
     }
 
@@ -141,9 +141,9 @@ impl Disk {
 
     /// Rereads the LUN's size and features. [`DiskAction::Changed`] follows if they have changed.
     pub fn refresh(&mut self, cx: &mut DiskContext<'_>) {
-        let best = self.paths.iter_mut().filter(|p| p.is_asked()).min_by_key(|p| !p.is_usable());
+        let best = self.paths.iter_mut().filter(|p| p.can_probe()).min_by_key(|p| !p.is_usable());
         if let Some(p) = best {
-            p.wants(cx.now, ProbeNeeded::All);
+            p.schedule_probe(cx.now, ProbeNeeded::All);
         }
         self.drive_probes(cx);
     }
@@ -163,7 +163,7 @@ impl Disk {
         if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
             return;
         }
-        self.lacks.apply(&mut info);
+        self.unsupported_features.apply(&mut info);
         // A target node that has just started may export the device read-only while another node exports it writable.
         info.features.read_only &= self.paths.iter().filter(|p| p.is_usable()).all(|p| p.is_protected);
         let changed = info.geometry != self.info.geometry || info.features != self.info.features;
@@ -176,7 +176,7 @@ impl Disk {
     /// Starts probes that are due, and sends their next commands.
     pub(super) fn drive_probes(&mut self, cx: &mut DiskContext<'_>) {
         for p in &mut self.paths {
-            if !p.is_asked() {
+            if !p.can_probe() {
                 continue;
             }
             if p.probe.is_none() && p.ask != ProbeNeeded::Nothing && p.probe_due_at <= cx.now {
@@ -203,8 +203,8 @@ impl Disk {
         let Some(p) = self.path_mut(id).filter(|p| p.probe_serial == serial) else { return };
         let Some(mut probe) = p.probe.take() else { return };
         probe.completed(cx, completed);
-        if probe.is_over() {
-            self.learn(cx, id, &probe);
+        if probe.is_finished() {
+            self.apply_probe_result(cx, id, &probe);
         } else {
             p.probe = Some(probe);
         }
@@ -213,14 +213,14 @@ impl Disk {
     }
 
     /// Applies the results of a probe on a path.
-    fn learn(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
+    fn apply_probe_result(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
         let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
-        let (was_recovering, turn) = (p.link == PathState::Asking, p.probe_start_seq);
+        let (was_recovering, turn) = (p.link == PathState::Probing, p.probe_start_seq);
         let mut rescan = probe.seen().luns;
         let mut found = None;
-        if probe.is_whole() {
+        if probe.is_full_probe() {
             match probe.result() {
                 Ok(info) if same(&info) => {
                     (p.access, p.group) =
@@ -232,14 +232,14 @@ impl Disk {
                 Ok(_) | Err(ProbeFailure::Absent) => {
                     rescan |= p.link != PathState::Absent;
                     p.link = PathState::Absent;
-                    p.wants(cx.now + ABSENT_POLL, ProbeNeeded::All);
+                    p.schedule_probe(cx.now + ABSENT_POLL, ProbeNeeded::All);
                 }
-                Err(_) => p.wants(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
+                Err(_) => p.schedule_probe(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
             }
         } else {
             p.access = probe.probed_access_state().unwrap_or(p.access);
         }
-        p.follow(cx.now);
+        p.schedule_access_poll(cx.now);
         let up = p.link == PathState::Up;
         if rescan {
             self.actions.push_back(DiskAction::Rescan(id));
@@ -261,15 +261,15 @@ impl Disk {
     pub(super) fn on_access_refused(&mut self, cx: &DiskContext<'_>, path: PathId, access: PathAccessState) {
         if let Some(p) = self.path_mut(path) {
             p.access = access;
-            p.wants(cx.now + TRANSITION_POLL, ProbeNeeded::Access);
+            p.schedule_probe(cx.now + TRANSITION_POLL, ProbeNeeded::Access);
         }
     }
 
     /// Handles a path on which the LUN no longer exists.
     pub(super) fn on_lun_missing(&mut self, cx: &DiskContext<'_>, path: PathId) {
         if let Some(p) = self.path_mut(path).filter(|p| p.link == PathState::Up) {
-            p.link = PathState::Asking;
-            p.wants(cx.now, ProbeNeeded::All);
+            p.link = PathState::Probing;
+            p.schedule_probe(cx.now, ProbeNeeded::All);
         }
     }
 
@@ -282,7 +282,7 @@ impl Disk {
             }
             match &p.probe {
                 Some(probe) => at = at.min(probe.deadline()),
-                None if p.ask != ProbeNeeded::Nothing && p.is_asked() => at = at.min(p.probe_due_at),
+                None if p.ask != ProbeNeeded::Nothing && p.can_probe() => at = at.min(p.probe_due_at),
                 None => {}
             }
         }

@@ -48,7 +48,7 @@ impl Disk {
     /// Starts recovery, because the LUN may have lost its cache.
     pub(super) fn cache_lost(&mut self) {
         self.epoch += 1;
-        if self.kept.is_empty() && (self.out == 0 || !self.info.features.volatile_cache) {
+        if self.retained.is_empty() && (self.out == 0 || !self.info.features.volatile_cache) {
             return;
         }
         // Count only losses that undid a replay. Resets while the LUN's disk hangs, or reported on each path in turn, undo
@@ -62,7 +62,7 @@ impl Disk {
         // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
         // happened.
         for p in self.paths.iter_mut().filter(|p| p.commands > 0) {
-            p.wants(Mono::ZERO, ProbeNeeded::Access);
+            p.schedule_probe(Mono::ZERO, ProbeNeeded::Access);
         }
     }
 
@@ -87,14 +87,14 @@ impl Disk {
     /// Discards the unflushed writes. If there were any, the next flush fails.
     pub(super) fn discard_retained_writes(&mut self) {
         self.stop_replay();
-        self.doubt |= self.settled != self.kept.newest();
-        self.settled = self.kept.newest();
-        self.kept.clear();
+        self.doubt |= self.settled != self.retained.newest();
+        self.settled = self.retained.newest();
+        self.retained.clear();
         self.mode = RecoveryPhase::Serving;
     }
 
     pub(super) fn start_replay(&mut self) {
-        self.parts = self.kept.newest_parts();
+        self.parts = self.retained.newest_parts();
         self.mode = RecoveryPhase::Replaying;
     }
 
@@ -108,10 +108,10 @@ impl Disk {
                 }
                 return is_finished;
             };
-            let Some(entry) = self.kept.get(part.entry) else { continue };
+            let Some(entry) = self.retained.get(part.entry) else { continue };
             let ByteSpan { start, end } = part.span;
             let buf = || pool.get((end - start) as usize);
-            let request = match (entry.content, self.kept.data(entry, &part.span)) {
+            let request = match (entry.content, self.retained.data(entry, &part.span)) {
                 (WriteContent::Discarded, _) => continue,
                 _ if self.config.shared => Request::read(start, std::iter::once(buf()).collect()),
                 (_, Some(data)) => {
@@ -150,11 +150,11 @@ impl Disk {
 
     /// Handles the result of replaying a part, or of reading it back for verification.
     pub(super) fn replayed(&mut self, part: RetainedExtent, request: &Request, result: Result<(), IoError>) {
-        let Some(entry) = self.kept.get(part.entry) else { return };
+        let Some(entry) = self.retained.get(part.entry) else { return };
         match result {
             Ok(()) if request.op == Op::Read => {
                 let found = request.bufs.first().map_or(&[][..], |b| b);
-                self.doubt |= self.kept.data(entry, &part.span) != Some(found)
+                self.doubt |= self.retained.data(entry, &part.span) != Some(found)
                     && !self.matches_expected_data(entry, part.span.start, found);
             }
             Ok(()) => {}
@@ -170,12 +170,12 @@ impl Disk {
         let block = self.info.geometry.logical_block_bytes as usize;
         let newer = |at, b: &[u8]| {
             let jobs = self.jobs.iter().map(|j| j.1);
-            jobs.filter(|j| j.number > entry.number && j.turn > 0).any(|j| j.leaves(at, b))
+            jobs.filter(|j| j.number > entry.number && j.turn > 0).any(|j| j.writes_block(at, b))
         };
         found.chunks(block).enumerate().all(|(i, b)| {
             let at = start + (i * block) as u64;
             let matches_retained =
-                match self.kept.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
+                match self.retained.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
                     Some(data) => data == b,
                     None => is_zero(b),
                 };
@@ -184,17 +184,17 @@ impl Disk {
     }
 
     /// Reserves memory for retaining the next piece of a write. Returns false if the write must wait for a flush.
-    pub(super) fn make_room(&mut self, pool: &Pool, key: usize) -> bool {
-        if !self.info.features.volatile_cache && self.kept.is_empty() {
+    pub(super) fn reserve_retention_memory(&mut self, pool: &Pool, key: usize) -> bool {
+        if !self.info.features.volatile_cache && self.retained.is_empty() {
             return true;
         }
         let job = &mut self.jobs[key];
         let bytes = super::retained_writes::cost(job.request.op, job.piece);
-        if job.syncing || self.kept.reserve(pool, bytes) {
+        if job.syncing || self.retained.reserve(pool, bytes) {
             job.reserved = if job.syncing { 0 } else { bytes };
             return true;
         }
-        if !self.kept.is_empty() {
+        if !self.retained.is_empty() {
             self.start_internal_flush();
         }
         false
@@ -202,7 +202,7 @@ impl Disk {
 
     /// Returns the latest time at which the disk flushes automatically.
     pub(super) fn auto_flush_deadline(&self) -> Mono {
-        if self.kept.is_empty() || self.flushing {
+        if self.retained.is_empty() || self.flushing {
             Mono::NEVER
         } else {
             self.writes_retained_since + AUTO_FLUSH_DELAY
@@ -220,7 +220,7 @@ impl Disk {
     /// Makes all other pending user flushes fail, because they also cover the lost writes.
     pub(super) fn fail_pending_flushes(&mut self) {
         for (_, job) in &mut self.jobs {
-            job.doomed |= job.request.op == Op::Flush && job.role == JobOrigin::User;
+            job.must_fail |= job.request.op == Op::Flush && job.role == JobOrigin::User;
         }
         self.doubt = false;
     }

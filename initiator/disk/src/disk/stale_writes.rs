@@ -140,7 +140,7 @@ impl Disk {
     /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
     fn select_reset_path(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
         let before = std::mem::replace(&mut self.resets.chosen, chosen);
-        self.paths.iter_mut().for_each(|p| p.rests = chosen.is_some_and(|c| c.0 != p.id));
+        self.paths.iter_mut().for_each(|p| p.is_suspended = chosen.is_some_and(|c| c.0 != p.id));
         before.is_some() && chosen.is_none()
     }
 

@@ -22,7 +22,7 @@ use world::{RandomExt, Timeline, seeds};
 
 use super::basics::{config, scan};
 use super::mock_target::{LUN, MockTarget, TargetReply, fill};
-use crate::safety_rules::{LEFT_OUT, SafetyRule};
+use crate::safety_rules::{DISABLED_RULE, SafetyRule};
 use crate::*;
 
 const BLOCK: u64 = 512;
@@ -264,9 +264,9 @@ impl Simulation {
     fn live(&mut self) -> Result<(), String> {
         let mut quiet_since = self.time.now();
         loop {
-            if self.is_over() {
+            if self.is_finished() {
                 if self.ending {
-                    return self.judge();
+                    return self.evaluate_outcome();
                 }
                 self.end();
                 self.act()?;
@@ -312,7 +312,7 @@ impl Simulation {
     }
 
     /// Checks that everything that the last flush covered survives a crash.
-    fn judge(&mut self) -> Result<(), String> {
+    fn evaluate_outcome(&mut self) -> Result<(), String> {
         self.target.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Fail);
         for block in 0..BLOCKS {
             let mut bytes = [0; BLOCK as usize];
@@ -322,7 +322,7 @@ impl Simulation {
         Ok(())
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.left == 0 && self.troubles == 0 && self.asked.is_empty()
     }
 
@@ -643,7 +643,7 @@ fn shared_lun_reports_lost_writes_under_faults() {
 fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
         let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
-        LEFT_OUT.set(Some(rule));
+        DISABLED_RULE.set(Some(rule));
         assert!(first(0..20_000, shared).is_some(), "{rule:?} is not missed");
     }
 }

@@ -5,7 +5,7 @@ use iscsi::pdu::*;
 use iscsi::serial::Serial;
 
 /// Returns the F bit of a write command of `len` bytes, and the lengths of its immediate and unsolicited data segments.
-fn unasked(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>) {
+fn unsolicited(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>) {
     let mut c = config();
     c.settings.session.initial_r2t = initial_r2t;
     c.settings.session.immediate_data = immediate;
@@ -28,12 +28,12 @@ fn unasked(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>)
 #[test]
 fn unsolicited_data_follows_negotiated_parameters() {
     // The target accepts 8192 bytes per segment.
-    assert_eq!(unasked(true, true, 30_000), (true, vec![8192]));
-    assert_eq!(unasked(true, false, 30_000), (true, vec![0]));
-    assert_eq!(unasked(false, true, 30_000), (false, vec![8192, 8192, 3616]));
-    assert_eq!(unasked(false, false, 30_000), (false, vec![0, 8192, 8192, 3616]));
-    assert_eq!(unasked(false, true, 8192), (true, vec![8192]));
-    assert_eq!(unasked(false, false, 512), (false, vec![0, 512]));
+    assert_eq!(unsolicited(true, true, 30_000), (true, vec![8192]));
+    assert_eq!(unsolicited(true, false, 30_000), (true, vec![0]));
+    assert_eq!(unsolicited(false, true, 30_000), (false, vec![8192, 8192, 3616]));
+    assert_eq!(unsolicited(false, false, 30_000), (false, vec![0, 8192, 8192, 3616]));
+    assert_eq!(unsolicited(false, true, 8192), (true, vec![8192]));
+    assert_eq!(unsolicited(false, false, 512), (false, vec![0, 512]));
 }
 
 fn ask(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {

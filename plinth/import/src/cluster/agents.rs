@@ -36,11 +36,11 @@ pub fn replaced(
 }
 
 /// Tells the administrator if an unchanged resource would not be served by Plinth.
-pub fn look_at(
+pub fn report_problems(
     id: &str,
     agent: &str,
     implementation: Option<&str>,
-    machine: &HostInfo,
+    host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) {
     let remedy = "to serve its disks from Plinth, use ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit";
@@ -54,7 +54,7 @@ pub fn look_at(
             "{id} still controls the old target ({}); {remedy}",
             implementation.unwrap_or("whichever is installed")
         )),
-        ["ocf", "heartbeat", "iSCSITarget"] if !machine.root.join(TARGETS_CONF).exists() => {
+        ["ocf", "heartbeat", "iSCSITarget"] if !host_info.root.join(TARGETS_CONF).exists() => {
             plan.add_todo(format!("{id} requires {TARGETS_CONF} on all nodes; the file may be empty"));
         }
         _ => {}

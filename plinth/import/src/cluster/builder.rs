@@ -90,13 +90,13 @@ pub fn error_summary(error: &Error) -> String {
 pub struct ClusterConfBuilder<'a> {
     pub draft: Draft,
     pub plan: &'a mut ImportPlan,
-    pub machine: &'a HostInfo,
+    pub host_info: &'a HostInfo,
     /// A draft without services, for validating items that refer to no other item.
     empty: Draft,
 }
 
 impl<'a> ClusterConfBuilder<'a> {
-    pub fn new(members: &ClusterBasics, machine: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
+    pub fn new(members: &ClusterBasics, host_info: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
         if members.nodes.is_empty() {
             bail!("no input file lists the cluster's nodes; specify the CIB as well");
         }
@@ -113,7 +113,7 @@ impl<'a> ClusterConfBuilder<'a> {
             }
         }
         let draft = Draft::open(&members.text(&settings)?).map_err(|problem| Error::msg(problem.message))?;
-        Ok(ClusterConfBuilder { empty: draft.clone(), draft, plan, machine })
+        Ok(ClusterConfBuilder { empty: draft.clone(), draft, plan, host_info })
     }
 
     pub fn nodes(&self) -> Vec<String> {
@@ -139,7 +139,7 @@ impl<'a> ClusterConfBuilder<'a> {
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
     pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>> {
         let (text, warnings) = ha_pcs::apply(words, &self.draft.text().map_err(Error::msg)?, &|agent| {
-            self.machine.fence_agent(agent)
+            self.host_info.fence_agent(agent)
         })
         .map_err(|e| anyhow!(e))?;
         self.draft = Draft::open(&text).map_err(|problem| Error::msg(problem.message))?;
@@ -147,7 +147,7 @@ impl<'a> ClusterConfBuilder<'a> {
     }
 
     /// Marks a resource as stopped, because something that it depends on could not be imported.
-    pub fn hold(&mut self, id: &str) {
+    pub fn keep_stopped(&mut self, id: &str) {
         let Some(top) = self.draft.path_to_resource(id).first().map(|top| top.id().to_owned()) else {
             return;
         };

@@ -177,7 +177,7 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
         }
     }
     let CibReader { held, omitted_resources, .. } = reader;
-    held.iter().for_each(|id| builder.hold(id));
+    held.iter().for_each(|id| builder.keep_stopped(id));
     super::constraints::convert(document, &omitted_resources, builder);
     for level in section(document, "fencing-topology") {
         let [index, devices] = ["index", "devices"].map(|name| level.attribute(name).unwrap_or_default());
@@ -285,7 +285,7 @@ impl<'a> CibReader<'a, '_> {
         let layers = || [node].into_iter().chain(template);
         let (mut meta, has_rule) = pairs(layers().flat_map(|layer| named(layer, "meta_attributes")));
         if has_rule {
-            self.miss(node, "meta attributes with a rule are not supported");
+            self.report_incomplete(node, "meta attributes with a rule are not supported");
         }
         if node.parent_element().is_some_and(|parent| tag(parent) == "resources") {
             let missing: Pairs =
@@ -311,7 +311,7 @@ impl<'a> CibReader<'a, '_> {
             match self.builder.allows(wrap(next.clone())) {
                 Ok(()) => element = next,
                 Err(error) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
-                    self.miss(node, &format!("{error:#}"));
+                    self.report_incomplete(node, &format!("{error:#}"));
                 }
                 Err(error) => self.builder.plan.lost(format!("{}: {}", id(node), error_summary(&error))),
             }
@@ -319,7 +319,7 @@ impl<'a> CibReader<'a, '_> {
         Some(element)
     }
 
-    fn miss(&mut self, node: Xml<'_, '_>, what: &str) {
+    fn report_incomplete(&mut self, node: Xml<'_, '_>, what: &str) {
         self.builder.plan.lost(format!("{}: {what}", id(node)));
         self.held.extend(
             node.ancestors()
@@ -405,11 +405,11 @@ impl<'a> CibReader<'a, '_> {
             false => self.builder.allows(wrap(element.clone())),
         };
         if let Err(error) = allowed {
-            self.miss(node, &format!("{error:#}"));
+            self.report_incomplete(node, &format!("{error:#}"));
             return None;
         }
         if has_rule {
-            self.miss(node, "parameters with a rule are not supported");
+            self.report_incomplete(node, "parameters with a rule are not supported");
         }
         let is_promoted = node.ancestors().any(|ancestor| {
             tag(ancestor) == "master"
@@ -419,7 +419,7 @@ impl<'a> CibReader<'a, '_> {
             is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "notify")) == Some(true)
         });
         if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
-            self.miss(
+            self.report_incomplete(
                 node,
                 &format!("{agent} relies on notifications for promotion, which are not supported"),
             );

@@ -38,7 +38,7 @@ pub fn convert(
             "rsc_order" => reader.order(node),
             other => {
                 let all = reader.resources(node);
-                reader.miss(node, &format!("{other} is not supported"), &all);
+                reader.report_incomplete(node, &format!("{other} is not supported"), &all);
             }
         }
     }
@@ -50,7 +50,7 @@ fn is_infinite(score: &str) -> bool {
 
 impl<'a> ConstraintReader<'a, '_> {
     /// Expands a name to resource IDs. A tag or template can stand for several resources.
-    fn meant(&self, name: &'a str) -> Vec<&'a str> {
+    fn expand_name(&self, name: &'a str) -> Vec<&'a str> {
         let tagged = section(self.document, "tags")
             .filter(|element| id(*element) == name)
             .flat_map(|element| named(element, "obj_ref"));
@@ -62,7 +62,7 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     fn members(&self, set: Xml<'a, 'a>) -> Vec<&'a str> {
-        named(set, "resource_ref").flat_map(|reference| self.meant(id(reference))).collect()
+        named(set, "resource_ref").flat_map(|reference| self.expand_name(id(reference))).collect()
     }
 
     /// The resources to which a location or ticket constraint applies.
@@ -70,15 +70,15 @@ impl<'a> ConstraintReader<'a, '_> {
         let sets = named(node, "resource_set").flat_map(|set| self.members(set));
         node.attribute("rsc")
             .into_iter()
-            .flat_map(|name| self.meant(name))
+            .flat_map(|name| self.expand_name(name))
             .chain(sets)
             .map(Into::into)
             .collect()
     }
 
-    fn miss<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, held: &[T]) {
+    fn report_incomplete<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, held: &[T]) {
         self.builder.plan.lost(format!("constraint {}: {reason}", id(node)));
-        held.iter().for_each(|id| self.builder.hold(id.as_ref()));
+        held.iter().for_each(|id| self.builder.keep_stopped(id.as_ref()));
     }
 
     /// Adds a constraint. If that fails, the resources in `held` are stopped, because they must not run without it.
@@ -101,7 +101,7 @@ impl<'a> ConstraintReader<'a, '_> {
             _ => Err(anyhow!("the limit of {ITEMS_MAX} constraints is exceeded")),
         };
         if let Err(error) = added {
-            self.miss(node, &format!("{error:#}"), held);
+            self.report_incomplete(node, &format!("{error:#}"), held);
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> ConstraintReader<'a, '_> {
                 .filter(|candidate| self.builder.draft.parent(candidate.id()).is_none());
             let all: Vec<String> = all.map(|candidate| candidate.id().into()).collect();
             let Ok(pattern) = regex_lite::Regex::new(pattern) else {
-                return self.miss(node, "cannot parse its pattern", &all);
+                return self.report_incomplete(node, "cannot parse its pattern", &all);
             };
             resources.extend(all.into_iter().filter(|candidate| pattern.is_match(candidate) == fits));
             self.builder.plan.changed(format!(
@@ -134,7 +134,7 @@ impl<'a> ConstraintReader<'a, '_> {
             let nodes = match self.nodes(rule) {
                 Ok(nodes) => nodes,
                 Err(error) => {
-                    self.miss(node, &format!("{error:#}"), &held);
+                    self.report_incomplete(node, &format!("{error:#}"), &held);
                     continue;
                 }
             };
@@ -241,7 +241,7 @@ impl<'a> ConstraintReader<'a, '_> {
         let side = |(name, qualifier): (&str, &str)| -> Vec<ConstraintOperand<'a>> {
             node.attribute(name)
                 .into_iter()
-                .flat_map(|name| self.meant(name))
+                .flat_map(|name| self.expand_name(name))
                 .map(|name| (name, node.attribute(qualifier)))
                 .collect()
         };
@@ -285,7 +285,7 @@ impl<'a> ConstraintReader<'a, '_> {
             let top =
                 |name: &str| self.builder.draft.path_to_resource(name).first().map(|top| top.id().to_owned());
             if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
-                self.miss(node, "colocation by node attribute is not supported", held);
+                self.report_incomplete(node, "colocation by node attribute is not supported", held);
             } else if top(resource).is_some() && top(resource) == top(with) && !score.starts_with('-') {
                 self.builder.plan.changed(format!(
                     "constraint {}: {resource} and {with} are in the same group, so they already run on the same node",

@@ -72,7 +72,7 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
         }
         return Ok(((*agent).into(), parameters));
     }
-    let has = |directory: &str| builder.machine.root.join(directory).join(name).exists();
+    let has = |directory: &str| builder.host_info.root.join(directory).join(name).exists();
     match arguments[..] {
         [] if name.contains('/')
             || name == "drbddisk"
@@ -166,7 +166,7 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
         }
     })?;
     if !is_complete {
-        builder.hold(id);
+        builder.keep_stopped(id);
     }
     Ok(())
 }

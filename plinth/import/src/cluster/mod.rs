@@ -23,13 +23,13 @@ use crate::plan::ImportPlan;
 /// The rgmanager resource types that need none of rgmanager's agent scripts.
 const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
 
-pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
-    if let Err(error) = make(inputs, machine, plan) {
+pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
+    if let Err(error) = build_plan(inputs, host_info, plan) {
         plan.error(format!("{error:#}"));
     }
 }
 
-fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
+fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
     let kinds = [
         InputKind::ClusterConf,
         InputKind::Corosync,
@@ -68,7 +68,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         }
     }
     if let Some(input) = rhcs {
-        return import_rhcs_config(input, machine, plan);
+        return import_rhcs_config(input, host_info, plan);
     }
     let document = cib.map(cib::open).transpose()?;
     let (mut members, old_services) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
@@ -86,7 +86,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         _ => return Ok(()),
     };
     document.iter().for_each(|document| cib::complete(document, &mut members, plan));
-    let mut builder = ClusterConfBuilder::new(&members, machine, plan)?;
+    let mut builder = ClusterConfBuilder::new(&members, host_info, plan)?;
     heartbeat.iter().for_each(|heartbeat| heartbeat.fence(&mut builder));
     match (&document, commands, haresources) {
         (Some(document), ..) => cib::convert(document, &mut builder)?,
@@ -104,10 +104,10 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let names = draft.rm().children().filter(|child| ha_conf::draft::is_resource(child));
     names.for_each(|resource| plan.carried(format!("{} {}", resource.tag(), resource.id())));
     draft.set_version(1);
-    conclude(draft, "the new cluster.conf", old_services, machine, plan)
+    finalize(draft, "the new cluster.conf", old_services, host_info, plan)
 }
 
-fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
+fn import_rhcs_config(input: &InputFile, host_info: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
     let open = |text: &str| Draft::open(text).map_err(|problem| anyhow!("{}: {problem}", input.name));
     let mut draft = open(&input.text)?;
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
@@ -122,19 +122,19 @@ fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPl
             input.name
         );
     }
-    conclude(draft, &input.name, "rgmanager gfs2 clvmd cman", machine, plan)
+    finalize(draft, &input.name, "rgmanager gfs2 clvmd cman", host_info, plan)
 }
 
 /// Validates `draft` with the daemon's parsers, and plans to replace the node's cluster.conf with it. `old_services` lists
 /// the old cluster's system services.
-fn conclude(
+fn finalize(
     mut draft: Draft,
     name: &str,
     old_services: &str,
-    machine: &HostInfo,
+    host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<()> {
-    let path = machine.root.join(CONFIG_PATH);
+    let path = host_info.root.join(CONFIG_PATH);
     if let Some(present) =
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
     {
@@ -170,14 +170,14 @@ fn conclude(
         .for_each(|problem| plan.changed(with_file_name(problem)));
     plan.add_todo(format!("stop and disable the old cluster on ALL nodes ({old_services}): two cluster managers would start each service twice"));
     let agents = ha_conf::check_agents(&text, |parameters| {
-        machine.fence_agent(parameters.get("agent").map_or("", String::as_str))
+        host_info.fence_agent(parameters.get("agent").map_or("", String::as_str))
     });
     file.warnings
         .iter()
         .chain(&agents)
         .for_each(|problem| plan.add_todo(format!("fencing: {}", problem.message)));
-    resource_agents(&draft, &services.rm, machine, plan);
-    let key = if machine.root.join("/etc/cluster/key").exists() {
+    resource_agents(&draft, &services.rm, host_info, plan);
+    let key = if host_info.root.join("/etc/cluster/key").exists() {
         ""
     } else {
         "run `plinth keygen` on one node, then "
@@ -189,7 +189,7 @@ fn conclude(
 }
 
 /// Reports the resource agents that this host lacks.
-fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan: &mut ImportPlan) {
+fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostInfo, plan: &mut ImportPlan) {
     for element in rm
         .definitions
         .iter()
@@ -202,18 +202,18 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
     }
     for resource in within(draft.rm()) {
         let implementation = resource.children().find_map(|child| child.get("implementation"));
-        agents::look_at(resource.id(), resource.text("agent"), implementation, machine, plan);
+        agents::report_problems(resource.id(), resource.text("agent"), implementation, host_info, plan);
     }
     for agent in
-        within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| machine.is_real)
+        within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| host_info.is_real)
     {
         let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
-            ["ocf", provider, name] => ha_agents::list(&machine.root, "ocf", Some(provider))
+            ["ocf", provider, name] => ha_agents::list(&host_info.root, "ocf", Some(provider))
                 .iter()
                 .any(|installed| installed == name),
             [standard, name] => {
-                ha_agents::list(&machine.root, standard, None).iter().any(|installed| installed == name)
+                ha_agents::list(&host_info.root, standard, None).iter().any(|installed| installed == name)
             }
             _ => false,
         };

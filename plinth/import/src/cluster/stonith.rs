@@ -75,7 +75,7 @@ fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
     // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the
     // requested node.
-    let is_switch = |agent: &str| match builder.machine.fence_agent(agent) {
+    let is_switch = |agent: &str| match builder.host_info.fence_agent(agent) {
         ha_conf::AgentProbe::Told(metadata) => {
             metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
         }

@@ -10,7 +10,7 @@ use target_control::config::ALLOW_IN_USE;
 use target_control::{check_target_name, check_target_parameter};
 
 use super::conf::{LunSection, TargetSection, TargetsConfModel, set};
-use super::{ceph, lio_access, look_at};
+use super::{ceph, lio_access, report_problems};
 use crate::HostInfo;
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
@@ -149,7 +149,7 @@ pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
 
 pub(super) fn convert(
     input: &InputFile,
-    machine: &HostInfo,
+    host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<TargetsConfModel> {
     // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
@@ -173,7 +173,7 @@ pub(super) fn convert(
                 bail!("{}: {name} is defined twice", input.name);
             }
             Ok(()) => {
-                let target = target(fabric, &saved, &mut conf, machine, plan);
+                let target = target(fabric, &saved, &mut conf, host_info, plan);
                 plan.carried(format!("target {name}: {}", target.summary()));
                 conf.targets.insert(name.clone(), target);
             }
@@ -230,7 +230,7 @@ fn target(
     fabric: &FabricTarget,
     saved: &SaveConfig,
     conf: &mut TargetsConfModel,
-    machine: &HostInfo,
+    host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> TargetSection {
     let (name, mut target) = (&fabric.wwn, TargetSection::default());
@@ -256,7 +256,13 @@ fn target(
             .with_context(|| format!("storage object {} does not exist", lun.storage_object))
             .and_then(|object| {
                 let unit = object.unit(lun, &what, plan)?;
-                look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
+                report_problems(
+                    &what,
+                    &unit.path,
+                    object.size.filter(|_| object.plugin == "fileio"),
+                    host_info,
+                    plan,
+                );
                 Ok(unit)
             });
         // Number 0 belongs to the controller. A LUN gets another number, and is only mapped to 0 for initiators.

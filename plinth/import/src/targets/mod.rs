@@ -56,7 +56,7 @@ impl ConfigFileSource for Overlay {
     }
 }
 
-pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
+pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     let is_target_input = |input: &InputFile| {
         matches!(
             input.kind,
@@ -64,17 +64,17 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         )
     };
     if inputs.iter().any(is_target_input)
-        && let Err(error) = make(inputs, machine, plan)
+        && let Err(error) = build_plan(inputs, host_info, plan)
     {
         plan.error(format!("{error:#}"));
     }
 }
 
-fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
-    let main = machine.root.join(TARGETS_CONF);
+fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
+    let main = host_info.root.join(TARGETS_CONF);
     let main = std::path::absolute(&main).unwrap_or(main);
     let lio_path = main.with_file_name(LIO_FILE);
-    let mut files = Overlay { system: SystemFiles(machine.root.clone()), files: BTreeMap::new() };
+    let mut files = Overlay { system: SystemFiles(host_info.root.clone()), files: BTreeMap::new() };
     let present = match input::bytes(&main) {
         Ok(bytes) => input::decoded(&bytes),
         Err(e) if e.kind() == io::ErrorKind::NotFound => files.files.entry(main.clone()).or_default().clone(),
@@ -84,10 +84,10 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let includes = |text: &str| text.lines().any(|line| line.trim() == include);
 
     files.files.insert(lio_path.clone(), String::new());
-    let tgt_conf = tgt::convert(inputs, &main, &mut files, machine, plan)?;
+    let tgt_conf = tgt::convert(inputs, &main, &mut files, host_info, plan)?;
     files.files.remove(&lio_path);
     let lio_conf = input::one(inputs, InputKind::Lio, plan)
-        .map(|input| lio::convert(input, machine, plan))
+        .map(|input| lio::convert(input, host_info, plan))
         .transpose()?;
     let lio_conf = lio_conf.filter(|conf| !conf.targets.is_empty());
     if tgt_conf.is_none() && lio_conf.is_none() {
@@ -147,8 +147,8 @@ fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConf
 }
 
 /// Reports problems with a LUN's backing file or device.
-fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &HostInfo, plan: &mut ImportPlan) {
-    if !machine.is_real || !path.starts_with('/') {
+fn report_problems(what: &str, path: &str, bytes: Option<u64>, host_info: &HostInfo, plan: &mut ImportPlan) {
+    if !host_info.is_real || !path.starts_with('/') {
         return;
     }
     match (std::fs::metadata(path), bytes) {

@@ -11,7 +11,7 @@ use target_control::{SavedLun, SavedTarget, initiator_access};
 use target_ctl::texts::parse_target_show;
 
 use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
-use super::{NO_PASSWORD, Overlay, ceph, look_at};
+use super::{NO_PASSWORD, Overlay, ceph, report_problems};
 use crate::HostInfo;
 use crate::input::{InputFile, InputKind, one};
 use crate::plan::ImportPlan;
@@ -25,7 +25,7 @@ pub(super) fn convert(
     inputs: &[InputFile],
     main: &Path,
     files: &mut Overlay,
-    machine: &HostInfo,
+    host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<Option<TargetsConfModel>> {
     let sources =
@@ -50,7 +50,7 @@ pub(super) fn convert(
                 ceph::find_in_dump(input, &name, &mut target, plan);
             }
             if is_dump && shown.is_none() && !conf.targets.contains_key(&name) {
-                from_dump(&name, &mut target, machine, plan);
+                from_dump(&name, &mut target, host_info, plan);
             }
             if !is_dump || !conf.targets.contains_key(&name) {
                 conf.targets.insert(name.clone(), target);
@@ -82,7 +82,7 @@ pub(super) fn convert(
         if drop_passwordless_users(name, &mut target.users, &conf.accounts, plan) {
             set(&mut target.options, "AuthMethod", "CHAP");
         }
-        conclude(name, target, machine, plan);
+        finalize(name, target, host_info, plan);
     }
     if conf.options.get("iSNS").is_some_and(|on| on == "On") {
         conf.options.remove("iSNS");
@@ -133,8 +133,8 @@ fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
     all
 }
 
-fn from_dump(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &mut ImportPlan) {
-    if !machine.trusts_dump {
+fn from_dump(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
+    if !host_info.trusts_dump {
         set(&mut target.options, "state", "offline");
         plan.lost(format!(
             "{name} is OFFLINE: a dump does not show which LUNs are read-only, or whether a target without rules is open or closed. \
@@ -307,7 +307,7 @@ fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
 }
 
 /// Makes the values that tgt derives explicit, and reports differences in behavior.
-fn conclude(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &mut ImportPlan) {
+fn finalize(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
     for (lun, unit) in &mut target.units {
         let what = format!("{name} LUN {lun}");
@@ -320,7 +320,7 @@ fn conclude(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &m
         if !unit.options.contains_key("create")
             && unit.options.get("bs-type").is_none_or(|store| store == "aio" || store == "rdwr")
         {
-            look_at(&what, &unit.path, None, machine, plan);
+            report_problems(&what, &unit.path, None, host_info, plan);
         }
     }
     if !target.names.is_empty() {

@@ -19,13 +19,13 @@ pub fn start(context: &Arc<NodeContext>) -> std::io::Result<()> {
     if thread.is_none() {
         let membership = context.state::<Membership>();
         let context = Arc::downgrade(context);
-        let body = move || work(&membership, &context);
+        let body = move || run_eviction_loop(&membership, &context);
         *thread = Some(task::spawn("life", body)?);
     }
     Ok(())
 }
 
-fn work(membership: &Membership, context: &Weak<NodeContext>) {
+fn run_eviction_loop(membership: &Membership, context: &Weak<NodeContext>) {
     while let Some(action) = membership.next_action() {
         let Some(context) = context.upgrade() else { return };
         match action {

@@ -61,7 +61,7 @@ pub fn engine(context: &NodeContext) -> Result<Arc<ha_engine::Engine>, Failure> 
 }
 
 /// This node's current membership status.
-pub fn seat(context: &NodeContext) -> MembershipStatus {
+pub fn membership_status(context: &NodeContext) -> MembershipStatus {
     context.state::<ClusterMember>().status()
 }
 
@@ -90,7 +90,7 @@ impl Subsystem for Cluster {
         Some(EnablingConfig {
             about: "Cluster membership",
             // The key is not checked here. Without one, the engine fails to start and reports why.
-            is_there: is_configured,
+            is_enabled_by: is_configured,
             advice: format!("create {CONF_PATH}, and generate {KEY_PATH} with `plinth keygen`"),
         })
     }
@@ -119,7 +119,11 @@ impl Subsystem for Cluster {
         &[GetClusterStatus::NAME]
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         if request.op == JoinCluster::NAME {
             eviction::start(context).map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         }
@@ -132,7 +136,7 @@ impl Subsystem for Cluster {
             life: eviction.incarnation.to_string(),
             unix: eviction.unix_time,
             why: eviction.reason,
-            back: eviction.has_rejoined,
+            has_rejoined: eviction.has_rejoined,
         });
         let owners = status.sessions.iter().map(|session| SessionOwner {
             sid: session.sid,
@@ -141,11 +145,9 @@ impl Subsystem for Cluster {
         });
         problems.lost.extend(membership.unfenceable(&owners.collect::<Vec<_>>()));
         problems.lost.extend(
-            status
-                .evicted
-                .iter()
-                .filter(|e| !e.back)
-                .map(|e| format!("this node was evicted from its cluster and has not rejoined yet: {}", e.why)),
+            status.evicted.iter().filter(|e| !e.has_rejoined).map(|e| {
+                format!("this node was evicted from its cluster and has not rejoined yet: {}", e.why)
+            }),
         );
         problems.lost.extend(context.state::<ClusterMember>().problems());
         problems.missing.extend(context.state::<ClusterMember>().outages());

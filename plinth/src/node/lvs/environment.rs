@@ -79,6 +79,9 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
     }
 
     fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError> {
-        Ok(ha_target::ask_away(&*self.context.upgrade().ok_or("the node daemon is shutting down")?, connections)?)
+        Ok(ha_target::ask_away(
+            &*self.context.upgrade().ok_or("the node daemon is shutting down")?,
+            connections,
+        )?)
     }
 }

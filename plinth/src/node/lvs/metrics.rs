@@ -41,25 +41,49 @@ pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
         "Whether the director is ready to take over the virtual addresses",
         one(i64::from(status.is_ready)),
     )?;
-    let served = status.services.iter().map(|service| (service_labels(service), i64::from(service.is_served())));
-    gauge(encoder, "service_served", "Whether the virtual service has a server available for new clients", served)?;
-    let quorum = status.services.iter().map(|service| (service_labels(service), i64::from(service.has_quorum)));
+    let served =
+        status.services.iter().map(|service| (service_labels(service), i64::from(service.is_served())));
+    gauge(
+        encoder,
+        "service_served",
+        "Whether the virtual service has a server available for new clients",
+        served,
+    )?;
+    let quorum =
+        status.services.iter().map(|service| (service_labels(service), i64::from(service.has_quorum)));
     gauge(encoder, "service_quorum", "Whether enough real servers are up", quorum)?;
     let is_up = |s: &ServerReport| {
         i64::from(!matches!(s.standing, RealServerState::Down | RealServerState::Unchecked))
     };
     gauge(encoder, "server_up", "Whether the real server passes its health checks", each(is_up))?;
-    gauge(encoder, "server_weight", "Current weight of the real server", each(|s| s.view.server.weight.into()))?;
-    gauge(encoder, "server_active_connections", "Active connections of the real server", each(|s| s.view.active.into()))?;
-    gauge(encoder, "server_inactive_connections", "Inactive connections of the real server", each(|s| s.view.inactive.into()))?;
+    gauge(
+        encoder,
+        "server_weight",
+        "Current weight of the real server",
+        each(|s| s.view.server.weight.into()),
+    )?;
+    gauge(
+        encoder,
+        "server_active_connections",
+        "Active connections of the real server",
+        each(|s| s.view.active.into()),
+    )?;
+    gauge(
+        encoder,
+        "server_inactive_connections",
+        "Inactive connections of the real server",
+        each(|s| s.view.inactive.into()),
+    )?;
     for (name, help, count) in COUNTERS {
         let rows = servers(status).map(|(a, b)| (server_labels(a, b), count(&b.view.counters)));
         counter(encoder, &format!("server_{name}"), help, rows)?;
     }
     let checked = || servers(status).filter(|(_, server)| !server.checks.is_empty());
-    let failures = checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.failures).sum()));
+    let failures =
+        checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.failures).sum()));
     counter(encoder, "check_failures", "Failed health checks", failures)?;
-    let changes = checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.changes).sum()));
+    let changes =
+        checked().map(|(a, b)| (server_labels(a, b), b.checks.iter().map(|(_, h)| h.changes).sum()));
     counter(encoder, "check_changes", "Health check state changes", changes)?;
     table(status, encoder)
 }
@@ -67,14 +91,24 @@ pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
 fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let view =
         |value: fn(&PathView) -> u64| status.path.iter().map(move |path| (Labels::new(), value(&path.view)));
-    gauge(encoder, "entries", "Connections and templates in the connection table", view(|v| v.entries).map(signed))?;
+    gauge(
+        encoder,
+        "entries",
+        "Connections and templates in the connection table",
+        view(|v| v.entries).map(signed),
+    )?;
     gauge(
         encoder,
         "room",
         "Capacity of the connection table, in connections and templates",
         view(|v| v.room).filter(|(_, capacity)| *capacity > 0).map(signed),
     )?;
-    counter(encoder, "dropped_full", "New connections dropped because the connection table was full", view(|v| v.dropped_full))?;
+    counter(
+        encoder,
+        "dropped_full",
+        "New connections dropped because the connection table was full",
+        view(|v| v.dropped_full),
+    )?;
     let sync =
         |value: fn(&sync::SyncView) -> u64| status.sync.iter().map(move |sync| (Labels::new(), value(sync)));
     let peers = || {
@@ -85,7 +119,12 @@ fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::R
             .map(|peer| (vec![("peer", peer.address.ip().to_string())], peer))
     };
     let problems = sync(|s| s.problems.len() as u64).map(signed);
-    gauge(encoder, "sync_problems", "Problems that prevent connection synchronization with other directors", problems)?;
+    gauge(
+        encoder,
+        "sync_problems",
+        "Problems that prevent connection synchronization with other directors",
+        problems,
+    )?;
     gauge(
         encoder,
         "sync_peer_entries",
@@ -107,10 +146,20 @@ fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
     let all = || status.routers.iter().map(|router| (vec![("router", router.name.clone())], router));
     let is_master =
         all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Master)));
-    gauge(encoder, "vrrp_master", "Whether the VRRP router is the master and holds the virtual addresses", is_master)?;
+    gauge(
+        encoder,
+        "vrrp_master",
+        "Whether the VRRP router is the master and holds the virtual addresses",
+        is_master,
+    )?;
     let is_faulty =
         all().map(|(labels, r)| (labels, i64::from(r.state == lvs_model::vrrp::VrrpState::Fault)));
-    gauge(encoder, "vrrp_fault", "Whether the VRRP router is in the fault state and could not take over the virtual addresses", is_faulty)?;
+    gauge(
+        encoder,
+        "vrrp_fault",
+        "Whether the VRRP router is in the fault state and could not take over the virtual addresses",
+        is_faulty,
+    )?;
     gauge(
         encoder,
         "vrrp_priority",
@@ -153,6 +202,11 @@ pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncod
         "Active connections of the real server",
         each(|s| s.view.active),
     )?;
-    gauge(encoder, "backend_connections_inactive", "Inactive connections of the real server", each(|s| s.view.inactive))?;
+    gauge(
+        encoder,
+        "backend_connections_inactive",
+        "Inactive connections of the real server",
+        each(|s| s.view.inactive),
+    )?;
     gauge(encoder, "backend_weight", "Current weight of the real server", each(|s| s.view.server.weight))
 }

@@ -76,7 +76,11 @@ impl Subsystem for Lvs {
         Engine::READ_ONLY_OPERATIONS
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         engine(context)
             .ok_or_else(|| Failure::new(Failure::OTHER, "the load balancer has not started yet"))?
             .serve(request)
@@ -88,12 +92,13 @@ impl Subsystem for Lvs {
             .lost
             .extend(director.problems.iter().take(PROBLEMS_MAX).map(|problem| format!("lvs: {problem}")));
         let omitted = director.problems.len().saturating_sub(PROBLEMS_MAX);
-        problems
-            .lost
-            .extend((omitted > 0).then(|| format!("lvs: and {omitted} more; run `plinth lvs status` to list all problems")));
+        problems.lost.extend(
+            (omitted > 0)
+                .then(|| format!("lvs: and {omitted} more; run `plinth lvs status` to list all problems")),
+        );
         let lines = lvs_ctl::summary(&director);
         if !lines.is_empty() {
-            status.more.insert("Load balancer".into(), lines);
+            status.sections.insert("Load balancer".into(), lines);
         }
     }
 

@@ -47,13 +47,33 @@ pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt
     let suspended = |v: &VolumeStatus| Some(i64::from(v.waits()));
     gauge(encoder, "replica_suspended", "Whether I/O to the device is suspended", rows(all, suspended))?;
     let label = |v: &VolumeStatus| v.state.connection.word();
-    gauge(encoder, "replica_connection_state", "Connection state, as a label with the value 1", state(all, label))?;
+    gauge(
+        encoder,
+        "replica_connection_state",
+        "Connection state, as a label with the value 1",
+        state(all, label),
+    )?;
     let label = |v: &VolumeStatus| v.state.disk.word();
-    gauge(encoder, "replica_disk_state", "State of this node's disk, as a label with the value 1", state(all, label))?;
+    gauge(
+        encoder,
+        "replica_disk_state",
+        "State of this node's disk, as a label with the value 1",
+        state(all, label),
+    )?;
     let label = |v: &VolumeStatus| v.state.peer_disk.word();
-    gauge(encoder, "replica_peer_disk_state", "State of the peer's disk, as a label with the value 1", state(all, label))?;
+    gauge(
+        encoder,
+        "replica_peer_disk_state",
+        "State of the peer's disk, as a label with the value 1",
+        state(all, label),
+    )?;
     let out_of_sync = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
-    gauge(encoder, "replica_out_of_sync_bytes", "Bytes that may be out of sync with the peer", rows(all, out_of_sync))?;
+    gauge(
+        encoder,
+        "replica_out_of_sync_bytes",
+        "Bytes that may be out of sync with the peer",
+        rows(all, out_of_sync),
+    )?;
     let ratio = |v: &VolumeStatus| v.progress.map(|p| p.ratio());
     gauge(encoder, "replica_sync_ratio", "Progress of a resync or verify, from 0 to 1", rows(all, ratio))?;
     let speed = |v: &VolumeStatus| v.progress.map(|p| p.bytes_per_second);
@@ -68,7 +88,12 @@ pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt
             (labels, count as i64)
         })
     });
-    gauge(encoder, "replica_pending_requests", "Requests in flight, by queue: from applications, to the disk, to the peer and from the peer", pending)
+    gauge(
+        encoder,
+        "replica_pending_requests",
+        "Requests in flight, by queue: from applications, to the disk, to the peer and from the peer",
+        pending,
+    )
 }
 
 fn counters(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

@@ -71,7 +71,7 @@ impl Subsystem for Replicas {
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
             about: "DRBD-compatible replicated devices",
-            is_there: replicator_daemon::is_configured,
+            is_enabled_by: replicator_daemon::is_configured,
             advice: "create /etc/drbd.conf".to_owned(),
         })
     }
@@ -92,7 +92,11 @@ impl Subsystem for Replicas {
         replicator_daemon::READ_ONLY_OPERATIONS
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         replicator_daemon::serve(&as_host(context), request)
     }
 
@@ -107,7 +111,7 @@ impl Subsystem for Replicas {
         };
         let lines: Vec<String> = all.iter().map(status::summary).collect();
         if !lines.is_empty() {
-            daemon.more.insert("Replicas".to_owned(), lines);
+            daemon.sections.insert("Replicas".to_owned(), lines);
         }
         problems.missing.extend(all.iter().filter(|resource| !resource.is_well()).map(status::problem));
     }

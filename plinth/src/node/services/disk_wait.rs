@@ -23,11 +23,11 @@ pub fn pending_disk_check(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> 
     context.state::<Membership>().follow(move || *lock(&last_join) = Instant::now());
     move |call| {
         let joined_recently = lock(&joined_at).elapsed() < DISK_ARRIVAL_WINDOW;
-        joined_recently && node.upgrade().is_some_and(|context| lacks(&context, call))
+        joined_recently && node.upgrade().is_some_and(|context| is_disk_missing(&context, call))
     }
 }
 
-fn lacks(context: &NodeContext, call: &AgentCall) -> bool {
+fn is_disk_missing(context: &NodeContext, call: &AgentCall) -> bool {
     let is_logging_in = context.state::<initiator::RunningInitiator>().is_first_login_pending();
     // If the node has no devices and no pending logins, no further device can appear.
     let may_appear = is_logging_in || !context.registry.names().is_empty();

@@ -48,7 +48,9 @@ fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
     }
     let units = super::lun_state::keeper(context).report().into_iter().flat_map(|report| report.units);
     units
-        .filter_map(|unit| Some(format!("{} is not accepting logins on this node: {}", unit.name, unit.waits?)))
+        .filter_map(|unit| {
+            Some(format!("{} is not accepting logins on this node: {}", unit.name, unit.waits?))
+        })
         .collect()
 }
 
@@ -84,17 +86,23 @@ impl Subsystem for Services {
         operations::READ_ONLY
     }
 
-    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         let not_joined = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
         let runner = runner(context)
-            .filter(|_| super::cluster::seat(context) != super::cluster::MembershipStatus::Out)
+            .filter(|_| super::cluster::membership_status(context) != super::cluster::MembershipStatus::Out)
             .ok_or_else(not_joined)?;
         runner.handle_request(request, || deferred_logins(context))
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
-        problems.lost.extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
+        problems
+            .lost
+            .extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
         let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.quick_status()
         else {
             return;
@@ -108,7 +116,7 @@ impl Subsystem for Services {
                 format!(" on {}", service.owners.join(", "))
             };
             let line = format!("{} {}{owners}", service.name, service.state.word());
-            status.more.entry("Services".into()).or_default().push(line);
+            status.sections.entry("Services".into()).or_default().push(line);
         }
     }
 

@@ -75,7 +75,7 @@ fn can_fail_over(context: &NodeContext, call: &AgentCall) -> bool {
     let has_current_peer = |volume: &replicator_engine::api::VolumeStatus| {
         volume.state.role != Role::Primary || volume.state.peer_disk == DiskState::UpToDate
     };
-    let is_replicated =
-        replicas(context).is_some_and(|all| all.iter().flat_map(|entry| &entry.volumes).all(has_current_peer));
+    let is_replicated = replicas(context)
+        .is_some_and(|all| all.iter().flat_map(|entry| &entry.volumes).all(has_current_peer));
     is_replicated && super::runner(context).is_some_and(|runner| runner.has_failover_target(call))
 }

@@ -11,15 +11,15 @@ pub struct Drbd9Keyword {
     /// Why the keyword can be ignored, if it is irrelevant to two 8.4 nodes.
     pub ignored: Option<&'static str>,
     /// The equivalent in 8.4, or why none is needed.
-    pub instead: &'static str,
+    pub equivalent: &'static str,
 }
 
 const fn ignored(word: &'static str, reason: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: Some(reason), instead: reason }
+    Drbd9Keyword { word, ignored: Some(reason), equivalent: reason }
 }
 
-const fn refused(word: &'static str, instead: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: None, instead }
+const fn refused(word: &'static str, equivalent: &'static str) -> Drbd9Keyword {
+    Drbd9Keyword { word, ignored: None, equivalent }
 }
 
 const USE_ADDRESS_HINT: &str = "set an address in both `on` sections instead";

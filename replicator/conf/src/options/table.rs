@@ -274,7 +274,7 @@ macro_rules! options {
             }
 
             /// The options that differ from `other`, with their values in `self`.
-            pub fn beside(&self, other: &$struct) -> Vec<(&'static OptionSpec, String)> {
+            pub fn differences_from(&self, other: &$struct) -> Vec<(&'static OptionSpec, String)> {
                 let both = self.settings().into_iter().zip(other.settings());
                 let is_explicit = |spec: &OptionSpec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
                 both.filter(|(own, other)| own.1 != other.1 || matches!(is_explicit(own.0), [a, b] if a != b)).map(|(own, _)| own).collect()

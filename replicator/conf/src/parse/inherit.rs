@@ -47,7 +47,9 @@ fn host(
     let is_stacked = matches!(identity, HostIdentity::Stacked { .. });
     let volumes = volumes
         .into_iter()
-        .filter_map(|volume| whole(volume, is_stacked, resource, &name_of(&identity), &place, findings))
+        .filter_map(|volume| {
+            complete_volume(volume, is_stacked, resource, &name_of(&identity), &place, findings)
+        })
         .collect();
     Some(HostSection { identity, place, address, alternate_link_address, proxy, explicit, volumes })
 }
@@ -68,7 +70,7 @@ fn fill(own: &mut VolumeDraft, from: &VolumeDraft) {
     inherit(&mut own.disk_options, &from.disk_options);
 }
 
-fn whole(
+fn complete_volume(
     draft: VolumeDraft,
     is_stacked: bool,
     resource: &str,

@@ -82,7 +82,7 @@ pub fn read_all(
         common: common.map(|(_, common)| common),
         resources,
     };
-    stacked::settle(&mut configuration, "", Some(&mut findings));
+    stacked::resolve_lower_devices(&mut configuration, "", Some(&mut findings));
     validate::check(&configuration, &mut findings);
     let DiagnosticSink { mut problems, mut warnings } = findings;
     let order = |problem: &ConfigDiagnostic| (names.get(&*problem.place.file).copied(), problem.place.line);
@@ -185,7 +185,7 @@ impl ConfigParser<'_, '_> {
         let message = if resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("{name} is only valid inside a resource; is there an extra }} before it?")
         } else if let Some(later) = later(None, name) {
-            format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)
+            format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent)
         } else {
             format!(
                 "unknown top-level keyword {}{}",
@@ -274,7 +274,7 @@ impl ConfigParser<'_, '_> {
             name => {
                 return Err(match later(None, name) {
                     Some(later) => {
-                        words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead))
+                        words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent))
                     }
                     None => {
                         let hint = self.findings.hint(name, WORDS.iter().copied());

@@ -187,7 +187,7 @@ impl ConfigParser<'_, '_> {
                 );
                 Ok(())
             }
-            Some(later) => invalid(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)),
+            Some(later) => invalid(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent)),
             None => match OptionSection::ALL.into_iter().find(|section| section.option(name).is_some()) {
                 Some(section) => invalid(format!("{name} belongs in {} {{ ... }}", section.name())),
                 None if matches!(name, "include" | "global" | "common" | "resource") => {

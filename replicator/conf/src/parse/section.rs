@@ -122,7 +122,7 @@ impl ConfigParser<'_, '_> {
                 .collect()
         };
         let message = if let Some(later) = section.and_then(|section| later(Some(section), name)) {
-            format!("{name} is a DRBD 9 option; in 8.4, {}", later.instead)
+            format!("{name} is a DRBD 9 option; in 8.4, {}", later.equivalent)
         } else if let Some(other) = elsewhere {
             format!("{name} belongs in the {} section, not in {section_name}", other.name())
         } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {

@@ -37,7 +37,7 @@ pub(super) struct AgentInvocation<'a, 't> {
 }
 
 /// Runs drbdadm and returns its exit code and captured output.
-pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
+pub(super) fn run_drbdadm_captured(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
     let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = drbdadm::run(
@@ -68,7 +68,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             daemon_client::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource))
         };
         if action == "stop" && runs(t) {
-            let exit_code_of = |more: &[&str]| quietly(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
+            let exit_code_of =
+                |more: &[&str]| run_drbdadm_captured(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
             let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0
                 || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
             if !is_known
@@ -84,7 +85,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     fn new(p: AgentParameters, t: &'a mut Terminal<'t>) -> Result<AgentInvocation<'a, 't>, OcfError> {
         let limit = ocf::limit(t);
         let is_probe = t.variable("OCF_RESKEY_CRM_meta_interval").is_none_or(|interval| interval == "0");
-        let me = drbdadm::own_name(t).map_err(|stop| OcfError(OcfCode::Installed, stop.message))?;
+        let me = drbdadm::local_host_name(t).map_err(|stop| OcfError(OcfCode::Installed, stop.message))?;
         let mut agent =
             AgentInvocation { p, t, until: Instant::now() + limit, stacked: false, devices: Vec::new(), me };
         let (mut code, mut output) = agent.adm(&["sh-dev"]);
@@ -111,7 +112,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         args.extend(self.stacked.then_some("-S"));
         args.extend(command);
         args.push(&self.p.resource);
-        quietly(&args, self.t)
+        run_drbdadm_captured(&args, self.t)
     }
 
     /// Runs drbdadm and reports a failure. The caller retries.
@@ -133,7 +134,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                     return Ok(found.filter(|r| !r.volumes.is_empty()));
                 }
                 // The next daemon will not restore the resource.
-                Err(CallError::NoDaemon { .. }) if !self.is_kept() => return Ok(None),
+                Err(CallError::NoDaemon { .. }) if !self.is_persisted() => return Ok(None),
                 Err(e) if Instant::now() >= until => return Err(generic(e.to_string())),
                 Err(_) => std::thread::sleep(RETRY_DELAY / 5),
             }
@@ -141,7 +142,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
-    fn is_kept(&self) -> bool {
+    fn is_persisted(&self) -> bool {
         let persisted = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
         persisted.resources().any(|(name, _)| name == self.p.resource)
     }
@@ -160,7 +161,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
         let removes_score = peer_is_primary
-            && (self.p.yields
+            && (self.p.unscore_if_peer_primary
                 || (self.p.unscore_unexpected_primary && !has_other_promoted_node(self.t, &self.me)));
         let score = if removes_score { PromotionScore::None } else { score(r, self.p.scores) };
         set_score(self.t, score);

@@ -10,7 +10,7 @@ use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError};
 
 pub use super::actions::link_to;
-use super::actions::quietly;
+use super::actions::run_drbdadm_captured;
 use super::parameters::AgentParameters;
 pub use super::score::PromotionScore;
 use super::score::score;
@@ -96,8 +96,10 @@ impl ServiceReplica {
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
             let code;
-            (code, output) =
-                quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
+            (code, output) = run_drbdadm_captured(
+                &["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource],
+                t,
+            );
             code
         });
         if code == 0 {

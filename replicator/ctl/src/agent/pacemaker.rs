@@ -20,7 +20,7 @@ fn program(t: &Terminal<'_>, name: &str) -> Command {
 pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
     let value;
     let arguments: &[&str] = match score {
-        PromotionScore::AsBefore => return,
+        PromotionScore::Unchanged => return,
         PromotionScore::None => &["-l", "reboot", "-D"],
         PromotionScore::Is(number) => {
             value = number.to_string();

@@ -121,7 +121,7 @@ pub(super) struct AgentParameters {
     pub wait_seconds: Option<u32>,
     /// Remove the score while the peer is primary. `unscore_unexpected_primary` does so only if Pacemaker does not know of that
     /// primary.
-    pub yields: bool,
+    pub unscore_if_peer_primary: bool,
     pub unscore_unexpected_primary: bool,
     pub fail_promote_early: bool,
     pub unfences: bool,
@@ -179,7 +179,7 @@ impl AgentParameters {
                      ignore_missing_notifications=true)";
             return Err(misconfigured(reason.to_owned()));
         }
-        let yields = given("remove_master_score_if_peer_primary");
+        let unscore_if_peer_primary = given("remove_master_score_if_peer_primary");
         let scores: Vec<u32> =
             given("adjust_master_score").split_whitespace().filter_map(|n| n.parse().ok()).collect();
         let scores = <[u32; 4]>::try_from(scores).ok().filter(|scores| scores.is_sorted());
@@ -193,8 +193,8 @@ impl AgentParameters {
             scores: scores.unwrap_or([0, 10, 1000, 10_000]),
             stop_outdates_secondary: is_true(&given("stop_outdates_secondary")),
             wait_seconds: given("wfc_timeout").parse().ok(),
-            yields: is_true(&yields),
-            unscore_unexpected_primary: yields == "unexpected",
+            unscore_if_peer_primary: is_true(&unscore_if_peer_primary),
+            unscore_unexpected_primary: unscore_if_peer_primary == "unexpected",
             fail_promote_early: is_true(&given("fail_promote_early_if_peer_primary")),
             unfences: is_true(&given("unfence_if_all_uptodate")),
             connect_only_after_promote: is_true(&given("connect_only_after_promote")),

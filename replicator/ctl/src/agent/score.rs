@@ -11,7 +11,7 @@ pub enum PromotionScore {
     /// This node must not be promoted.
     None,
     /// The score cannot be determined now, so the previous one stays.
-    AsBefore,
+    Unchanged,
 }
 
 /// Computes the score from the state of `r`. `scores` holds the values of `adjust_master_score`.
@@ -28,7 +28,7 @@ pub(super) fn score(r: &ResourceStatus, scores: [u32; 4]) -> PromotionScore {
     } else if peers().all(|disk| disk == Disk::UpToDate) {
         at_peer
     } else if own().any(|disk| matches!(disk, Disk::Attaching | Disk::Negotiating)) {
-        return PromotionScore::AsBefore;
+        return PromotionScore::Unchanged;
     } else if own().all(|disk| disk >= Disk::Consistent) {
         may_be_old
     } else {
@@ -52,7 +52,7 @@ mod tests {
             ("Secondary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(1000)),
             ("Secondary/Primary SyncTarget Inconsistent/UpToDate", PromotionScore::Is(10)),
             ("Secondary/Unknown WFConnection Consistent/DUnknown", PromotionScore::Is(5)),
-            ("Secondary/Unknown WFConnection Attaching/DUnknown", PromotionScore::AsBefore),
+            ("Secondary/Unknown WFConnection Attaching/DUnknown", PromotionScore::Unchanged),
             ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
             ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
         ] {

@@ -84,7 +84,11 @@ impl CurrentSetup {
             return Some(Vec::new());
         }
         let request = |changes| ReplicatorRequest::ResourceOptions { resource: name.to_owned(), changes };
-        Some(vec![change(&["resource-options", name], wanted.beside(&ResourceOptions::default()), request)])
+        Some(vec![change(
+            &["resource-options", name],
+            wanted.differences_from(&ResourceOptions::default()),
+            request,
+        )])
     }
 
     fn disk(&self, minor: u32, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
@@ -106,9 +110,9 @@ impl CurrentSetup {
         }
         let is_changeable =
             |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
-        if options.beside(current_options).iter().any(is_changeable) {
+        if options.differences_from(current_options).iter().any(is_changeable) {
             let settings =
-                options.beside(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
+                options.differences_from(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
             let request = |changes| ReplicatorRequest::DiskOptions { minor, changes };
             steps.push(change(&["disk-options", &number], settings, request));
         }
@@ -140,12 +144,12 @@ impl CurrentSetup {
         }
         let request =
             |changes| ReplicatorRequest::NetOptions { local: local.clone(), peer: peer.clone(), changes };
-        let settings = options.beside(&NetOptions::default());
+        let settings = options.differences_from(&NetOptions::default());
         Some(vec![change(&["net-options", &end(local), &end(peer)], settings, request)])
     }
 
     /// Steps that remove a resource's devices that are no longer in the configuration.
-    pub fn too_many(
+    pub fn removal_steps(
         &self,
         context: &DrbdadmContext<'_>,
         selected: &SelectedResource<'_>,
@@ -178,6 +182,6 @@ fn is_detach(planned: &PlannedStep) -> bool {
 fn connect_command_args(name: &str, request: &ReplicatorRequest) -> Vec<String> {
     let ReplicatorRequest::Connect { local, peer, options, .. } = request else { return Vec::new() };
     let head = ["connect".to_owned(), name.to_owned(), end(local), end(peer)];
-    let settings = options.beside(&NetOptions::default());
+    let settings = options.differences_from(&NetOptions::default());
     head.into_iter().chain(settings.iter().map(|(spec, value)| format!("--{}={value}", spec.name))).collect()
 }

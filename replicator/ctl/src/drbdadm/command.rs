@@ -20,7 +20,7 @@ pub(super) enum CommandScope {
 /// A command's intended audience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommandAudience {
-    People,
+    Administrators,
     Scripts,
     Handlers,
     Experts,
@@ -47,7 +47,7 @@ impl DrbdadmCommand {
 }
 
 const fn admin_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { name, group: CommandAudience::People, scope, section: None, flags: &[], about }
+    DrbdadmCommand { name, group: CommandAudience::Administrators, scope, section: None, flags: &[], about }
 }
 
 const fn scripts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {

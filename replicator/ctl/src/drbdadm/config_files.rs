@@ -103,7 +103,7 @@ fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, Ex
     for part in full_pattern.components() {
         let part = part.as_os_str().to_string_lossy();
         found = if is_pattern(&part) {
-            found.iter().flat_map(|directory| fitting(directory, &part)).take(FILES_MAX).collect()
+            found.iter().flat_map(|directory| matching_entries(directory, &part)).take(FILES_MAX).collect()
         } else {
             found.into_iter().map(|directory| directory.join(&*part)).collect()
         };
@@ -119,7 +119,7 @@ fn is_pattern(name: &str) -> bool {
     name.contains(['*', '?', '['])
 }
 
-fn fitting(directory: &Path, pattern: &str) -> Vec<PathBuf> {
+fn matching_entries(directory: &Path, pattern: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries
         .map(|entry| entry.file_name())

@@ -30,7 +30,7 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         out.push_str(
             "Usage: drbdadm [OPTION...] COMMAND [OPTION...] {all | RESOURCE[/VOLUME]...}\n\nCommands:\n",
         );
-        list(&mut out, CommandAudience::People);
+        list(&mut out, CommandAudience::Administrators);
         general(&mut out);
         out.push_str("\nRun drbdadm help COMMAND to see a command's options.\n");
         return Ok(out);

@@ -92,7 +92,7 @@ pub fn local_host_sections(
     let own = config_files::addresses();
     let has_address = |address: &str| own.contains(&config_files::plain(address));
     let node = LocalHost { name: &host_name, has_address: &has_address };
-    let resources = configuration.seen_by(&host_name).resources;
+    let resources = configuration.resolved_for_host(&host_name).resources;
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// This host's name in the configuration.
-pub(crate) fn own_name(t: &Terminal<'_>) -> Result<String, ExitError> {
+pub(crate) fn local_host_name(t: &Terminal<'_>) -> Result<String, ExitError> {
     t.variable(NODE_VARIABLE).map_or_else(config_files::host_name, |name| Ok(name.to_owned()))
 }
 
@@ -164,13 +164,13 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
     if !name.starts_with("sh-") {
         parsed.warnings.iter().for_each(|warning| t.complain(&format!("drbdadm: {warning}\n")));
     }
-    let host_name = own_name(t)?;
+    let host_name = local_host_name(t)?;
     if t.variable(NODE_VARIABLE).is_some() {
         t.complain(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
     let own = config_files::addresses();
     let has_address = |address: &str| own.contains(&config_files::plain(address));
-    let configuration = parsed.configuration.seen_by(&host_name);
+    let configuration = parsed.configuration.resolved_for_host(&host_name);
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let context = DrbdadmContext { arguments, command, configuration: &configuration, node };
     run::job(&context, t)

@@ -21,7 +21,7 @@ pub(super) enum CommandStep {
     /// Runs drbdmeta on the disk.
     Meta(Vec<String>),
     /// Records the size of the device's disk. Has the drbdsetup arguments.
-    NoteSize(Vec<String>, u32),
+    RecordSize(Vec<String>, u32),
     /// Prints text.
     Say(String),
     /// Reports that something is missing. The following steps still run.
@@ -86,7 +86,7 @@ impl CommandStep {
         match self {
             CommandStep::Node(words, _)
             | CommandStep::Wait(words, _)
-            | CommandStep::NoteSize(words, _)
+            | CommandStep::RecordSize(words, _)
             | CommandStep::Meta(words) => words,
             CommandStep::Say(_) | CommandStep::Missing(_) => &[],
         }
@@ -97,12 +97,12 @@ impl CommandStep {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct PlannedStep {
     pub step: CommandStep,
-    pub otherwise: Option<CommandStep>,
+    pub fallback: Option<CommandStep>,
 }
 
 impl From<CommandStep> for PlannedStep {
     fn from(step: CommandStep) -> PlannedStep {
-        PlannedStep { step, otherwise: None }
+        PlannedStep { step, fallback: None }
     }
 }
 
@@ -190,8 +190,8 @@ impl DrbdadmContext<'_> {
         let name = self.command.name;
         let ask = |action| vec![PlannedStep::from(self.device(name, volume, action))];
         let or_meta = |action| {
-            let otherwise = Some(CommandStep::Meta(self.meta(volume, name)));
-            vec![PlannedStep { step: self.device(name, volume, action), otherwise }]
+            let fallback = Some(CommandStep::Meta(self.meta(volume, name)));
+            vec![PlannedStep { step: self.device(name, volume, action), fallback }]
         };
         Ok(match name {
             "create-md" | "dump-md" | "wipe-md" | "apply-al" | "set-gi" => {
@@ -239,7 +239,7 @@ impl DrbdadmContext<'_> {
                 vec![
                     CommandStep::ask(self.words(words), ReplicatorRequest::Device { minor, action: resize })
                         .into(),
-                    CommandStep::NoteSize(check, volume.device.minor).into(),
+                    CommandStep::RecordSize(check, volume.device.minor).into(),
                 ]
             }
             "verify" => ask(DeviceAction::Verify {

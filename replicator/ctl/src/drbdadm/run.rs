@@ -35,7 +35,7 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
     if context.command.name.starts_with("adjust") {
         let present = present(context, t)?;
         let removals: Vec<PlannedStep> =
-            chosen.iter().flat_map(|selected| present.too_many(context, selected)).collect();
+            chosen.iter().flat_map(|selected| present.removal_steps(context, selected)).collect();
         steps = removals.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
     }
     if matches!(context.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
@@ -48,7 +48,7 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
             |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
     }
-    carry_out(context, &chosen, &steps, t)
+    run_steps(context, &chosen, &steps, t)
 }
 
 /// What to skip after a failure while bringing resources up. All other resources and devices continue.
@@ -85,7 +85,7 @@ impl<'c> SkipList<'c> {
 }
 
 /// Runs the steps. The first failure decides the exit code.
-fn carry_out(
+fn run_steps(
     context: &DrbdadmContext<'_>,
     chosen: &[SelectedResource<'_>],
     steps: &[PlannedStep],
@@ -93,19 +93,19 @@ fn carry_out(
 ) -> Result<i32, ExitError> {
     let brings_up = matches!(context.command.name, "up" | "adjust" | "adjust-with-progress");
     let (mut code, mut skipped) = (0, SkipList::default());
-    for PlannedStep { step, otherwise } in steps {
+    for PlannedStep { step, fallback } in steps {
         if skipped.has(step) {
             continue;
         }
         let mut result = context.step(step, t);
-        if let Some(otherwise) = otherwise
+        if let Some(fallback) = fallback
             && (context.arguments.dry_run || result.as_ref().is_err_and(|failure| failure.disk_is_unattached))
         {
-            result = context.step(otherwise, t);
+            result = context.step(fallback, t);
         }
         let exit_code = match result {
             Ok(()) => continue,
-            Err(failure) if failure.by_node => {
+            Err(failure) if failure.from_daemon => {
                 let ExitError { code: exit_code, message } = failure.stop;
                 let words = step.words().join(" ");
                 t.complain(&format!(
@@ -193,7 +193,7 @@ impl DrbdadmContext<'_> {
                 Ok(())
             }
             CommandStep::Wait(_, wait) => wait.run(t),
-            CommandStep::NoteSize(_, minor) => daemon_client::record_device_size(*minor, t),
+            CommandStep::RecordSize(_, minor) => daemon_client::record_device_size(*minor, t),
             _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(words), t)? {
                 0 => Ok(()),
                 code => Err(ExitError::said(code).into()),

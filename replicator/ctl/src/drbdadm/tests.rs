@@ -351,8 +351,11 @@ fn failed_disk_does_not_block_other_resources_and_devices() {
 fn each_accepted_option_changes_what_is_done() {
     use replicator_conf::options::{OptionKind, OptionSection};
     let folder = folder();
-    let configuration =
-        super::config_files::read(folder.root(), None, &[]).unwrap().unwrap().configuration.seen_by("alice");
+    let configuration = super::config_files::read(folder.root(), None, &[])
+        .unwrap()
+        .unwrap()
+        .configuration
+        .resolved_for_host("alice");
     let effect = |command: &'static super::command::DrbdadmCommand, backend: Vec<String>| {
         let arguments = &DrbdadmArguments { names: vec!["q".into()], backend, ..DrbdadmArguments::default() };
         let node = replicator_conf::LocalHost { name: "alice", has_address: &|_| true };

@@ -90,7 +90,7 @@ fn replace(
             "{path} has metadata with a different activity log layout at byte {at}. To change only the layout, run dump-md > FILE, \
              then restore-md FILE with the new --al-stripes and --al-stripe-size-kB. To create new metadata, run wipe-md first"
         );
-        return Err(ExitError::new(code::ELSEWHERE, reason));
+        return Err(ExitError::new(code::NEEDS_OTHER_COMMAND, reason));
     }
     context.confirm(&format!(
         "{path} already has valid metadata at byte {at}. New metadata discards the recorded state of the data.\nDo you really want to \

@@ -31,7 +31,7 @@ mod code {
     /// An invalid command line or an unusable device.
     pub const USAGE: i32 = 20;
     /// The operation requires other commands.
-    pub const ELSEWHERE: i32 = 30;
+    pub const NEEDS_OTHER_COMMAND: i32 = 30;
     /// Data would be lost.
     pub const DATA: i32 = 40;
 }

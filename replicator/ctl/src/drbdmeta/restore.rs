@@ -119,7 +119,7 @@ struct BitmapWriter<'a> {
     end: u64,
     /// The words of the current, incomplete block.
     words: Vec<u64>,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl<'a> BitmapWriter<'a> {
@@ -130,7 +130,7 @@ impl<'a> BitmapWriter<'a> {
             at: layout.bitmap,
             end,
             words: Vec::with_capacity(WORDS_PER_BLOCK as usize),
-            is_cut: false,
+            is_truncated: false,
         }
     }
 
@@ -149,7 +149,7 @@ impl<'a> BitmapWriter<'a> {
             count -= now;
             self.write_block_if_full()?;
         }
-        self.is_cut |= count > 0;
+        self.is_truncated |= count > 0;
         Ok(())
     }
 
@@ -169,6 +169,6 @@ impl<'a> BitmapWriter<'a> {
             self.write_block_if_full()?;
         }
         self.device.change(&[MetadataStep::Zero { offset: self.at, len: self.end - self.at }])?;
-        Ok(self.is_cut)
+        Ok(self.is_truncated)
     }
 }

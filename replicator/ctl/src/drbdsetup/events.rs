@@ -26,7 +26,7 @@ pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<()
     };
     listen(given.has("now"), t, |t, batch| {
         print(t, &batch.events);
-        if batch.anew {
+        if batch.is_reset {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let now = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
             t.print(&line(now, timestamps, "exists -"));
@@ -79,7 +79,7 @@ fn listen(
         let next = batch.next;
         batch = loop {
             let found = daemon_client::poll_events_since(t, next, None)
-                .and_then(|n| if n.anew { daemon_client::news(t) } else { Ok(n) });
+                .and_then(|n| if n.is_reset { daemon_client::news(t) } else { Ok(n) });
             match found {
                 Ok(batch) => break batch,
                 Err(e @ CallError::Refused(_)) => return Err(e.into()),

@@ -43,7 +43,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     match work(&given, t) {
         Ok(()) => 0,
-        Err(failure) if failure.by_node => {
+        Err(failure) if failure.from_daemon => {
             t.complain(&format!("{}\n", failure.stop.message));
             failure.stop.code
         }

@@ -25,7 +25,7 @@ fn chosen(given: &DrbdsetupArguments, t: &Terminal<'_>) -> Result<Vec<ResourceSt
 
 fn unknown(name: &str) -> RequestFailure {
     RequestFailure {
-        by_node: true,
+        from_daemon: true,
         ..ExitError::new(10, format!("{name}: {}", show::RESOURCE_UNKNOWN)).into()
     }
 }

@@ -59,7 +59,7 @@ impl ControlHandler for MockDaemon {
                 );
                 json!(EventBatch {
                     next: 7,
-                    anew: true,
+                    is_reset: true,
                     events: ["a name:r0", "b name:r1"].map(event).into()
                 })
             }
@@ -84,7 +84,7 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         size_bytes: 1 << 20,
         state,
         write_ordering: "flush".into(),
-        peer_was: LastPeerState::There,
+        last_peer_state: LastPeerState::There,
         out_of_sync_bytes: Some(0),
         done: VolumeCounters::default(),
         pending: PendingCounts::default(),
@@ -100,11 +100,11 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         protocol: "C".into(),
         state: state.connection,
         complaint: None,
-        complaint_kind: None,
+        disconnect_kind: None,
         encryption: None,
         congested: false,
         epochs: 1,
-        two_primaries_lent: None,
+        dual_primary_grant_status: None,
     };
     ResourceStatus {
         name: "r0".into(),

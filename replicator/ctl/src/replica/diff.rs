@@ -126,21 +126,21 @@ fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<DivergedWrites>, Ex
 }
 
 /// Sorts the ranges, clips them at `end`, and merges those that overlap or touch.
-fn tidy(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
+fn normalize_ranges(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
     let mut sorted: Vec<(u64, u64)> = ranges
         .iter()
         .map(|range| (range.offset.min(end), range.offset.saturating_add(range.bytes).min(end)))
         .filter(|(from, to)| from < to)
         .collect();
     sorted.sort_unstable();
-    let mut tidy: Vec<DeviceRange> = Vec::new();
+    let mut normalize_ranges: Vec<DeviceRange> = Vec::new();
     for (from, to) in sorted {
-        match tidy.last_mut().filter(|last| last.offset + last.bytes >= from) {
+        match normalize_ranges.last_mut().filter(|last| last.offset + last.bytes >= from) {
             Some(last) => last.bytes = last.bytes.max(to - last.offset),
-            None => tidy.push(DeviceRange { offset: from, bytes: to - from }),
+            None => normalize_ranges.push(DeviceRange { offset: from, bytes: to - from }),
         }
     }
-    tidy
+    normalize_ranges
 }
 
 /// Determines which node wrote each range.
@@ -163,7 +163,7 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
         );
     }
     let listed_to = own.listed_to.min(other.listed_to);
-    let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
+    let lists = [&own.ranges, &other.ranges].map(|ranges| normalize_ranges(ranges, listed_to));
     // The writer can change only at the start or end of a range.
     let edges = |(list, node): (&Vec<DeviceRange>, usize)| {
         let edge = move |range: &DeviceRange| {

@@ -1,6 +1,6 @@
 //! Explains in sentences why a device is in its state and what to do about it.
 
-use replicator_engine::api::{ComplaintKind, LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
+use replicator_engine::api::{DisconnectKind, LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use tool::time;
 
@@ -32,12 +32,12 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
                  seconds; see the log for its messages."
             ));
         }
-        sentences.extend(lent(r));
+        sentences.extend(explain_dual_primary(r));
         sentences.extend(explain_skipped_sync(r));
         return sentences;
     }
     let mut sentences = vec![connection(r)];
-    sentences.extend(lent(r));
+    sentences.extend(explain_dual_primary(r));
     sentences.extend(r.volumes.iter().flat_map(|v| device(r, v)));
     sentences.extend(explain_skipped_sync(r));
     sentences
@@ -55,8 +55,8 @@ fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
 }
 
 /// Explains a temporary allowance for two primaries.
-fn lent(r: &ResourceStatus) -> Option<String> {
-    let (name, grant) = (&r.name, r.connection.as_ref()?.two_primaries_lent?);
+fn explain_dual_primary(r: &ResourceStatus) -> Option<String> {
+    let (name, grant) = (&r.name, r.connection.as_ref()?.dual_primary_grant_status?);
     let since = time::iso(grant.since);
     Some(match grant.until {
         _ if grant.is_over => format!(
@@ -74,19 +74,19 @@ fn lent(r: &ResourceStatus) -> Option<String> {
 }
 
 /// Classifies a complaint from a daemon of the previous release, which sends only the text.
-fn complaint_kind_from_previous_release(text: &str) -> ComplaintKind {
-    const RELEASED_TEXTS: [(&str, ComplaintKind); 6] = [
-        ("Split-Brain", ComplaintKind::SplitBrain),
-        ("asked for", ComplaintKind::Requested),
-        ("the connection ended", ComplaintKind::Inconclusive),
-        ("in time", ComplaintKind::Inconclusive),
-        ("Connection refused", ComplaintKind::Inconclusive),
-        ("timed out", ComplaintKind::Inconclusive),
+fn complaint_kind_from_previous_release(text: &str) -> DisconnectKind {
+    const RELEASED_TEXTS: [(&str, DisconnectKind); 6] = [
+        ("Split-Brain", DisconnectKind::SplitBrain),
+        ("asked for", DisconnectKind::Requested),
+        ("the connection ended", DisconnectKind::Inconclusive),
+        ("in time", DisconnectKind::Inconclusive),
+        ("Connection refused", DisconnectKind::Inconclusive),
+        ("timed out", DisconnectKind::Inconclusive),
     ];
     RELEASED_TEXTS
         .iter()
         .find(|(part, _)| text.contains(part))
-        .map_or(ComplaintKind::Other, |(_, kind)| *kind)
+        .map_or(DisconnectKind::Other, |(_, kind)| *kind)
 }
 
 fn connection(r: &ResourceStatus) -> String {
@@ -96,9 +96,9 @@ fn connection(r: &ResourceStatus) -> String {
     };
     let reason = c.complaint.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
     let reason = reason.map_or(String::new(), |reason| format!(" The last connection ended with: {reason}."));
-    let kind = c.complaint_kind.or_else(|| c.complaint.as_deref().map(complaint_kind_from_previous_release));
+    let kind = c.disconnect_kind.or_else(|| c.complaint.as_deref().map(complaint_kind_from_previous_release));
     match c.state {
-        Conn::StandAlone if matches!(kind, Some(ComplaintKind::Inconclusive | ComplaintKind::Other)) => {
+        Conn::StandAlone if matches!(kind, Some(DisconnectKind::Inconclusive | DisconnectKind::Other)) => {
             format!(
                 "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `drbdadm connect {name}` on this node."
             )
@@ -112,7 +112,9 @@ fn connection(r: &ResourceStatus) -> String {
         ),
         // A peer answered, or the cluster's files give a more specific reason.
         state
-            if state < Conn::Connected && !reason.is_empty() && kind != Some(ComplaintKind::Inconclusive) =>
+            if state < Conn::Connected
+                && !reason.is_empty()
+                && kind != Some(DisconnectKind::Inconclusive) =>
         {
             format!(
                 "{name} is waiting for its peer at {}; this node listens at {}.{reason} The connection will be retried.",
@@ -264,7 +266,7 @@ fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
             )
         }
         Disk::Consistent => {
-            let peer = match v.peer_was {
+            let peer = match v.last_peer_state {
                 LastPeerState::Outdated => "the peer had older data",
                 LastPeerState::Away | LastPeerState::There => "the peer may have newer data",
             };
@@ -329,7 +331,7 @@ pub(crate) mod tests {
             size_bytes: 8 << 30,
             state,
             write_ordering: "flush".into(),
-            peer_was: LastPeerState::There,
+            last_peer_state: LastPeerState::There,
             out_of_sync_bytes: Some(0),
             done: VolumeCounters::default(),
             pending: PendingCounts::default(),
@@ -345,11 +347,11 @@ pub(crate) mod tests {
             protocol: "C".into(),
             state: state.connection.min(Conn::Connected),
             complaint: None,
-            complaint_kind: None,
+            disconnect_kind: None,
             encryption: None,
             congested: false,
             epochs: 1,
-            two_primaries_lent: None,
+            dual_primary_grant_status: None,
         };
         ResourceStatus {
             name: "r0".into(),
@@ -452,7 +454,7 @@ pub(crate) mod tests {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].is_uncompared = true;
         let grant = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
-        r0.connection.as_mut().unwrap().two_primaries_lent = Some(grant);
+        r0.connection.as_mut().unwrap().dual_primary_grant_status = Some(grant);
         let all = explain(&r0).join("\n");
         for expected in [
             "connected and count as having the same data",

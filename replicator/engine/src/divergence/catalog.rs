@@ -54,7 +54,7 @@ struct CatalogEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum OriginDisk {
     /// This process has not attached the disk. The recorded path is not trusted, because paths change.
-    Unseen,
+    NotAttached,
     At(String),
     /// The snapshot's device now uses this other disk.
     Replaced(String),
@@ -209,7 +209,7 @@ impl SnapshotCatalog {
                 .for_each(|(bytes, page)| map.load(page, bytes));
         }
         let previous = self.newest(header.about.snapshot_uuid);
-        let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::Unseen);
+        let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::NotAttached);
         if let Some(previous) = previous {
             previous.chain_to_newer(&snapshot);
         }
@@ -300,7 +300,7 @@ impl SnapshotCatalog {
 
     /// The snapshot that matches the disk's current contents, if any. One exists if a connection was lost before its resync
     /// started.
-    pub fn untouched(&self, uuid: u64) -> Option<Arc<Snapshot>> {
+    pub fn unmodified_snapshot(&self, uuid: u64) -> Option<Arc<Snapshot>> {
         self.newest(uuid).filter(|newest| newest.is_untouched())
     }
 

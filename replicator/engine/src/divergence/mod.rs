@@ -95,10 +95,10 @@ impl ReplicationEngine {
                 "this node's data is NOT retained: there is no directory for divergence snapshots"
             );
         };
-        if volume.making != StoreCreation::No {
+        if volume.store_creation != StoreCreation::No {
             return;
         }
-        if let Some(existing) = catalog.untouched(snapshot_uuid) {
+        if let Some(existing) = catalog.unmodified_snapshot(snapshot_uuid) {
             return tracing::warn!(
                 minor,
                 snapshot = existing.header.about.id,
@@ -106,7 +106,7 @@ impl ReplicationEngine {
             );
         }
         disk.keeper.hold();
-        volume.making = StoreCreation::Yes;
+        volume.store_creation = StoreCreation::Yes;
         let origin = SnapshotOrigin {
             id: 0,
             resource: resource.name.clone(),
@@ -144,7 +144,7 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let name = resource.name.clone();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let (minor, creation) = (volume.minor, std::mem::take(&mut volume.making));
+        let (minor, creation) = (volume.minor, std::mem::take(&mut volume.store_creation));
         let mut failed_uuid = None;
         if let Some(disk) = &volume.disk {
             let retained = created.and_then(|snapshot| {
@@ -232,21 +232,21 @@ impl DiskChannels {
         let (id, uuid) = (snapshot.header.about.id, snapshot.header.about.snapshot_uuid);
         let directory = catalog.folder.clone();
         self.keeper.keep(snapshot, move |event| match event {
-            SnapshotEvent::Loses(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
+            SnapshotEvent::CopyFailed(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
                 minor, snapshot = id, directory = %directory.display(),
                 "divergence snapshot is now incomplete: no free space; reads of the missing data will fail"
             ),
-            SnapshotEvent::Loses(error) => tracing::error!(
+            SnapshotEvent::CopyFailed(error) => tracing::error!(
                 minor, snapshot = id, %error,
                 "divergence snapshot is now incomplete; reads of the missing data will fail"
             ),
-            SnapshotEvent::CutOff { why: error, is_noted } => {
+            SnapshotEvent::CutOff { why: error, is_recorded } => {
                 tracing::error!(
                     minor, snapshot = id, %error,
                     "copying to the divergence snapshot has stopped; only the data already copied remains"
                 );
                 // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
-                if !is_noted && !engine.tell(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
+                if !is_recorded && !engine.tell(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
                     tracing::error!(
                         minor, snapshot = id,
                         "cannot record that copying has stopped; after a restart, the divergence snapshot will contain newer data"

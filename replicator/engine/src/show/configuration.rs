@@ -60,7 +60,7 @@ impl ShowPrinter {
                 self.line(format_args!("meta-disk\t\t\t{} [ {index} ];", in_quotes(disk)));
             }
         }
-        let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
+        let set = if defaults { options.settings() } else { options.differences_from(&Default::default()) };
         if !set.is_empty() {
             self.block(format_args!("disk"), |out| out.settings(&set));
         }
@@ -89,13 +89,14 @@ pub fn configuration(config: &PersistedConfig, name: Option<&str>, defaults: boo
     {
         found = true;
         let connection = config.connection(resource);
-        let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
+        let set = if defaults { options.settings() } else { options.differences_from(&Default::default()) };
         out.block(format_args!("resource {}", quoted(resource)), |out| {
             out.block(format_args!("options"), |out| out.settings(&set));
             if let Some(PersistedConnection { peer, options, .. }) = connection {
                 let mut options = options.clone();
                 options.allow_two_primaries |= config.loans.contains_key(resource);
-                let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
+                let set =
+                    if defaults { options.settings() } else { options.differences_from(&Default::default()) };
                 out.block(format_args!("net"), |out| out.settings(&set));
                 out.block(format_args!("_remote_host"), |out| {
                     out.line(format_args!("address\t\t\t{};", end(peer)));

@@ -27,7 +27,7 @@ pub use shell::{shell, shell_unconfigured};
 pub use status::{StatusStyle, status};
 
 /// Formats a time like `2009-02-14 00:31:30`, in the local time zone.
-pub(crate) fn moment(unix: u64) -> String {
+pub(crate) fn format_local_time(unix: u64) -> String {
     let t = reactor::clock::local(unix);
     format!("{}-{:02}-{:02} {:02}:{:02}:{:02}", t.year, t.month, t.day, t.hour, t.minute, t.second)
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use replicator_wire::{ConnectionState as Conn, ReplicaState};
 
-use super::{connection, events, is_suspended, moment, replication, resync_suspended, suspended};
+use super::{connection, events, format_local_time, is_suspended, replication, resync_suspended, suspended};
 use crate::api::{ResourceStatus, VolumeStatus};
 
 /// The level of detail.
@@ -42,7 +42,8 @@ pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
         out.push('\n');
         for suspension in &v.suspensions {
             // Each field must be one word, like all others. DRBD has no such line.
-            let [since, until] = [suspension.since, suspension.until].map(|at| moment(at).replace(' ', "T"));
+            let [since, until] =
+                [suspension.since, suspension.until].map(|at| format_local_time(at).replace(' ', "T"));
             let program = suspension.command.split(' ').next().unwrap_or_default();
             let (name, pid) =
                 suspension.caller.as_ref().map_or((program, suspension.pid), |(name, pid)| (name, *pid));

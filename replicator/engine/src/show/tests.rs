@@ -22,7 +22,7 @@ fn volume(number: u16, state: ReplicaState) -> VolumeStatus {
         size_bytes: 16_344 << 10,
         state,
         write_ordering: "flush".into(),
-        peer_was: LastPeerState::There,
+        last_peer_state: LastPeerState::There,
         out_of_sync_bytes: Some(0),
         done: VolumeCounters::default(),
         pending: PendingCounts::default(),
@@ -41,11 +41,11 @@ fn resource(volumes: Vec<VolumeStatus>, state: Option<Conn>) -> ResourceStatus {
         protocol: "C".into(),
         state,
         complaint: None,
-        complaint_kind: None,
+        disconnect_kind: None,
         encryption: None,
         congested: false,
         epochs: 1,
-        two_primaries_lent: None,
+        dual_primary_grant_status: None,
     });
     ResourceStatus { name: "r0".into(), volumes, connection, has_fenced: false }
 }

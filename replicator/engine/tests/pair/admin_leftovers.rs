@@ -133,7 +133,7 @@ fn allow(node: &TestNode, [near, far]: [u16; 2], word: &str) {
 }
 
 fn is_lent(node: &TestNode) -> bool {
-    resource(node).connection.unwrap().two_primaries_lent.is_some()
+    resource(node).connection.unwrap().dual_primary_grant_status.is_some()
 }
 
 fn promotes(node: &TestNode) -> u8 {

@@ -53,7 +53,12 @@ impl ClusterInterface for MockCluster {
         self.has_service.load(Ordering::Acquire)
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
+    fn encryption_mode(
+        &self,
+        _: &str,
+        _: &HostAddress,
+        _: &HostAddress,
+    ) -> Result<EncryptionMode, ClusterError> {
         let key = self.key.load(Ordering::Acquire);
         if key == 0 {
             return Ok(EncryptionMode::Plain);
@@ -69,7 +74,11 @@ impl ClusterInterface for MockCluster {
             ciphers: Cipher::preferred_on_this_host().to_vec(),
         };
         let plain = self.plain.load(Ordering::Acquire);
-        Ok(if plain { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
+        Ok(if plain {
+            EncryptionMode::PlainUntilPeerEncrypts(terms)
+        } else {
+            EncryptionMode::Encrypted(terms)
+        })
     }
 
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
@@ -96,7 +105,7 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode
     let [one, two] = ports();
     a.connect([one, two], true);
     // The cluster's verdict may arrive before the connect request.
-    b.replicator.heed("r0", &ClusterVerdict::Together);
+    b.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     b.connect([two, one], true);
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(
@@ -104,7 +113,7 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode
         "WFConnection\n",
         "nobody said that the peer is a member"
     );
-    a.replicator.heed("r0", &ClusterVerdict::Together);
+    a.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both count as equal", synced);
@@ -123,7 +132,7 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
 
     // The nodes lose contact. No request completes before the cluster's verdict.
     for node in [&a, &b] {
-        node.replicator.heed("r0", &ClusterVerdict::Apart);
+        node.replicator.apply_verdict("r0", &ClusterVerdict::Apart);
     }
     courts.iter().for_each(|court| court.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
     // An engine that stalls for longer than a call's timeout still gives the right answer.
@@ -137,17 +146,17 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
         });
         let is_over = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));
-        b.replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+        b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
         assert_eq!(is_over.join().unwrap(), IoErrorKind::Fenced);
         apart.store(false, Ordering::Release);
-        a.replicator.heed("r0", &ClusterVerdict::Harmless);
+        a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
         goes_on.join().unwrap();
     });
     courts[1].waits_for(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
 
     // The demoted node returns with its peer's data, and its old handles stay invalid.
     for node in [&a, &b] {
-        node.replicator.heed("r0", &ClusterVerdict::Together);
+        node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     }
     b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
     assert_eq!(on_b.read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
@@ -181,7 +190,7 @@ fn requests_racing_with_io_gate_close_fail_as_fenced() {
         let replicator = &b.replicator;
         scope.spawn(move || {
             sender.send(std::fs::canonicalize("/proc/thread-self/stat").unwrap()).unwrap();
-            replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+            replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
         });
         // The thread sleeps once it has queued its message and waits for the reply.
         let stat = receiver.recv().unwrap();
@@ -203,10 +212,10 @@ fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
     // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.
     let ring = Ring::new().unwrap();
     let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
-    b.replicator.heed("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+    b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
     courts[1].heard.lock().unwrap().clear();
-    a.replicator.heed("r0", &ClusterVerdict::Harmless);
-    [&a, &b].into_iter().for_each(|node| node.replicator.heed("r0", &ClusterVerdict::Together));
+    a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
+    [&a, &b].into_iter().for_each(|node| node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember));
     b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
     assert_eq!(b.open().read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
     drop(slow);

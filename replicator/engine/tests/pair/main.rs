@@ -89,7 +89,8 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
 fn listeners_heard(node: &TestNode) {
     // The log still holds all events, and they have the most recent sequence numbers.
     let log = node.replicator.news();
-    let first = (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).anew).last();
+    let first =
+        (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).is_reset).last();
     let news = log.read(first.unwrap(), Duration::ZERO);
     let mut texts = news.events.iter().map(|event| event.text.as_str());
     let peer = "peer-node-id:0 conn-name:peer";

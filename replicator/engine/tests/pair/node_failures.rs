@@ -125,7 +125,12 @@ impl ClusterInterface for FreezingCluster {
         false
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
+    fn encryption_mode(
+        &self,
+        _: &str,
+        _: &HostAddress,
+        _: &HostAddress,
+    ) -> Result<EncryptionMode, ClusterError> {
         Ok(EncryptionMode::Plain)
     }
 

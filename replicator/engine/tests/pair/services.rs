@@ -27,7 +27,7 @@ fn pair(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [TestNode
     let [one, two] = ports();
     a.connect([one, two], two_primaries);
     b.connect([two, one], two_primaries);
-    [&a, &b].into_iter().for_each(|node| node.replicator.heed("r0", &ClusterVerdict::Together));
+    [&a, &b].into_iter().for_each(|node| node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember));
     a.wait_for("the connection", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("equal disks", synced);
@@ -89,7 +89,7 @@ fn restored_service_has_fencing_before_its_first_monitor() {
     let a = restart(a, directory.path(), &clusters[0], &config);
     reset_disk_options(&a);
     assert_eq!(a.device(DeviceAction::DiskState), "Consistent/DUnknown\n");
-    a.replicator.heed("r0", &ClusterVerdict::Together);
+    a.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     a.wait_for("the promotion", |s| s.contains("r0 role:Primary") && synced(s));
     assert_primary_waits([a, b], &clusters[0]);
 }
@@ -125,7 +125,7 @@ fn dual_primary_replica_that_cannot_listen_does_not_continue_with_stale_data() {
         tentative: false,
     });
     assert_eq!(reply.code, 10, "{reply:?}");
-    b.replicator.heed("r0", &ClusterVerdict::Harmless);
+    b.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
     assert_eq!(b.device(DeviceAction::DiskState), "Consistent/DUnknown\n");
     a.stop();
     b.stop();

@@ -140,9 +140,9 @@ enum Admission {
     /// The extents are already in the log.
     Logged,
     /// The current transaction will add the extents.
-    Joins,
+    InTransaction,
     /// The transaction is full.
-    NextTime,
+    TransactionFull,
     /// There are not enough idle slots.
     NoSlots,
 }
@@ -331,8 +331,8 @@ impl ActivityLog {
         while let Some(&(id, extents)) = self.waiting.front() {
             match self.admit(extents, &mut pending) {
                 Admission::Logged => self.granted.push_back(WriteGrant { id, result: Ok(()) }),
-                Admission::Joins => pending.writes.push(id),
-                Admission::NextTime => break,
+                Admission::InTransaction => pending.writes.push(id),
+                Admission::TransactionFull => break,
                 Admission::NoSlots => {
                     self.is_starving = true;
                     break;
@@ -353,7 +353,7 @@ impl ActivityLog {
             .fold((0, 0), |(all, idle), &slot| (all + 1, idle + usize::from(self.idle.contains(slot))));
         let missing = extents.count() - present;
         if pending.updates.len() + missing > UPDATES_MAX {
-            return Admission::NextTime;
+            return Admission::TransactionFull;
         }
         if missing > self.idle.len() - idle {
             return Admission::NoSlots;
@@ -374,7 +374,7 @@ impl ActivityLog {
             self.by_extent.insert(extent, number);
             pending.updates.push((number, extent));
         }
-        Admission::Joins
+        Admission::InTransaction
     }
 
     fn transaction(&mut self, updates: Vec<(u16, u32)>) -> TransactionStep {

@@ -25,13 +25,13 @@ const UNKNOWN_BIT_COUNT: u16 = u16::MAX;
 pub enum BitmapError {
     /// All cached pages are pinned or being written. A slot becomes free when a write completes.
     #[error("the bitmap cache is full until a page has been written back")]
-    NoRoom,
+    CacheFull,
     /// The page is not held, or is still being read.
     #[error("bitmap page {0} is not in memory")]
     Absent(u32),
     /// The block is beyond the end of the device.
     #[error("block {0} is beyond the end of the device")]
-    Beyond(u64),
+    OutOfRange(u64),
     /// The bitmap could not be read or written.
     #[error("the disk has failed: its bitmap could not be read or written")]
     Failed,
@@ -57,8 +57,8 @@ pub enum PageIo {
     Load(u32),
     /// Write the page to stable storage, then call [`Bitmap::saved`].
     Save(u32, Box<MetadataBlock>),
-    /// Read the pages, then call [`Bitmap::surveyed`].
-    Survey(Range<u32>),
+    /// Read the pages, then call [`Bitmap::count_read_done`].
+    CountBits(Range<u32>),
 }
 
 #[derive(Debug)]
@@ -101,7 +101,7 @@ pub struct Bitmap {
     loads: VecDeque<u32>,
     saves: VecDeque<u32>,
     /// The page up to which counting has progressed; `None` if no count was requested.
-    survey: Option<u32>,
+    count_position: Option<u32>,
     is_count_read_in_flight: bool,
     /// The pages being read for the count may be outdated.
     is_count_read_stale: bool,
@@ -126,7 +126,7 @@ impl Bitmap {
             unknown: pages,
             loads: VecDeque::new(),
             saves: VecDeque::new(),
-            survey: None,
+            count_position: None,
             is_count_read_in_flight: false,
             is_count_read_stale: false,
             version: BitmapVersion::default(),
@@ -151,7 +151,7 @@ impl Bitmap {
 
     /// Starts counting all pages.
     pub fn start_bit_count(&mut self) {
-        self.survey.get_or_insert(0);
+        self.count_position.get_or_insert(0);
     }
 
     /// Whether a page is known to have no bit set.
@@ -165,7 +165,7 @@ impl Bitmap {
             return Err(BitmapError::Failed);
         }
         if number as usize >= self.counts.len() {
-            return Err(BitmapError::Beyond(u64::from(number) * PAGE_BITS));
+            return Err(BitmapError::OutOfRange(u64::from(number) * PAGE_BITS));
         }
         if let Some(page) = self.pages.get_mut(&number) {
             if page.holders == 0 {
@@ -174,7 +174,7 @@ impl Bitmap {
             page.holders += 1;
             return Ok(if page.bits.is_some() { PinResult::Ready } else { PinResult::Loading });
         }
-        self.make_room()?;
+        self.ensure_cache_space()?;
         let page = CachedPage {
             bits: None,
             holders: 1,
@@ -206,7 +206,7 @@ impl Bitmap {
         self.pages.get(&number).is_some_and(|p| p.bits.is_some())
     }
 
-    fn make_room(&mut self) -> Result<(), BitmapError> {
+    fn ensure_cache_space(&mut self) -> Result<(), BitmapError> {
         if self.pages.len() < self.pages_max {
             return Ok(());
         }
@@ -221,7 +221,7 @@ impl Bitmap {
         }
         let oldest: Vec<u32> = self.idle.values().take(EVICTION_BATCH_PAGES).copied().collect();
         oldest.into_iter().for_each(|number| self.queue_page_save(number));
-        Err(BitmapError::NoRoom)
+        Err(BitmapError::CacheFull)
     }
 
     /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be held.
@@ -265,7 +265,7 @@ impl Bitmap {
     /// Checks that all pages of a range are in memory, so that a change is never partial.
     fn check(&self, blocks: &Range<u64>) -> Result<(), BitmapError> {
         if blocks.end > self.blocks {
-            return Err(BitmapError::Beyond(blocks.end));
+            return Err(BitmapError::OutOfRange(blocks.end));
         }
         parts(blocks.clone()).try_for_each(|(number, _)| self.bits(number).map(drop))
     }
@@ -351,14 +351,14 @@ impl Bitmap {
     }
 
     fn next_count_read(&mut self) -> Option<PageIo> {
-        let from = self.survey.filter(|_| !self.is_count_read_in_flight)?;
+        let from = self.count_position.filter(|_| !self.is_count_read_in_flight)?;
         let all = self.counts.len() as u32;
         let unknown = |page: &u32| self.counts.get(*page as usize) == Some(&UNKNOWN_BIT_COUNT);
         let first = (from..all).find(unknown);
-        self.survey = Some(first.unwrap_or(all));
+        self.count_position = Some(first.unwrap_or(all));
         let first = first?;
         self.is_count_read_in_flight = true;
-        Some(PageIo::Survey(first..all.min(first + SCAN_PAGES)))
+        Some(PageIo::CountBits(first..all.min(first + SCAN_PAGES)))
     }
 
     /// Completes the read of a page.
@@ -383,7 +383,7 @@ impl Bitmap {
     }
 
     /// Completes the read of the pages from `first` on. Counts that are already known take precedence.
-    pub fn surveyed(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
+    pub fn count_read_done(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
         let Ok(bytes) = result else { return self.fail() };
         self.is_count_read_in_flight = false;
         if std::mem::take(&mut self.is_count_read_stale) {
@@ -407,7 +407,8 @@ impl Bitmap {
         let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
         let pages = blocks.div_ceil(PAGE_BITS) as u32;
         let before = std::mem::replace(&mut self.blocks, blocks);
-        (self.is_count_read_stale, self.survey) = (self.is_count_read_in_flight, self.survey.map(|_| 0));
+        (self.is_count_read_stale, self.count_position) =
+            (self.is_count_read_in_flight, self.count_position.map(|_| 0));
         for number in pages..self.counts.len() as u32 {
             self.forget(number);
             if let Some(page) = self.pages.remove(&number) {

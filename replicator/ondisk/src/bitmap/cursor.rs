@@ -48,7 +48,7 @@ impl Bitmap {
                     continue;
                 }
                 match self.hold(page) {
-                    Err(BitmapError::NoRoom) => return Ok(CursorResult::Wait),
+                    Err(BitmapError::CacheFull) => return Ok(CursorResult::Wait),
                     held => held?,
                 };
                 cursor.held = Some(page);

@@ -69,7 +69,7 @@ pub struct DumpReader<I: Iterator<Item = u8>> {
     /// The stripes of the activity log.
     pub stripes: LogStripes,
     lexer: Lexer<I>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl<I: Iterator<Item = u8>> DumpReader<I> {
@@ -79,7 +79,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
             superblock: Superblock::default(),
             stripes: LogStripes::default(),
             lexer: Lexer::new(text),
-            is_over: false,
+            is_finished: false,
         };
         dump.version()?;
         dump.generations()?;
@@ -151,7 +151,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
 
     /// The next run of bitmap words, as a count and a value. `None` at the end of the text.
     pub fn next_words(&mut self) -> Result<Option<(u64, u64)>, DumpError> {
-        if self.is_over {
+        if self.is_finished {
             return Ok(None);
         }
         let (count, word) = match self.lexer.next() {
@@ -161,7 +161,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
                 (count, self.hex64()?)
             }
             Token::Sign('}') => {
-                self.is_over = true;
+                self.is_finished = true;
                 return match self.lexer.next() {
                     Token::End => Ok(None),
                     found => self.unexpected("end of file", &found),

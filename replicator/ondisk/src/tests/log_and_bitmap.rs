@@ -106,7 +106,7 @@ fn serve(bitmap: &mut Bitmap) -> Vec<u32> {
                 saved.push(page);
                 bitmap.saved(page, Ok(()));
             }
-            PageIo::Survey(pages) => bitmap.surveyed(pages.start, Ok(&vec![0; pages.len() * 4096])),
+            PageIo::CountBits(pages) => bitmap.count_read_done(pages.start, Ok(&vec![0; pages.len() * 4096])),
         }
     }
     saved
@@ -118,17 +118,17 @@ fn pages_in_memory_are_bounded() {
     assert_eq!(bitmap.set(0..1), Err(BitmapError::Absent(0)));
     assert_eq!((bitmap.hold(0), bitmap.hold(1)), (Ok(PinResult::Loading), Ok(PinResult::Loading)));
     serve(&mut bitmap);
-    assert_eq!(bitmap.hold(2), Err(BitmapError::NoRoom));
+    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull));
     assert_eq!(bitmap.set(PAGE_BITS - 5..PAGE_BITS + 5), Ok(10));
     assert_eq!(bitmap.set(PAGE_BITS..2 * PAGE_BITS + 1), Err(BitmapError::Absent(2)));
     bitmap.release(0);
-    assert_eq!(bitmap.hold(2), Err(BitmapError::NoRoom), "it was not written yet");
+    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull), "it was not written yet");
     assert_eq!(serve(&mut bitmap), [0]);
     assert_eq!(
         (bitmap.hold(2), bitmap.is_ready(0), bitmap.total()),
         (Ok(PinResult::Loading), false, (10, 98))
     );
-    assert_eq!(bitmap.hold(100), Err(BitmapError::Beyond(100 * PAGE_BITS)));
+    assert_eq!(bitmap.hold(100), Err(BitmapError::OutOfRange(100 * PAGE_BITS)));
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn resize_preserves_bits_within_new_size() {
     bitmap.set(10..2 * PAGE_BITS).unwrap();
     bitmap.resize(20);
     assert_eq!((bitmap.total(), bitmap.count(0..20)), ((10, 0), Ok(10)));
-    assert_eq!(bitmap.set(20..21), Err(BitmapError::Beyond(21)));
+    assert_eq!(bitmap.set(20..21), Err(BitmapError::OutOfRange(21)));
     bitmap.resize(5 * PAGE_BITS);
     assert_eq!((bitmap.total(), bitmap.count(0..PAGE_BITS)), ((10, 4), Ok(10)));
     serve(&mut bitmap);

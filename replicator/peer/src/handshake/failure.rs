@@ -53,7 +53,7 @@ pub enum HandshakeFailure {
     PeerWithoutSecret,
     /// The peer requires a secret, but this node has none.
     #[error("the peer requires a shared-secret, but this node has none")]
-    SecretWanted,
+    PeerRequiresSecret,
     /// The secret is wrong.
     #[error(transparent)]
     Auth(#[from] AuthError),
@@ -77,7 +77,7 @@ impl HandshakeFailure {
         match self {
             HandshakeFailure::Closed(_)
             | HandshakeFailure::Silent(_)
-            | HandshakeFailure::SecretWanted
+            | HandshakeFailure::PeerRequiresSecret
             | HandshakeFailure::Unexpected { .. } => false,
             HandshakeFailure::Hello(error) => !matches!(error, HelloError::Magic(_)),
             // An unknown value means that a setting differs.

@@ -113,8 +113,8 @@ pub struct NegotiatedSockets {
 
 #[derive(Debug)]
 enum HandshakeStage {
-    Meeting(SocketPairing),
-    Talking {
+    Pairing(SocketPairing),
+    Negotiating {
         pair: SocketPair,
         talk: Negotiation,
         until: Mono,
@@ -148,7 +148,7 @@ impl Handshake {
             }));
         } else {
             handshake.stage =
-                HandshakeStage::Meeting(SocketPairing::new(now, &handshake.config, &mut handshake.actions));
+                HandshakeStage::Pairing(SocketPairing::new(now, &handshake.config, &mut handshake.actions));
         }
         handshake
     }
@@ -161,8 +161,8 @@ impl Handshake {
     /// When to call [`Handshake::handle_deadline`].
     pub fn next_deadline(&self) -> Mono {
         match &self.stage {
-            HandshakeStage::Meeting(pairing) => pairing.next_deadline(),
-            HandshakeStage::Talking { until, .. } => *until,
+            HandshakeStage::Pairing(pairing) => pairing.next_deadline(),
+            HandshakeStage::Negotiating { until, .. } => *until,
             HandshakeStage::Over => Mono::NEVER,
         }
     }
@@ -171,8 +171,8 @@ impl Handshake {
     /// connection to close.
     pub fn room(&self, conn: SocketId) -> usize {
         match &self.stage {
-            HandshakeStage::Meeting(pairing) => pairing.room(conn),
-            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => {
+            HandshakeStage::Pairing(pairing) => pairing.room(conn),
+            HandshakeStage::Negotiating { pair, talk: negotiation, .. } if pair.data == conn => {
                 negotiation.room()
             }
             _ => 0,
@@ -182,14 +182,14 @@ impl Handshake {
     /// The connection that [`HandshakeAction::Connect`] requested is established.
     pub fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(pairing) => pairing.connected(now, entropy, conn, &mut self.actions),
+            HandshakeStage::Pairing(pairing) => pairing.connected(now, entropy, conn, &mut self.actions),
             _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
 
     /// The connection that [`HandshakeAction::Connect`] requested has failed.
     pub fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
-        if let HandshakeStage::Meeting(pairing) = &mut self.stage {
+        if let HandshakeStage::Pairing(pairing) = &mut self.stage {
             pairing.connect_failed(now, entropy);
         }
     }
@@ -197,7 +197,7 @@ impl Handshake {
     /// Handles an incoming connection from the peer.
     pub fn handle_accepted(&mut self, now: Mono, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(pairing) => pairing.accepted(now, conn, &mut self.actions),
+            HandshakeStage::Pairing(pairing) => pairing.accepted(now, conn, &mut self.actions),
             _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
@@ -210,10 +210,10 @@ impl Handshake {
             bytes.len()
         );
         match &mut self.stage {
-            HandshakeStage::Meeting(pairing) => {
+            HandshakeStage::Pairing(pairing) => {
                 pairing.received(now, entropy, conn, bytes, &mut self.actions);
             }
-            HandshakeStage::Talking { pair, talk: negotiation, until, broken } if pair.data == conn => {
+            HandshakeStage::Negotiating { pair, talk: negotiation, until, broken } if pair.data == conn => {
                 let step = negotiation.received(&self.config, entropy, bytes);
                 if !*broken && !matches!(step, Ok(NegotiationStep::More)) {
                     *until = now + self.config.ping_timeout * 4;
@@ -227,13 +227,13 @@ impl Handshake {
     /// Handles a connection that has closed or failed. Deliver the bytes received before that first, as far as they are wanted.
     pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(pairing) => pairing.closed(now, entropy, conn),
-            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => {
+            HandshakeStage::Pairing(pairing) => pairing.closed(now, entropy, conn),
+            HandshakeStage::Negotiating { pair, talk: negotiation, .. } if pair.data == conn => {
                 let reason = HandshakeFailure::Closed(negotiation.awaited());
                 self.fail(entropy, reason);
                 self.actions.retain(|action| *action != HandshakeAction::Close(conn));
             }
-            HandshakeStage::Talking { pair, until, broken, .. } if pair.meta == conn => {
+            HandshakeStage::Negotiating { pair, until, broken, .. } if pair.meta == conn => {
                 *broken = true;
                 *until = now + self.config.ping_timeout;
             }
@@ -244,16 +244,16 @@ impl Handshake {
     /// Call this when [`Handshake::next_deadline`] is reached.
     pub fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.stage {
-            HandshakeStage::Meeting(pairing) => {
+            HandshakeStage::Pairing(pairing) => {
                 if let Some(pair) = pairing.deadline(now, &mut self.actions) {
                     let hello = Hello::Features(self.config.offer).encode();
                     self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
                     self.stage =
-                        HandshakeStage::Talking { pair, talk: Negotiation::new(), until, broken: false };
+                        HandshakeStage::Negotiating { pair, talk: Negotiation::new(), until, broken: false };
                 }
             }
-            HandshakeStage::Talking { talk: negotiation, until, broken, .. } if *until <= now => {
+            HandshakeStage::Negotiating { talk: negotiation, until, broken, .. } if *until <= now => {
                 let awaited = negotiation.awaited();
                 let reason = if *broken {
                     HandshakeFailure::Closed(awaited)
@@ -272,7 +272,7 @@ impl Handshake {
     }
 
     fn step(&mut self, entropy: &mut dyn Entropy, step: Result<NegotiationStep, HandshakeFailure>) {
-        let HandshakeStage::Talking { pair, broken, .. } = &self.stage else { return };
+        let HandshakeStage::Negotiating { pair, broken, .. } = &self.stage else { return };
         let pair = *pair;
         match step {
             Ok(NegotiationStep::Done(..)) if *broken => {
@@ -304,9 +304,9 @@ impl Handshake {
 
     fn close_all(&mut self) {
         let open = match std::mem::replace(&mut self.stage, HandshakeStage::Over) {
-            HandshakeStage::Meeting(pairing) => pairing.connections(),
-            HandshakeStage::Talking { pair, broken: true, .. } => vec![pair.data],
-            HandshakeStage::Talking { pair, .. } => vec![pair.data, pair.meta],
+            HandshakeStage::Pairing(pairing) => pairing.connections(),
+            HandshakeStage::Negotiating { pair, broken: true, .. } => vec![pair.data],
+            HandshakeStage::Negotiating { pair, .. } => vec![pair.data, pair.meta],
             HandshakeStage::Over => vec![],
         };
         self.actions.extend(open.into_iter().map(HandshakeAction::Close));

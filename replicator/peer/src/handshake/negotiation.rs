@@ -33,7 +33,7 @@ enum NegotiationStage {
 /// The state of the exchange, with the received part of the next packet.
 #[derive(Debug)]
 pub(super) struct Negotiation {
-    turn: NegotiationStage,
+    current_phase: NegotiationStage,
     bytes: Vec<u8>,
     /// The packet's length, as far as it is known.
     wanted: usize,
@@ -45,7 +45,7 @@ fn dialect(agreed: &NegotiatedFeatures) -> WireFormat {
 
 impl Negotiation {
     pub(super) fn new() -> Negotiation {
-        Negotiation { turn: NegotiationStage::Features, bytes: Vec::new(), wanted: HELLO_HEADER }
+        Negotiation { current_phase: NegotiationStage::Features, bytes: Vec::new(), wanted: HELLO_HEADER }
     }
 
     pub(super) fn room(&self) -> usize {
@@ -54,7 +54,7 @@ impl Negotiation {
 
     /// The name of the expected packet.
     pub(super) fn awaited(&self) -> &'static str {
-        match self.turn {
+        match self.current_phase {
             NegotiationStage::Features => "FEATURES",
             NegotiationStage::Challenge(..) => "AUTH_CHALLENGE",
             NegotiationStage::Response(..) => "AUTH_RESPONSE",
@@ -72,7 +72,7 @@ impl Negotiation {
         if self.bytes.len() < self.wanted {
             return Ok(NegotiationStep::More);
         }
-        let (stage, step) = match &self.turn {
+        let (stage, step) = match &self.current_phase {
             NegotiationStage::Features => match Hello::decode(&self.bytes)? {
                 None => {
                     self.wanted = FEATURES_BYTES;
@@ -92,12 +92,12 @@ impl Negotiation {
                     return Ok(NegotiationStep::More);
                 }
                 let packet = DataPacket::decode(&dialect, &frame, head)?;
-                match (&self.turn, packet) {
+                match (&self.current_phase, packet) {
                     (NegotiationStage::Challenge(agreed, own), DataPacket::AuthChallenge(peer)) => {
                         challenged(config, *agreed, *own, &peer)?
                     }
                     (NegotiationStage::Response(agreed, own), DataPacket::AuthResponse(response)) => {
-                        let secret = config.secret.as_ref().ok_or(HandshakeFailure::SecretWanted)?;
+                        let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
                         secret.check(own, &response)?;
                         introduce(config, *agreed)?
                     }
@@ -120,19 +120,21 @@ impl Negotiation {
             | NegotiationStage::Response(agreed, _)
             | NegotiationStage::Protocol(agreed) => dialect(agreed).header_len(),
         };
-        self.turn = stage;
+        self.current_phase = stage;
         self.bytes.clear();
         Ok(step)
     }
 
     /// Rejects an unexpected packet by its header, without waiting for the rest.
     fn in_sequence(&self, found: Command) -> Result<(), HandshakeFailure> {
-        match (&self.turn, found) {
+        match (&self.current_phase, found) {
             (NegotiationStage::Challenge(..), Command::AuthChallenge)
             | (NegotiationStage::Response(..), Command::AuthResponse)
             | (NegotiationStage::Protocol(_), Command::Protocol) => Ok(()),
             (NegotiationStage::Challenge(..), Command::Protocol) => Err(HandshakeFailure::PeerWithoutSecret),
-            (NegotiationStage::Protocol(_), Command::AuthChallenge) => Err(HandshakeFailure::SecretWanted),
+            (NegotiationStage::Protocol(_), Command::AuthChallenge) => {
+                Err(HandshakeFailure::PeerRequiresSecret)
+            }
             _ => Err(HandshakeFailure::Unexpected { found, awaited: self.awaited() }),
         }
     }
@@ -168,7 +170,7 @@ fn challenged(
     own: Challenge,
     peer: &Challenge,
 ) -> Result<(NegotiationStage, NegotiationStep), HandshakeFailure> {
-    let secret = config.secret.as_ref().ok_or(HandshakeFailure::SecretWanted)?;
+    let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
     let response = secret.answer(&own, peer)?;
     let packet = packet(&DataPacket::AuthResponse(Box::new(response)), &agreed)?;
     Ok((NegotiationStage::Response(agreed, own), NegotiationStep::Send(vec![packet])))

@@ -37,7 +37,7 @@ pub(super) struct SocketPairing {
     data: Option<SocketId>,
     /// The meta connection, and whether the peer opened it.
     meta: Option<(SocketId, bool)>,
-    newcomers: Vec<UnidentifiedSocket>,
+    unidentified_sockets: Vec<UnidentifiedSocket>,
     /// An outgoing connect is in flight.
     connecting: bool,
     /// When this node connects next.
@@ -59,7 +59,7 @@ impl SocketPairing {
             settle: if check.is_zero() { config.ping_timeout } else { check },
             data: None,
             meta: None,
-            newcomers: Vec::new(),
+            unidentified_sockets: Vec::new(),
             connecting: false,
             connect_at: now,
             settled_at: Mono::NEVER,
@@ -74,18 +74,19 @@ impl SocketPairing {
 
     pub(super) fn next_deadline(&self) -> Mono {
         let connect = if self.connecting || self.is_complete() { Mono::NEVER } else { self.connect_at };
-        let identify_deadline = self.newcomers.iter().map(|socket| socket.until).min().unwrap_or(Mono::NEVER);
+        let identify_deadline =
+            self.unidentified_sockets.iter().map(|socket| socket.until).min().unwrap_or(Mono::NEVER);
         connect.min(identify_deadline).min(self.settled_at)
     }
 
     pub(super) fn room(&self, conn: SocketId) -> usize {
-        let socket = self.newcomers.iter().find(|socket| socket.conn == conn);
+        let socket = self.unidentified_sockets.iter().find(|socket| socket.conn == conn);
         socket.map_or(0, |socket| HELLO_HEADER.saturating_sub(socket.bytes.len()))
     }
 
     pub(super) fn connections(self) -> Vec<SocketId> {
-        let newcomers = self.newcomers.into_iter().map(|socket| socket.conn);
-        self.data.into_iter().chain(self.meta.map(|(conn, _)| conn)).chain(newcomers).collect()
+        let unidentified_sockets = self.unidentified_sockets.into_iter().map(|socket| socket.conn);
+        self.data.into_iter().chain(self.meta.map(|(conn, _)| conn)).chain(unidentified_sockets).collect()
     }
 
     fn connect_if_due(&mut self, now: Mono, actions: &mut VecDeque<HandshakeAction>) {
@@ -140,11 +141,11 @@ impl SocketPairing {
     }
 
     pub(super) fn accepted(&mut self, now: Mono, conn: SocketId, actions: &mut VecDeque<HandshakeAction>) {
-        if self.newcomers.len() == UNIDENTIFIED_SOCKETS_MAX {
+        if self.unidentified_sockets.len() == UNIDENTIFIED_SOCKETS_MAX {
             actions.push_back(HandshakeAction::Close(conn));
             return;
         }
-        self.newcomers.push(UnidentifiedSocket {
+        self.unidentified_sockets.push(UnidentifiedSocket {
             conn,
             bytes: Vec::new(),
             until: now + self.ping_timeout * 4,
@@ -159,14 +160,16 @@ impl SocketPairing {
         bytes: &[u8],
         actions: &mut VecDeque<HandshakeAction>,
     ) {
-        let Some(at) = self.newcomers.iter().position(|socket| socket.conn == conn) else { return };
-        self.newcomers[at].bytes.extend_from_slice(bytes);
-        let hello = match Hello::decode(&self.newcomers[at].bytes) {
-            Ok(None) if self.newcomers[at].bytes.len() < HELLO_HEADER => return,
+        let Some(at) = self.unidentified_sockets.iter().position(|socket| socket.conn == conn) else {
+            return;
+        };
+        self.unidentified_sockets[at].bytes.extend_from_slice(bytes);
+        let hello = match Hello::decode(&self.unidentified_sockets[at].bytes) {
+            Ok(None) if self.unidentified_sockets[at].bytes.len() < HELLO_HEADER => return,
             Ok(Some((hello, _))) => Some(hello),
             Ok(None) | Err(_) => None,
         };
-        self.newcomers.remove(at);
+        self.unidentified_sockets.remove(at);
         let replaced = match hello {
             Some(Hello::InitialData) => self.data.replace(conn),
             Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(old, _)| old),
@@ -189,7 +192,7 @@ impl SocketPairing {
     }
 
     pub(super) fn closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
-        self.newcomers.retain(|socket| socket.conn != conn);
+        self.unidentified_sockets.retain(|socket| socket.conn != conn);
         let lost_data = self.data.take_if(|data| *data == conn).is_some();
         let lost_meta = self.meta.take_if(|(meta, _)| *meta == conn).is_some();
         if lost_data || lost_meta {
@@ -204,9 +207,10 @@ impl SocketPairing {
         now: Mono,
         actions: &mut VecDeque<HandshakeAction>,
     ) -> Option<SocketPair> {
-        let (timed_out, newcomers) =
-            std::mem::take(&mut self.newcomers).into_iter().partition(|socket| socket.until <= now);
-        self.newcomers = newcomers;
+        let (timed_out, unidentified_sockets) = std::mem::take(&mut self.unidentified_sockets)
+            .into_iter()
+            .partition(|socket| socket.until <= now);
+        self.unidentified_sockets = unidentified_sockets;
         let close = |socket: UnidentifiedSocket| HandshakeAction::Close(socket.conn);
         actions.extend(Vec::into_iter(timed_out).map(close));
         self.connect_if_due(now, actions);
@@ -214,7 +218,7 @@ impl SocketPairing {
             return None;
         }
         let (data, (meta, meta_accepted)) = self.data.zip(self.meta)?;
-        actions.extend(self.newcomers.drain(..).map(close));
+        actions.extend(self.unidentified_sockets.drain(..).map(close));
         Some(SocketPair { data, meta, meta_accepted })
     }
 }

@@ -180,7 +180,7 @@ impl ReplicatedVolume {
         if peer_has_data || state.role != Role::Primary && state.peer != Role::Primary {
             return self.fail_disk(env);
         }
-        self.notify(env, VolumeEvent::DiskErrs);
+        self.notify(env, VolumeEvent::DiskIoError);
     }
 
     /// Handles a failed read for a resync or verify. No data is lost, so a disk that is newer than the peer's stays attached and
@@ -189,7 +189,7 @@ impl ReplicatedVolume {
         if self.state.peer_disk == DiskState::UpToDate {
             return self.fail_disk(env);
         }
-        self.notify(env, VolumeEvent::DiskErrs);
+        self.notify(env, VolumeEvent::DiskIoError);
     }
 
     /// Detaches a failed disk. I/O continues with the peer's data.

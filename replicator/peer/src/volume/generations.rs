@@ -140,7 +140,7 @@ impl ReplicatedVolume {
 
     /// Records that the disks were declared identical without a comparison. The flag is written with the next generation.
     pub(super) fn record_sync_skipped(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.notify(env, VolumeEvent::TakenAsEqual);
+        self.notify(env, VolumeEvent::InitialSyncSkipped);
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, true);
         }

@@ -16,7 +16,7 @@ const WORD_BLOCKS: u64 = 64;
 
 impl ReplicatedVolume {
     /// Whether the result of a dry-run connection is known.
-    pub fn has_tried(&self) -> bool {
+    pub fn has_finished_dry_run(&self) -> bool {
         self.handshake.is_dry_run_done()
     }
 
@@ -31,7 +31,7 @@ impl ReplicatedVolume {
     }
 
     /// Sends this node's sizes, generations and state.
-    pub fn greet(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn start_volume_handshake(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.generation.handshake_started();
         self.change(
             env,
@@ -143,7 +143,7 @@ impl ReplicatedVolume {
             if self.should_consider_resync(&old, peer, peer_disk)
                 && let Some(decision) = self.decide_sync(env, peer, peer_disk)
             {
-                self.notify(env, VolumeEvent::WouldMeet(Box::new(decision)));
+                self.notify(env, VolumeEvent::DryRunDecided(Box::new(decision)));
             }
             return;
         }

@@ -51,7 +51,7 @@ pub(super) struct PeerRead {
     extent: Extent,
     id: BlockId,
     /// The read has been submitted to the disk.
-    is_out: bool,
+    is_submitted: bool,
     is_wanted: bool,
 }
 
@@ -333,7 +333,7 @@ impl ReplicatedVolume {
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
         self.load.record_request(env.cx.now);
-        let read = PeerRead { extent: request.extent, id: request.id, is_out: false, is_wanted: true };
+        let read = PeerRead { extent: request.extent, id: request.id, is_submitted: false, is_wanted: true };
         let key = self.operations.insert(VolumeOperation::PeerRead(read));
         if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);
@@ -343,7 +343,7 @@ impl ReplicatedVolume {
 
     pub(super) fn start_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let Some(VolumeOperation::PeerRead(read)) = self.operations.get_mut(key) else { return };
-        read.is_out = true;
+        read.is_submitted = true;
         let range = sectors(read.extent);
         let len = (range.end - range.start) * SECTOR_BYTES;
         let request =
@@ -390,7 +390,7 @@ impl ReplicatedVolume {
                 }
                 Some(VolumeOperation::PeerRead(read)) => {
                     read.is_wanted = false;
-                    if !read.is_out {
+                    if !read.is_submitted {
                         let range = sectors(read.extent);
                         self.operations.remove(key);
                         self.release_range(key, &range);

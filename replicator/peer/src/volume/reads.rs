@@ -20,11 +20,11 @@ use crate::range_locks::{RangeLockKind, RangeLockToken};
 pub(super) struct ApplicationRead {
     request: Option<Request>,
     sectors: Range<u64>,
-    /// The bytes received from the peer so far. `is_asked` is set while a request for more is outstanding.
+    /// The bytes received from the peer so far. `has_peer_request` is set while a request for more is outstanding.
     done: u64,
-    is_asked: bool,
+    has_peer_request: bool,
     /// The read was sent to the peer, so the peer's writes did not wait for it.
-    was_there: bool,
+    was_sent_to_peer: bool,
     serial: u32,
 }
 
@@ -39,12 +39,12 @@ impl ApplicationRead {
 
     /// Whether a request to the peer is outstanding.
     pub(super) fn waits_for_peer(&self) -> bool {
-        self.is_asked
+        self.has_peer_request
     }
 
     /// Records the loss of the peer. Returns whether a request to it was outstanding.
     pub(super) fn record_peer_loss(&mut self) -> bool {
-        std::mem::take(&mut self.is_asked)
+        std::mem::take(&mut self.has_peer_request)
     }
 }
 
@@ -63,8 +63,8 @@ impl ReplicatedVolume {
             request: Some(request),
             sectors: sectors.clone(),
             done: 0,
-            is_asked: false,
-            was_there: false,
+            has_peer_request: false,
+            was_sent_to_peer: false,
             serial: 0,
         };
         let key = self.operations.insert(VolumeOperation::Read(read));
@@ -84,7 +84,7 @@ impl ReplicatedVolume {
             return self.release_range(key, &sectors);
         }
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
-        if has_data && std::mem::take(&mut read.was_there) {
+        if has_data && std::mem::take(&mut read.was_sent_to_peer) {
             let sectors = read.sectors.clone();
             self.release_range(key, &sectors);
             if !self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
@@ -105,8 +105,8 @@ impl ReplicatedVolume {
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
         let from = read.sectors.start + read.done / SECTOR_BYTES;
         let to = read.sectors.end.min(from + packet_bytes(env) / SECTOR_BYTES);
-        (read.is_asked, read.was_there, read.serial) = (true, true, serial);
-        self.ranges.change(RangeLockToken(key as u64), read.sectors.start, RangeLockKind::ReadThere);
+        (read.has_peer_request, read.was_sent_to_peer, read.serial) = (true, true, serial);
+        self.ranges.change(RangeLockToken(key as u64), read.sectors.start, RangeLockKind::RemoteRead);
         let id = id(serial, key);
         if let Some(extent) = extent(&(from..to)) {
             self.send(env, DataPacket::DataRequest(BlockRequest { extent, id }));
@@ -159,7 +159,7 @@ impl ReplicatedVolume {
             );
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;
-        if !read.is_asked
+        if !read.has_peer_request
             || read.serial != serial
             || next != at.sector().get()
             || at.end().get() > read.sectors.end
@@ -169,7 +169,7 @@ impl ReplicatedVolume {
                 format!("received a read reply that matches no request: {at:?}"),
             );
         }
-        read.is_asked = false;
+        read.has_peer_request = false;
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {
             return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
         };

@@ -96,7 +96,7 @@ impl ReplicatedVolume {
         );
         // The disk must be recorded as Inconsistent before anything is written to it.
         self.save(env, |_| ());
-        self.notify(env, VolumeEvent::ResyncBegins { blocks });
+        self.notify(env, VolumeEvent::ResyncStarted { blocks });
         self.advance(env);
     }
 
@@ -519,10 +519,10 @@ impl ReplicatedVolume {
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
             let again = self.resync.as_mut().map(|resync| resync.schedule_retry(env.cx.now));
-            return self.notify(env, VolumeEvent::ResyncFails { blocks, again });
+            return self.notify(env, VolumeEvent::ResyncFailed { blocks, again });
         }
         self.resync = None;
-        self.notify(env, VolumeEvent::ResyncFails { blocks, again: None });
+        self.notify(env, VolumeEvent::ResyncFailed { blocks, again: None });
         self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
         self.send_replica_state(env);
     }
@@ -575,7 +575,7 @@ impl ReplicatedVolume {
             // Persist the cleared bits, or everything would be copied again after a crash.
             disk.metadata.settle();
         }
-        self.notify(env, VolumeEvent::ResyncEnds { as_target });
+        self.notify(env, VolumeEvent::ResyncFinished { as_target });
     }
 
     /// Handles a ping reply, which shows that the peer has processed everything sent on the meta socket before the ping.

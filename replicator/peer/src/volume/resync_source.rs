@@ -36,9 +36,9 @@ pub(super) struct SourceRequest {
     extent: Extent,
     id: BlockId,
     wants: SourceRequestKind,
-    /// The request counts toward the bytes being served. `is_out` is set while the disk is reading it.
+    /// The request counts toward the bytes being served. `is_submitted` is set while the disk is reading it.
     is_started: bool,
-    is_out: bool,
+    is_submitted: bool,
     /// False once the connection is gone.
     is_wanted: bool,
     /// The number of bitmap pages that are pinned in order to clear its bits.
@@ -63,7 +63,7 @@ impl ReplicatedVolume {
         self.change(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
         self.send(env, DataPacket::SyncUuid(uuid));
         let blocks = self.out_of_sync().unwrap_or_default();
-        self.notify(env, VolumeEvent::ResyncBegins { blocks });
+        self.notify(env, VolumeEvent::ResyncStarted { blocks });
         true
     }
 
@@ -94,7 +94,7 @@ impl ReplicatedVolume {
             id: block_request.id,
             wants,
             is_started: false,
-            is_out: false,
+            is_submitted: false,
             is_wanted: true,
             held: 0,
         };
@@ -113,7 +113,7 @@ impl ReplicatedVolume {
         if !self.serving.start_or_queue(key, serve.extent, competing) {
             return;
         }
-        (serve.is_started, serve.is_out) = (true, true);
+        (serve.is_started, serve.is_submitted) = (true, true);
         let request = Request::read(offset, Bufs::from_iter([env.cx.pool.get(len)]));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
@@ -152,7 +152,7 @@ impl ReplicatedVolume {
         result: Result<(), IoError>,
     ) {
         let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
-        serve.is_out = false;
+        serve.is_submitted = false;
         let (extent, id, wants) = (serve.extent, serve.id, serve.wants);
         if !serve.is_wanted {
             return self.remove_served_request(key);
@@ -210,7 +210,7 @@ impl ReplicatedVolume {
     ) -> Option<usize> {
         let key = self.serving.find(extent)?;
         match self.operations.get(key) {
-            Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_out && matches_reply(s) => {
+            Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_submitted && matches_reply(s) => {
                 Some(key)
             }
             _ => None,
@@ -266,7 +266,7 @@ impl ReplicatedVolume {
             while pages.start + serve.held < pages.end {
                 match bitmap.hold(pages.start + serve.held) {
                     Ok(_) => serve.held += 1,
-                    Err(BitmapError::NoRoom) => break,
+                    Err(BitmapError::CacheFull) => break,
                     // The disk is failing, which ends all served requests.
                     Err(_) => return moved,
                 }
@@ -319,7 +319,7 @@ impl ReplicatedVolume {
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
             let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { continue };
-            let (first, held, out) = (pages(serve.extent).start, serve.held, serve.is_out);
+            let (first, held, out) = (pages(serve.extent).start, serve.held, serve.is_submitted);
             (serve.is_wanted, serve.held) = (false, 0);
             if let Some(disk) = &mut self.disk {
                 (first..first + held).for_each(|page| disk.metadata.bitmap().release(page));

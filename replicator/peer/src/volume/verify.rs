@@ -44,7 +44,7 @@ pub(super) struct VerifyRequest {
     stage: VerifyStage,
     asked: Mono,
     /// The disk is reading the blocks.
-    is_out: bool,
+    is_submitted: bool,
     /// False once the connection is gone.
     is_wanted: bool,
 }
@@ -89,7 +89,7 @@ impl ReplicatedVolume {
                 sectors: sectors.clone(),
                 stage: VerifyStage::Locking,
                 asked: env.cx.now,
-                is_out: false,
+                is_submitted: false,
                 is_wanted: true,
             };
             let key = self.operations.insert(VolumeOperation::Verify(check));
@@ -192,7 +192,7 @@ impl ReplicatedVolume {
             moved = true;
             self.ranges.change(RangeLockToken(key as u64), range.start, RangeLockKind::Resync);
             if let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) {
-                check.is_out = true;
+                check.is_submitted = true;
             }
             let buf = env.cx.pool.get(((range.end - range.start) * SECTOR_BYTES) as usize);
             self.submit_disk_request(
@@ -277,7 +277,7 @@ impl ReplicatedVolume {
         if verify.covers_device(self.sizes.device().div_ceil(BLOCK_SECTORS)) {
             self.record_full_comparison(env);
         }
-        self.notify(env, VolumeEvent::VerifyEnds { differing: verify.differing() });
+        self.notify(env, VolumeEvent::VerifyFinished { differing: verify.differing() });
     }
 
     /// Handles a peer state that ends the verify. Returns whether it is one.
@@ -298,7 +298,7 @@ impl ReplicatedVolume {
         for key in keys {
             let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) else { continue };
             check.is_wanted = false;
-            if !check.is_out {
+            if !check.is_submitted {
                 let sectors = check.sectors.clone();
                 self.block_requests.remove(sectors.start);
                 self.operations.remove(key);
@@ -307,7 +307,7 @@ impl ReplicatedVolume {
         }
         if let Some(verify) = self.verify.take() {
             self.report_differing_blocks(env, verify.last_run());
-            self.notify(env, VolumeEvent::VerifyStops { unverified: verify.unverified() });
+            self.notify(env, VolumeEvent::VerifyAborted { unverified: verify.unverified() });
         }
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct ApplicationWrite {
     conflict: Option<ConflictOutcome>,
     /// Set if the peer was lost and its applications may have written newer data since. The value is whether the peer had
     /// acknowledged the write.
-    is_past: Option<bool>,
+    acked_before_peer_loss: Option<bool>,
     in_log: bool,
 }
 
@@ -101,7 +101,7 @@ impl ApplicationWrite {
         // A write that the peer rejected is not on its disk.
         let may_be_on_peer = has_users && !self.conflict.is_some_and(|conflict| conflict.again);
         if self.peer != WriteStatus::Lost {
-            self.is_past = may_be_on_peer.then_some(self.peer == WriteStatus::Done);
+            self.acked_before_peer_loss = may_be_on_peer.then_some(self.peer == WriteStatus::Done);
         }
         // Under protocols A and B, even a completed write may not be on the peer's disk.
         (self.peer, self.epoch, self.conflict) = (WriteStatus::Lost, None, None);
@@ -128,7 +128,7 @@ impl ReplicatedVolume {
             peer: WriteStatus::Out,
             epoch: None,
             conflict: None,
-            is_past: None,
+            acked_before_peer_loss: None,
             in_log: false,
         };
         let key = self.operations.insert(VolumeOperation::Write(write));
@@ -417,7 +417,7 @@ impl ReplicatedVolume {
         write.peer = WriteStatus::Done;
         write.conflict = Some(ConflictOutcome { again, seq: ack.seq });
         if let (Some(epoch), Some(link)) = (write.epoch.take(), env.link.as_mut()) {
-            link.sent.taken_back(epoch, link.agreed.policies.rules == ComparisonRules::Drbd);
+            link.sent.remove_rejected_write(epoch, link.agreed.policies.rules == ComparisonRules::Drbd);
         }
         self.try_finish(env, key);
     }
@@ -462,7 +462,7 @@ impl ReplicatedVolume {
             if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Out {
                 // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
                 // data, or fail it.
-                return match write.is_past {
+                return match write.acked_before_peer_loss {
                     None => self.send_write(env, key),
                     Some(was_acked) => self.finish_without_resend(env, key, was_acked),
                 };

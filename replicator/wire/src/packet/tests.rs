@@ -255,7 +255,7 @@ fn data_packets_round_trip_in_every_supporting_version() {
             let digest = vec![0xd1; digest_len(&packet, &dialect)];
             let head = match packet.encode(&dialect, volume, &digest, &mut room) {
                 Ok(head) => head,
-                Err(WireError::NotAgreed { .. }) => continue,
+                Err(WireError::NotNegotiated { .. }) => continue,
                 Err(other) => panic!("{packet:?} in {version}: {other}"),
             };
             let (header, rest) = head.split_at(dialect.header_len());
@@ -300,7 +300,7 @@ fn meta_packets_round_trip_in_every_supporting_version() {
         for answer in answers {
             let all = match answer.encode(&dialect, 0, &mut room) {
                 Ok(all) => all,
-                Err(WireError::NotAgreed { .. }) => continue,
+                Err(WireError::NotNegotiated { .. }) => continue,
                 Err(other) => panic!("{answer:?} in {version}: {other}"),
             };
             let (frame, head, rest) = Frame::split(&dialect, SocketKind::Meta, all).unwrap().unwrap();

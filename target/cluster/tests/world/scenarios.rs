@@ -121,10 +121,10 @@ fn report_names_node_that_has_not_persisted_a_change() {
     let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
     let command = world.command((A, 0), &cdb, &out).unwrap();
     assert_eq!(world.said(command), CommandResult::Nothing);
-    assert_eq!(world.daemon(A).machine.report().units[0].unstored, [2]);
+    assert_eq!(world.daemon(A).machine.report().units[0].unpersisted_nodes, [2]);
     world.nodes[B].is_stuck = false;
     assert_eq!(world.said(command), GOOD);
-    assert!(world.daemon(A).machine.report().units[0].unstored.is_empty());
+    assert!(world.daemon(A).machine.report().units[0].unpersisted_nodes.is_empty());
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl cluster::LunCluster for SimulatedLink {
             ClusterRequest::Lock(_, _, answer) if self.mutation == Some(Mutation::LockedOnOneNode) => {
                 answer(ClusterVerdict::Agreed);
             }
-            wish => self.events.lock().unwrap().push_back(LedgerEvent::Wish(self.seat, wish)),
+            wish => self.events.lock().unwrap().push_back(LedgerEvent::LunRequest(self.seat, wish)),
         }
     }
 }
@@ -249,7 +249,7 @@ impl Simulation {
         }
     }
 
-    fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
+    fn apply_membership(&mut self, joined: Option<usize>, left: Option<usize>) {
         let members = GroupMembers {
             place: self.next(),
             all: self.members.iter().copied().map(id).collect(),
@@ -270,7 +270,7 @@ impl Simulation {
             Some(Ok(mut kept)) => {
                 kept.check().unwrap();
                 if self.mutation == Some(Mutation::FileNamesNobodyElse) {
-                    kept.keepers = [id(node)].into();
+                    kept.ledger_holders = [id(node)].into();
                 }
                 LedgerFile::Whole(kept)
             }
@@ -304,7 +304,7 @@ impl Simulation {
         if self.members.remove(&node) {
             self.daemon(node).is_outside = true;
             self.feared.insert(node);
-            self.regroup(None, Some(node));
+            self.apply_membership(None, Some(node));
             if self.mutation == Some(Mutation::HarmlessBeforeFenced) {
                 self.publish(&GroupEvent::Harmless(life(node)));
             }
@@ -482,7 +482,7 @@ impl Simulation {
             daemon.inbox.push_back(GroupEvent::Evicted { why: String::new() });
         } else if !std::mem::replace(&mut daemon.has_joined, true) {
             self.members.insert(node);
-            self.regroup(Some(node), None);
+            self.apply_membership(Some(node), None);
             self.daemon(node).inbox.push_back(GroupEvent::Active { life: life(node), epoch });
         } else {
             return is_member && !daemon.may_act.swap(true, Ordering::Relaxed);
@@ -510,7 +510,7 @@ impl Simulation {
                 (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
                 self.suspend(node);
                 if self.members.remove(&node) {
-                    self.regroup(None, Some(node));
+                    self.apply_membership(None, Some(node));
                     self.publish(&GroupEvent::Harmless(life(node)));
                 }
                 return;

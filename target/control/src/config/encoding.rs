@@ -59,7 +59,7 @@ impl DecodedText {
     }
 
     /// Whether `part` of the text contained invalid UTF-8.
-    pub fn is_foreign(&self, part: &str) -> bool {
+    pub fn contains_invalid_utf8(&self, part: &str) -> bool {
         self.has_invalid_utf8 && part.contains(INVALID_UTF8_MARKER)
     }
 }
@@ -86,10 +86,10 @@ mod tests {
         for bytes in [wide(u16::to_le_bytes), wide(u16::to_be_bytes), "\u{feff}é".into()] {
             let text = DecodedText::decode(&bytes).unwrap();
             assert_eq!(text.lines().collect::<Vec<_>>(), ["é"]);
-            assert!(!text.is_foreign("\u{fffd}"));
+            assert!(!text.contains_invalid_utf8("\u{fffd}"));
         }
         let latin = DecodedText::decode(b"good\nb\xfcro").unwrap();
-        assert_eq!(latin.lines().map(|l| latin.is_foreign(l)).collect::<Vec<_>>(), [false, true]);
+        assert_eq!(latin.lines().map(|l| latin.contains_invalid_utf8(l)).collect::<Vec<_>>(), [false, true]);
         for bytes in [&b"a\0b\0"[..], b"\xff\xfea", b"\xff\xfe\x00\xd8"] {
             assert!(DecodedText::decode(bytes).is_err(), "{bytes:?}");
         }

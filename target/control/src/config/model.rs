@@ -346,7 +346,7 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
         keys: BTreeMap::new(),
     };
     let mut duplicates = DuplicateDetector::default();
-    let mut shared = UnitOptions::default();
+    let mut shared = LunOptionSet::default();
     let mut drafts = Vec::new();
     for entry in parts.iter().flat_map(|b| &b.entries) {
         match entry {
@@ -421,7 +421,7 @@ fn target_option(
         "incominguser" => {
             let login = login(setting)?;
             if conf.incoming.iter().any(|l| l.user == login.user) {
-                return Err(there(name, &login.user, at));
+                return Err(duplicate_error(name, &login.user, at));
             }
             conf.incoming.push(login);
         }
@@ -452,26 +452,26 @@ fn initiator_names(conf: &mut TargetConf, value: &LocatedValue) -> Result<(), Co
 fn add(list: &mut Vec<LocatedValue>, name: &str, rules: Vec<LocatedValue>) -> Result<(), ConfigError> {
     for rule in rules {
         if list.iter().any(|r| r.text == rule.text) {
-            return Err(there(name, &rule.text, &rule.at));
+            return Err(duplicate_error(name, &rule.text, &rule.at));
         }
         list.push(rule);
     }
     Ok(())
 }
 
-fn there(name: &str, text: &str, at: &SourceLocation) -> ConfigError {
+fn duplicate_error(name: &str, text: &str, at: &SourceLocation) -> ConfigError {
     ConfigError::new(at, format!("duplicate {name} {text}"))
 }
 
 /// The options for one LUN, or for all LUNs of a target.
 #[derive(Clone, Default)]
-struct UnitOptions {
+struct LunOptionSet {
     single: BTreeMap<&'static str, LocatedValue>,
     mode_pages: Vec<LocatedValue>,
     raw: Vec<LocatedValue>,
 }
 
-impl UnitOptions {
+impl LunOptionSet {
     /// Validates and records `setting`. Returns false if it is not a LUN option.
     fn take(&mut self, setting: &ConfigSetting) -> Result<bool, ConfigError> {
         let known = LUN_OPTIONS.iter().chain(&*LUN_DIRECTIVES);
@@ -526,7 +526,7 @@ impl UnitOptions {
     }
 
     /// Merges in the target-wide options. The LUN's own options take precedence.
-    fn over(mut self, shared: &UnitOptions) -> Self {
+    fn with_target_defaults(mut self, shared: &LunOptionSet) -> Self {
         for (name, value) in &shared.single {
             self.single.entry(name).or_insert_with(|| value.clone());
         }
@@ -538,7 +538,7 @@ impl UnitOptions {
 
 /// Builds the LUNs in tgt-admin's order (backing stores, then direct stores, each sorted by path). As in tgt-admin, a LUN without
 /// an explicit number gets the lowest unused one.
-fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreConf>, ConfigError> {
+fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &LunOptionSet) -> Result<Vec<StoreConf>, ConfigError> {
     drafts.sort_by(|a, b| (a.direct, &a.path).cmp(&(b.direct, &b.path)));
     for pair in drafts.windows(2) {
         if let [a, b] = pair
@@ -551,7 +551,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
     }
     let mut options = Vec::new();
     for draft in &drafts {
-        let mut own = UnitOptions::default();
+        let mut own = LunOptionSet::default();
         for entry in draft.entries {
             match entry {
                 ConfigEntry::Option(setting) => {
@@ -567,7 +567,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &UnitOptions) -> Result<Vec<Sto
                 }
             }
         }
-        options.push(own.over(shared));
+        options.push(own.with_target_defaults(shared));
     }
     let mut taken: BTreeMap<u64, &SourceLocation> = BTreeMap::new();
     for (draft, options) in drafts.iter().zip(&options) {
@@ -637,7 +637,7 @@ fn resolve(draft: &LunDraft<'_>, is_file: bool) -> Result<String, ConfigError> {
     }
 }
 
-fn store(draft: &LunDraft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreConf, ConfigError> {
+fn store(draft: &LunDraft<'_>, lun: u64, mut options: LunOptionSet) -> Result<StoreConf, ConfigError> {
     if draft.path.contains(',') {
         return Err(ConfigError::new(
             draft.at,

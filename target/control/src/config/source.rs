@@ -97,7 +97,7 @@ impl SourceReader<'_> {
             let at = SourceLocation { file: file.clone(), line: number };
             let Some(line) = without_c_comment(raw, number, &mut comment_from, &at)? else { continue };
             let line = without_comment(&line);
-            if text.is_foreign(line) {
+            if text.contains_invalid_utf8(line) {
                 return Err(ConfigError::new(&at, "the line is not valid UTF-8; save the file as UTF-8"));
             }
             if line.trim().is_empty() && joined.is_none() {

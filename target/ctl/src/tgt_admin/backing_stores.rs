@@ -15,7 +15,7 @@ pub(super) struct BackingStoreChecker<'a> {
     current: &'a DaemonState,
     force: bool,
     /// Paths that the daemon uses now but will release.
-    spared: BTreeSet<String>,
+    released_paths: BTreeSet<String>,
     /// For each path, the location of the LUN that uses it.
     taken: BTreeMap<String, String>,
     /// The files that processes have open. Scanned when the first LUN is to be created.
@@ -30,7 +30,7 @@ impl<'a> BackingStoreChecker<'a> {
         BackingStoreChecker {
             current,
             force,
-            spared: BTreeSet::new(),
+            released_paths: BTreeSet::new(),
             taken: BTreeMap::new(),
             users: None,
             forced,
@@ -39,7 +39,7 @@ impl<'a> BackingStoreChecker<'a> {
 
     /// Records that the daemon will release this target's backing stores.
     pub fn spare(&mut self, target: &SavedTarget) {
-        self.spared.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
+        self.released_paths.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
     }
 
     /// Why the LUN cannot be created, if there is a reason.
@@ -52,7 +52,7 @@ impl<'a> BackingStoreChecker<'a> {
             });
         }
         let will_be_created = store.create.is_some() && !std::path::Path::new(&store.path).exists();
-        if let Some(reason) = devices::obstacle(&store.path).filter(|_| !will_be_created) {
+        if let Some(reason) = devices::unusable_reason(&store.path).filter(|_| !will_be_created) {
             return Some(format!("{}: {reason}", store.at));
         }
         if store.allow_in_use || self.forced.contains(&store.path) {
@@ -73,7 +73,7 @@ impl<'a> BackingStoreChecker<'a> {
     /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
     fn stranger(&mut self, path: &str) -> Option<String> {
         let daemon_checks_usage = self.current.way == ApplyMode::Batch;
-        if self.spared.contains(path) {
+        if self.released_paths.contains(path) {
             return None;
         }
         if !daemon_checks_usage && devices::is_held(path) {

@@ -34,7 +34,7 @@ impl KnownAccounts {
             return None;
         }
         let mut step = builder.new_account(&login.user, &Secret(login.password.clone())).at(&login.at);
-        step.again = !self.made.insert(login.user.clone());
+        step.is_repeat = !self.made.insert(login.user.clone());
         Some(step)
     }
 }

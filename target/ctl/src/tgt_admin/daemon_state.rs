@@ -11,7 +11,7 @@ use super::connection::{ConnectionFailure, ControlPlane};
 use crate::tgtadm::EINVAL;
 
 /// An invalid target name, used to request the state without any LUNs.
-pub(super) const NO_UNITS: &str = "/";
+pub(super) const NO_LUNS: &str = "/";
 
 /// How changes are sent to a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

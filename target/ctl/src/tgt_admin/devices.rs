@@ -8,7 +8,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 /// Why a device cannot back a LUN. `None` if it can, or if only the daemon can tell.
-pub(super) fn obstacle(path: &str) -> Option<String> {
+pub(super) fn unusable_reason(path: &str) -> Option<String> {
     // The daemon has its own devices under /dev that the host does not know.
     match fs::metadata(path) {
         Err(_) if path.starts_with("/dev/") => None,
@@ -109,16 +109,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
         let name = file.display().to_string();
-        assert!(obstacle(&name).unwrap().ends_with("No such file or directory"));
+        assert!(unusable_reason(&name).unwrap().ends_with("No such file or directory"));
         let created = dir.path().join("deep/d");
         create(&created.display().to_string(), 1 << 20).unwrap();
         assert_eq!(fs::metadata(&created).unwrap().len(), 1 << 20);
         create(&created.display().to_string(), 1).unwrap();
         assert_eq!(fs::metadata(&created).unwrap().len(), 1 << 20, "an existing file must not be modified");
         fs::write(&file, "x").unwrap();
-        assert_eq!(obstacle(&name), None);
-        assert!(obstacle(&dir.path().display().to_string()).unwrap().ends_with("is a directory"));
-        assert!(obstacle("/dev/null").unwrap().ends_with("neither a file nor a block device"));
+        assert_eq!(unusable_reason(&name), None);
+        assert!(unusable_reason(&dir.path().display().to_string()).unwrap().ends_with("is a directory"));
+        assert!(unusable_reason("/dev/null").unwrap().ends_with("neither a file nor a block device"));
         assert!(!is_held(&name));
     }
 

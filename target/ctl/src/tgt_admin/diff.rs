@@ -19,7 +19,7 @@ pub(super) struct TargetDiff {
     /// The numbers of the LUNs to create: new ones, and those that can only be changed by recreating them.
     pub opened: Vec<u64>,
     /// The steps that control who may log in, and how.
-    pub guards: Vec<PlanStep>,
+    pub access_steps: Vec<PlanStep>,
     /// Whether initiators lose a LUN.
     pub is_disruptive: bool,
 }
@@ -48,9 +48,9 @@ pub(super) fn target(builder: &StepBuilder, old: &SavedTarget, new: &SavedTarget
     }
     diff.units.extend(changed);
     diff.opened.extend(new.luns.iter().map(|l| l.0.lun).filter(|lun| unit(old, *lun).is_none()));
-    bindings(builder, tid, &old.bindings, &new.bindings, &mut diff.guards);
-    rules(builder, tid, &old.acl, &new.acl, &mut diff.guards);
-    parameters(builder, old, new, &mut diff.guards);
+    bindings(builder, tid, &old.bindings, &new.bindings, &mut diff.access_steps);
+    rules(builder, tid, &old.acl, &new.acl, &mut diff.access_steps);
+    parameters(builder, old, new, &mut diff.access_steps);
     diff
 }
 

@@ -32,11 +32,11 @@ impl Invocation<'_, '_> {
         let by_step = current.way != ApplyMode::Batch;
         let prints = self.options.pretend || self.options.verbose;
         if prints && (self.options.pretend || !by_step) {
-            let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.again);
+            let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.is_repeat);
             steps.for_each(|step| self.terminal.print(&format!("{}\n", step.line)));
         }
         let failed = if self.options.pretend {
-            self.rehearse(plan, current)
+            self.try_dry_run(plan, current)
         } else if by_step {
             self.run_groups_stepwise(&plan.groups)
         } else {
@@ -52,7 +52,7 @@ impl Invocation<'_, '_> {
     }
 
     /// Tries the plan on a copy of the daemon's state, if the daemon reports it. Returns true if something failed.
-    fn rehearse(&mut self, plan: &Plan, current: &DaemonState) -> bool {
+    fn try_dry_run(&mut self, plan: &Plan, current: &DaemonState) -> bool {
         if current.way == ApplyMode::Stock {
             return false;
         }
@@ -118,7 +118,7 @@ impl Invocation<'_, '_> {
                 failures.push((*group, self.refused(group, &failed)));
             }
         }
-        excluded.iter().for_each(|session| self.print_details_of(session));
+        excluded.iter().for_each(|session| self.report_excluded_session(session));
         if out_of_date {
             return Ok(None);
         }
@@ -153,7 +153,7 @@ impl Invocation<'_, '_> {
         }
     }
 
-    fn print_details_of(&mut self, session: &ExcludedSession) {
+    fn report_excluded_session(&mut self, session: &ExcludedSession) {
         let ExcludedSession { target, initiator, address } = session;
         let from = address.map_or(String::new(), |a| format!(" at {a}"));
         let text = match self.options.force {
@@ -194,7 +194,7 @@ impl Invocation<'_, '_> {
     }
 
     fn run_step(&mut self, step: &PlanStep) -> Result<(), EarlyExit> {
-        if self.options.verbose && !step.again {
+        if self.options.verbose && !step.is_repeat {
             self.terminal.print(&format!("{}\n", step.line));
         }
         let Some(request) = &step.request else { return Ok(()) };
@@ -207,7 +207,9 @@ impl Invocation<'_, '_> {
                 self.terminal.print(&text);
                 return Ok(());
             }
-            Ok(ClientReply::Refused { code, .. }) if step.again && code == TgtError::UserExists.code() => {
+            Ok(ClientReply::Refused { code, .. })
+                if step.is_repeat && code == TgtError::UserExists.code() =>
+            {
                 return Ok(());
             }
             Ok(ClientReply::Refused { code, detail }) => (why(code, &detail), EINVAL),

@@ -32,7 +32,7 @@ use crate::tgtadm::{EINVAL, socket_path};
 use config_files::SystemFiles;
 use connection::{ConnectionFailure, ControlPlane, SocketClient};
 use create_target::ForcedPaths;
-use daemon_state::{ApplyMode, DaemonState, NO_UNITS};
+use daemon_state::{ApplyMode, DaemonState, NO_LUNS};
 use options::{TgtAdminAction, TgtAdminOptions, help_of, usage};
 use plan::{Plan, Planner, UpdateScope};
 use step::StepBuilder;
@@ -246,7 +246,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     /// Plans against the daemon's current state and executes the plan. Retries if the daemon was changed in the meantime.
-    fn bring(
+    fn plan_and_apply(
         &mut self,
         only: Option<&str>,
         build_plan: impl Fn(&Planner<'_>) -> Plan,
@@ -256,8 +256,10 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let mut lock = None;
         for _ in 0..PLANS_MAX {
             let current = DaemonState::get(&*self.link, only)?;
-            let (words, force, clears) = (&self.words, self.options.force, self.clears());
-            let planner = Planner { words, conf: &conf, current: &current, force, clears, forced: &forced };
+            let (words, force, clears_all_targets) =
+                (&self.words, self.options.force, self.clears_all_targets());
+            let planner =
+                Planner { words, conf: &conf, current: &current, force, clears_all_targets, forced: &forced };
             let plan = build_plan(&planner);
             // Another invocation may be about to change the state, or to remove a file that it has just created.
             let needs_lock =
@@ -276,12 +278,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
         ))
     }
 
-    fn clears(&self) -> bool {
+    fn clears_all_targets(&self) -> bool {
         self.options.conf.as_deref() == Some(EMPTY_CONF)
     }
 
     fn execute(&mut self) -> Result<i32, EarlyExit> {
-        let code = self.bring(None, |planner| planner.execute())?;
+        let code = self.plan_and_apply(None, |planner| planner.execute())?;
         if code != 0 && self.failure_stops_daemon()? {
             let text = "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
@@ -295,13 +297,13 @@ impl<'a, 'b> Invocation<'a, 'b> {
         // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };
-        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
+        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
         Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
     }
 
     fn update(&mut self, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
-        if self.clears() && current.persistent && selector == "ALL" {
+        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
+        if self.clears_all_targets() && current.persistent && selector == "ALL" {
             let text = "tgtd --persist keeps its targets for the next start; use --delete ALL to remove them";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
             return Ok(0);
@@ -311,7 +313,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             UpdateScope::All => None,
             UpdateScope::Name(name) => Some(name.as_str()),
         };
-        self.bring(only, |planner| planner.update(&scope))
+        self.plan_and_apply(only, |planner| planner.update(&scope))
     }
 
     fn scope(&self, selector: &str, current: &DaemonState) -> Result<UpdateScope, EarlyExit> {
@@ -334,7 +336,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn delete(&mut self, selector: &str) -> Result<i32, EarlyExit> {
-        self.bring(Some(NO_UNITS), |planner| {
+        self.plan_and_apply(Some(NO_LUNS), |planner| {
             let mut plan = Plan::default();
             let targets = &planner.current.saved.targets;
             let chosen: Vec<_> = match selector.strip_prefix("tid=") {
@@ -354,7 +356,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn state(&mut self, state: &str, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::get(&*self.link, Some(NO_UNITS))?;
+        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
         let number = selector.strip_prefix("tid=").map(str::parse::<i32>);
         if let Some(Err(_)) = number {
             return Err(EarlyExit::err(format!("{selector}: expected a number"), EINVAL));
@@ -363,7 +365,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             let text = format!("There is no target with name \"{selector}\", can't {state} it!\n");
             return Err(EarlyExit::out(text, 1));
         }
-        self.bring(Some(NO_UNITS), |planner| {
+        self.plan_and_apply(Some(NO_LUNS), |planner| {
             let mut plan = Plan::default();
             let one = |tid: i32, name: Option<&str>| planner.words.target_state(tid, name, state);
             let targets = &planner.current.saved.targets;

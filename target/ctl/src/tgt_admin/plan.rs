@@ -73,7 +73,7 @@ pub(super) struct Planner<'a> {
     pub current: &'a DaemonState,
     pub force: bool,
     /// The configuration is /dev/null, which in tgt means "no targets at all".
-    pub clears: bool,
+    pub clears_all_targets: bool,
     /// The in-use paths found so far that --force opens anyway.
     pub forced: &'a ForcedPaths,
 }
@@ -258,7 +258,7 @@ impl Planner<'_> {
         }
         let logins = target.incoming.iter().chain(&target.outgoing);
         steps.extend(logins.filter_map(|l| known.make(self.words, l)));
-        steps.extend(diff.guards);
+        steps.extend(diff.access_steps);
         Ok(steps)
     }
 
@@ -279,7 +279,7 @@ impl Planner<'_> {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let is_unlisted = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
         for target in self.current.saved.targets.iter().filter(is_unlisted) {
-            if self.clears || self.is_own(target) || *scope != UpdateScope::All {
+            if self.clears_all_targets || self.is_own(target) || *scope != UpdateScope::All {
                 self.remove(target, plan);
             } else {
                 plan.remark(format!("# Keeping target {}, which was created with tgtadm.", target.name));

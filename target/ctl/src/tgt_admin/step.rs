@@ -18,12 +18,12 @@ pub(super) struct PlanStep {
     /// The path and size of a file to create first, if it does not exist.
     pub create: Option<(String, u64)>,
     /// Another group has the same step. This one is not printed, and does not fail if the work is already done.
-    pub again: bool,
+    pub is_repeat: bool,
 }
 
 impl PlanStep {
     pub fn remark(text: impl Into<String>) -> Self {
-        PlanStep { line: text.into(), request: None, at: None, create: None, again: false }
+        PlanStep { line: text.into(), request: None, at: None, create: None, is_repeat: false }
     }
 
     fn is(&self, mode: Mode, op: Op) -> bool {
@@ -63,7 +63,7 @@ impl StepBuilder {
             request: Some(request),
             at: None,
             create: None,
-            again: false,
+            is_repeat: false,
         }
     }
 

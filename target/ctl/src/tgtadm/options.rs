@@ -126,7 +126,7 @@ pub(super) struct TgtadmOptions {
     pub words: Vec<(char, String)>,
     /// `--params` for a portal. As in tgt, a `--params` before `--mode portal` is taken as a LUN's.
     pub portal_params: Option<String>,
-    pub unit_params: Option<String>,
+    pub lun_params_text: Option<String>,
     /// All options, in the order given.
     pub given: Vec<char>,
 }
@@ -153,7 +153,7 @@ impl TgtadmOptions {
             root: None,
             words: Vec::new(),
             portal_params: None,
-            unit_params: None,
+            lun_params_text: None,
             given: Vec::new(),
         };
         let mut arguments = std::collections::BTreeMap::new();
@@ -193,7 +193,7 @@ impl TgtadmOptions {
             'H' => self.host_no = narrow(c, &argument)?,
             'C' => self.control_port = not_negative(c, &argument)?,
             'P' if self.mode == Some(Mode::Portal) => self.portal_params = Some(argument),
-            'P' => self.unit_params = Some(argument),
+            'P' => self.lun_params_text = Some(argument),
             'B' => self.host_no = bus_to_host(&argument)?,
             'Y' => self.device_type = parse_device_type(&argument)?,
             'F' => self.force = true,
@@ -241,7 +241,7 @@ impl TgtadmOptions {
                 None => {}
             }
         }
-        if let Some(params) = &self.unit_params {
+        if let Some(params) = &self.lun_params_text {
             parts.push(format!("targetOps {params},"));
         }
         if let Some(params) = &self.portal_params {

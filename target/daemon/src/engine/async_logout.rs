@@ -22,9 +22,12 @@ impl EngineBackend {
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
     pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
-        self.ask(|reply| WorkerMessage::AskAway { connections: Arc::clone(&connections), answer: reply })
-            .into_iter()
-            .sum()
+        self.ask(|reply| WorkerMessage::RequestLogout {
+            connections: Arc::clone(&connections),
+            answer: reply,
+        })
+        .into_iter()
+        .sum()
     }
 }
 

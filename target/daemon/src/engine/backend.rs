@@ -46,7 +46,7 @@ pub struct EngineBackend {
     pub(super) service_only_portals: Vec<SocketAddr>,
     /// The addresses of the last opened portal that another program is using.
     taken_portals: Vec<SocketAddr>,
-    carriers: HashMap<LunHandle, Arc<ResizeForwarder>>,
+    resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     close_batch_times: (Instant, Instant),
 }
@@ -60,7 +60,7 @@ impl EngineBackend {
             listening: Vec::new(),
             service_only_portals: Vec::new(),
             taken_portals: Vec::new(),
-            carriers: HashMap::new(),
+            resize_forwarders: HashMap::new(),
             close_batch_times: (now, now),
         }
     }
@@ -97,9 +97,9 @@ impl EngineBackend {
 
     /// Sends a request to every worker and collects the replies.
     pub(super) fn ask<T: Send>(&self, make_request: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
-        let mailboxes = self.shared.posts();
+        let mailboxes = self.shared.mailboxes();
         let (reply, reply_rx): (ReplySender<T>, Receiver<T>) = sync_channel(mailboxes.len().max(1));
-        let broadcast_guard = self.shared.to_all();
+        let broadcast_guard = self.shared.broadcast_lock();
         for mailbox in mailboxes {
             let mut message = make_request(reply.clone());
             while let Err(full) = mailbox.send(message) {
@@ -145,7 +145,7 @@ impl EngineBackend {
         self.follow(name);
         for unit in self.luns_backed_by(name) {
             self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
-            unit.lu.renewed();
+            unit.lu.device_reopened();
         }
     }
 
@@ -155,7 +155,7 @@ impl EngineBackend {
             return Ok(None);
         }
         self.shared.check_cache(spec)?;
-        spec.idle_options().for_each(|problem| {
+        spec.unknown_bsopts_warnings().for_each(|problem| {
             tracing::warn!(
                 lun = spec.lun,
                 reason = %problem,
@@ -246,7 +246,7 @@ impl EngineBackend {
         let forwarder = Arc::new(ResizeForwarder(Arc::downgrade(&unit.lu)));
         let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&forwarder) as _;
         device.watch(watcher);
-        self.carriers.insert(unit.handle, forwarder);
+        self.resize_forwarders.insert(unit.handle, forwarder);
     }
 
     /// Reopens or replaces the backing store of an offline LUN. The old one is closed first, because a file can have only one
@@ -337,7 +337,7 @@ impl Backend for EngineBackend {
             past: EndedSessionTotals::default(),
             identity: Mutex::default(),
             target: target.to_owned(),
-            tied: Mutex::default(),
+            registration: Mutex::default(),
             served: spec.served,
             taken_over_until: 0.into(),
         };
@@ -411,7 +411,7 @@ impl Backend for EngineBackend {
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.put_away(&**device));
         unit.release_binding();
-        self.carriers.remove(&handle);
+        self.resize_forwarders.remove(&handle);
         Ok(())
     }
 
@@ -548,7 +548,7 @@ impl EngineBackend {
 
     /// Passes a listening socket to the first worker, which accepts all connections and gives each to the worker with the fewest.
     pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
-        let Some(mailbox) = self.shared.posts().first() else { return };
+        let Some(mailbox) = self.shared.mailboxes().first() else { return };
         let (reply, done) = sync_channel(1);
         let mut message = WorkerMessage::Listen { socket, address, tag, answer: reply };
         while let Err(full) = mailbox.send(message) {

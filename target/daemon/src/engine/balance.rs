@@ -23,7 +23,7 @@ const COMMAND_COST_BYTES: u64 = 8192;
 /// A worker's load measurements between checks.
 #[derive(Default)]
 pub(super) struct LoadTracker {
-    looked: Mono,
+    sampled_at: Mono,
     waited: Duration,
     busy: u64,
     /// The lowest load reported since the last check, and the worker that reported it.
@@ -32,13 +32,13 @@ pub(super) struct LoadTracker {
 
 impl LoadTracker {
     /// Updates `busy`, if enough time has passed since the last check.
-    fn look(&mut self, now: Mono, waited: Duration) {
-        let passed = now.since(self.looked);
+    fn sample_load(&mut self, now: Mono, waited: Duration) {
+        let passed = now.since(self.sampled_at);
         if passed < LOAD_CHECK_INTERVAL {
             return;
         }
         let idle = waited.saturating_sub(self.waited).as_nanos() * 1000 / passed.as_nanos();
-        (self.looked, self.waited, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
+        (self.sampled_at, self.waited, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
     }
 
     /// Records another worker's load.
@@ -75,15 +75,15 @@ impl Worker {
     #[cold]
     fn check_load_balance(&mut self) {
         self.last_balance_check = self.now;
-        self.load.look(self.now, self.ring.waited());
-        let (least, workers) = (self.load.least.take(), self.shared.posts().len() as u32);
+        self.load.sample_load(self.now, self.ring.waited());
+        let (least, workers) = (self.load.least.take(), self.shared.mailboxes().len() as u32);
         if self.load.busy < BUSY_LOAD_THRESHOLD || workers == 1 || self.leaving.is_some() {
             return;
         }
         let mut active = Vec::new();
         for (&id, state) in &mut self.sessions {
             let all = self.machine.session(id).map_or(0, |info| work(&info.stats));
-            let since = all.saturating_sub(std::mem::replace(&mut state.worked, all));
+            let since = all.saturating_sub(std::mem::replace(&mut state.last_work_total, all));
             active.extend(Some((id, since)).filter(|_| since > 0));
         }
         if let Some((other, to)) = least
@@ -91,19 +91,19 @@ impl Worker {
                 choose(self.load.busy, other, &active).into_iter().find(|&id| self.can_migrate(id))
         {
             // Send no load requests now, so that the next check moves nothing. It would use loads from before this move.
-            return self.send_away(session, to, self.now + LOAD_CHECK_INTERVAL);
+            return self.start_migration(session, to, self.now + LOAD_CHECK_INTERVAL);
         }
         if active.len() > 1 {
             let others = (0..workers).filter(|&to| to != self.index);
-            others.for_each(|to| self.tell(to, WorkerMessage::HowBusy { from: self.index }));
+            others.for_each(|to| self.tell(to, WorkerMessage::LoadRequest { from: self.index }));
         }
     }
 
     /// Reports this worker's load to worker `from`.
     pub fn report_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
-        let is_recent = self.now.since(self.load.looked) < LOAD_CHECK_INTERVAL * 4;
-        self.load.look(self.now, self.ring.waited());
+        let is_recent = self.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;
+        self.load.sample_load(self.now, self.ring.waited());
         if is_recent {
             self.tell(from, WorkerMessage::Busy { busy: self.load.busy, from: self.index });
         }
@@ -111,7 +111,7 @@ impl Worker {
 
     /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
     fn tell(&self, to: u32, message: WorkerMessage) {
-        let _ = self.shared.posts().get(to as usize).map(|mailbox| mailbox.send(message));
+        let _ = self.shared.mailboxes().get(to as usize).map(|mailbox| mailbox.send(message));
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
     fn load_is_the_share_of_time_not_spent_waiting() {
         let (mut load, ms) = (LoadTracker::default(), Duration::from_millis);
         for (now, waited, busy) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
-            load.look(Mono::ZERO + ms(now), ms(waited));
+            load.sample_load(Mono::ZERO + ms(now), ms(waited));
             assert_eq!(load.busy, busy);
         }
     }

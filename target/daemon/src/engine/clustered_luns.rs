@@ -32,13 +32,13 @@ fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
 }
 
 impl BackedUnit {
-    pub fn tied(&self) -> MutexGuard<'_, Option<LunRegistration>> {
-        self.tied.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn registration(&self) -> MutexGuard<'_, Option<LunRegistration>> {
+        self.registration.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Releases the LUN to other nodes, once none of its tasks is running.
     pub fn release_binding(&self) {
-        let registration = self.tied().take();
+        let registration = self.registration().take();
         drop(registration);
     }
 }
@@ -57,11 +57,12 @@ impl EngineShared {
             .as_ref()
             .ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
         let engine = (Arc::downgrade(self), unit.handle);
-        let engine = Box::new(move |operation, completion| give(&engine, &operation, &completion));
+        let engine =
+            Box::new(move |operation, completion| dispatch_operation(&engine, &operation, &completion));
         let registration = ledger
             .tie((name, is_shared), (&unit.lu, unit.name()), engine)
             .map_err(|error| refusal(&error.to_string()))?;
-        *unit.tied() = Some(registration);
+        *unit.registration() = Some(registration);
         Ok(())
     }
 
@@ -92,13 +93,14 @@ impl EngineShared {
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
         self.config.keeper.as_ref().is_some_and(|ledger| ledger.is_used())
-            && units
-                .any(|unit| unit.tied().as_ref().is_some_and(|registration| !registration.accepts_logins()))
+            && units.any(|unit| {
+                unit.registration().as_ref().is_some_and(|registration| !registration.accepts_logins())
+            })
     }
 }
 
 /// Passes an operation from the cluster to the workers. A worker that has exited no longer uses the LUN.
-fn give(
+fn dispatch_operation(
     (shared, unit): &(Weak<EngineShared>, LunHandle),
     operation: &LunOperation,
     completion: &Arc<CompletionGuard>,
@@ -106,10 +108,13 @@ fn give(
     let Some(shared) = shared.upgrade() else { return };
     // An abort is one worker's job, and that worker involves the others.
     let workers = if matches!(operation, LunOperation::Cut) { usize::MAX } else { 1 };
-    let _broadcast_guard = shared.to_all();
-    for mailbox in shared.posts().iter().take(workers) {
-        let mut message =
-            WorkerMessage::Order { unit: *unit, order: operation.clone(), underway: Arc::clone(completion) };
+    let _broadcast_guard = shared.broadcast_lock();
+    for mailbox in shared.mailboxes().iter().take(workers) {
+        let mut message = WorkerMessage::Order {
+            unit: *unit,
+            order: operation.clone(),
+            completion: Arc::clone(completion),
+        };
         while let Some(full) = mailbox.send(message).err().filter(|_| mailbox.is_open()) {
             message = full.0;
             std::thread::sleep(Duration::from_millis(1));

@@ -218,7 +218,7 @@ impl Worker {
     }
 
     fn arm(&mut self, id: ConnId) {
-        if self.pauses(id) {
+        if self.pause_for_migration(id) {
             return;
         }
         let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return };

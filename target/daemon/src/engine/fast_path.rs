@@ -45,7 +45,7 @@ type LunChannel<'a> = (&'a SessionLun, &'a dyn Channel);
 impl<'a> FastPathContext<'a> {
     /// Looks up a LUN, provided that a task has already opened it and it has no rate limits.
     #[inline]
-    fn reach(&mut self, session: SessionId, lun: u64) -> Option<LunChannel<'a>> {
+    fn lookup_lun(&mut self, session: SessionId, lun: u64) -> Option<LunChannel<'a>> {
         if let Some((_, lun_channel)) = self.last.filter(|(last, _)| *last == (session, lun)) {
             return Some(lun_channel);
         }
@@ -79,7 +79,7 @@ impl FastPathUnits for FastPathContext<'_> {
         len: u32,
         lend: bool,
     ) -> Option<FastRead> {
-        let (session_lun, channel) = self.reach(session, lun)?;
+        let (session_lun, channel) = self.lookup_lun(session, lun)?;
         let found = session_lun.itl.borrow().try_fast_read(self.now, channel, cdb, len, lend)?;
         self.count(session_lun, IoDirection::Read, len.into());
         let zeroes = || self.ring.zero_copy_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
@@ -87,7 +87,7 @@ impl FastPathUnits for FastPathContext<'_> {
     }
 
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
-        let lun_channel = self.reach(session, lun);
+        let lun_channel = self.lookup_lun(session, lun);
         let done = lun_channel.filter(|(session_lun, channel)| {
             session_lun
                 .itl

@@ -237,7 +237,7 @@ impl EngineShared {
         if before.as_ref().is_some_and(|before| current.is(before)) {
             return Ok(());
         }
-        if unit.tied().is_some() {
+        if unit.registration().is_some() {
             // The cluster persists this LUN's state, so it has no state file and shares none with another LUN.
             (current.serial, current.file) = (String::new(), format!("none for {}", unit.name()));
             let mut index = self.identities.lock();

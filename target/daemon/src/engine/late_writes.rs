@@ -28,7 +28,7 @@ use super::worker::Worker;
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
 /// range locks, so this must be well below the lease of a quorum disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which TCP gives up on a pinged connection. It sends no keepalives while a ping is unacknowledged.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which deferred writes are retried.
@@ -152,7 +152,7 @@ impl Worker {
             let Some(owner) = self.sessions.get(&session).map(|state| &state.party) else {
                 return self.discard(writes);
             };
-            if owner.liveness.unanswered().is_some_and(|at| self.now.since(at) >= ANSWER_TIMEOUT) {
+            if owner.liveness.unanswered().is_some_and(|at| self.now.since(at) >= PING_REPLY_TIMEOUT) {
                 let (initiator, count) = (&owner.initiator.name, writes.len());
                 tracing::warn!(%initiator, count, "initiator is not responding; delayed writes discarded");
                 return self.discard(writes);

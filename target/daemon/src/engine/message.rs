@@ -44,7 +44,7 @@ pub(crate) enum WorkerMessage {
     /// A session that moves here from another worker.
     Session(Box<MigratingSession>),
     /// A busy worker asks for this worker's load. The reply is `Busy`.
-    HowBusy { from: u32 },
+    LoadRequest { from: u32 },
     /// A worker's load, in thousandths of its time.
     Busy { busy: u64, from: u32 },
     /// A waiting task may continue.
@@ -58,7 +58,7 @@ pub(crate) enum WorkerMessage {
     /// The cluster's other nodes have finished their part of a job, or have failed to.
     Elsewhere { job: u64, is_done: bool },
     /// Perform an operation on a LUN on behalf of the cluster.
-    Order { unit: LunHandle, order: LunOperation, underway: Arc<CompletionGuard> },
+    Order { unit: LunHandle, order: LunOperation, completion: Arc<CompletionGuard> },
     /// These targets were added, changed or removed in the snapshot: update their sessions.
     Refresh { targets: Arc<[Tid]>, answer: ReplySender<()> },
     /// Start accepting connections on a socket.
@@ -82,7 +82,7 @@ pub(crate) enum WorkerMessage {
     /// Drop all sessions of a target, or only session `sid`. The reply comes when they have ended.
     DropSessions { tid: Tid, sid: Option<u64>, answer: ReplySender<()> },
     /// Ask the sessions with these (local, peer) connections to log out. The reply is their number.
-    AskAway { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, answer: ReplySender<usize> },
+    RequestLogout { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, answer: ReplySender<usize> },
     /// Drop the sessions that a fence matches, and report what is left of them. `index` is the receiving worker's number.
     Fence { closing: Arc<FenceParams>, index: usize, answer: ReplySender<(usize, FenceProgress)> },
 }

@@ -107,9 +107,9 @@ impl Default for EngineConfig {
 pub struct TargetEngine {
     shared: Arc<EngineShared>,
     /// One reactor per worker.
-    homes: Vec<ReactorThread>,
+    reactor_threads: Vec<ReactorThread>,
     /// The worker that runs on a reactor which the engine does not own.
-    guest: Option<HandlerRef<Worker>>,
+    hosted_worker: Option<HandlerRef<Worker>>,
 }
 
 impl TargetEngine {
@@ -122,11 +122,12 @@ impl TargetEngine {
         let start_error = |e: io::Error| {
             io::Error::new(e.kind(), format!("cannot start a reactor (io_uring is required): {e}"))
         };
-        let mut engine = TargetEngine { shared, homes: Vec::with_capacity(count), guest: None };
-        engine.homes.extend(reactor_thread);
-        for index in engine.homes.len()..count {
+        let mut engine =
+            TargetEngine { shared, reactor_threads: Vec::with_capacity(count), hosted_worker: None };
+        engine.reactor_threads.extend(reactor_thread);
+        for index in engine.reactor_threads.len()..count {
             match ReactorThread::start(&format!("reactor-{index}")) {
-                Ok(reactor_thread) => engine.homes.push(reactor_thread),
+                Ok(reactor_thread) => engine.reactor_threads.push(reactor_thread),
                 Err(e) => {
                     engine.stop();
                     return Err(start_error(e));
@@ -144,8 +145,8 @@ impl TargetEngine {
 
     /// Installs a worker on each reactor.
     fn populate(&mut self) -> io::Result<()> {
-        let mut mailboxes = Vec::with_capacity(self.homes.len());
-        for (index, reactor_thread) in self.homes.iter().enumerate() {
+        let mut mailboxes = Vec::with_capacity(self.reactor_threads.len());
+        for (index, reactor_thread) in self.reactor_threads.iter().enumerate() {
             let shared = Arc::clone(&self.shared);
             let make = move |context: &Rc<_>, token_range| {
                 Ok(Worker::new(index as u32, &shared, context, token_range))
@@ -155,7 +156,7 @@ impl TargetEngine {
                 worker.ask(THREAD_START_TIMEOUT, |worker| worker.post.clone()).map_err(io::Error::other)?,
             );
             if index == 0 && self.shared.config.home.is_some() {
-                self.guest = Some(worker);
+                self.hosted_worker = Some(worker);
             }
         }
         self.shared.set_mailboxes(mailboxes);
@@ -174,15 +175,16 @@ impl TargetEngine {
 
     /// Number of reactor threads.
     pub fn threads(&self) -> usize {
-        self.homes.len()
+        self.reactor_threads.len()
     }
 
     /// Ends all sessions and threads. Replies in flight may be lost, but acknowledged writes are not.
     pub fn stop(self) {
         self.shared.stop_watching();
-        let own = &self.homes[usize::from(self.shared.config.home.is_some()).min(self.homes.len())..];
+        let own = &self.reactor_threads
+            [usize::from(self.shared.config.home.is_some()).min(self.reactor_threads.len())..];
         own.iter().for_each(ReactorThread::stop);
-        self.guest.iter().for_each(drain_and_remove_worker);
+        self.hosted_worker.iter().for_each(drain_and_remove_worker);
         own.iter().for_each(ReactorThread::join);
         self.shared.units().iter().for_each(|unit| unit.release_binding());
         self.shared.admission.let_go();

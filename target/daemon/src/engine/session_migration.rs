@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
-//! under the lock [`EngineShared::to_all`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
+//! under the lock [`EngineShared::broadcast_lock`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
 //! worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker receives
 //! it after the session.
 
@@ -48,7 +48,7 @@ pub(crate) struct MigratingSession {
     peer: PeerInfo,
     nexus: Nexus,
     served: bool,
-    worked: u64,
+    last_work_total: u64,
     places: Vec<MigratingLun>,
 }
 
@@ -76,7 +76,7 @@ impl Worker {
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
-    pub fn send_away(&mut self, session: SessionId, to: u32, until: Mono) {
+    pub fn start_migration(&mut self, session: SessionId, to: u32, until: Mono) {
         self.leaving = self.machine.migratable_conn(session).map(|conn| PendingMigration {
             session,
             conn,
@@ -88,7 +88,7 @@ impl Worker {
 
     /// Whether receives on a connection are paused for a move.
     #[inline]
-    pub fn pauses(&mut self, conn: ConnId) -> bool {
+    pub fn pause_for_migration(&mut self, conn: ConnId) -> bool {
         let Some(migration) = self.leaving.as_mut().filter(|migration| migration.conn == conn) else {
             return false;
         };
@@ -99,7 +99,7 @@ impl Worker {
     }
 
     /// Advances a pending move, after all actions have been handled. Returns true when the move has completed or been abandoned.
-    pub fn depart(&mut self) -> bool {
+    pub fn advance_migration(&mut self) -> bool {
         let Some(PendingMigration { session, conn, to, until, is_paused }) = self.leaving else {
             return false;
         };
@@ -118,7 +118,7 @@ impl Worker {
 
     fn migrate_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
         let shared = Arc::clone(&self.shared);
-        let mailbox = shared.posts().get(to as usize)?;
+        let mailbox = shared.mailboxes().get(to as usize)?;
         let _broadcasts_blocked = shared.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
         // A background task holds a reference to its LUN state, and prevents the move.
         self.sessions
@@ -133,16 +133,16 @@ impl Worker {
             .collect();
         let key = Arc::clone(&moved.info().key);
         let socket = conn.handle.share();
-        let WorkerSession { nexus, served, worked, .. } = state;
+        let WorkerSession { nexus, served, last_work_total, .. } = state;
         let migrating =
-            MigratingSession { moved, socket, peer: conn.peer, nexus, served, worked, places: luns };
+            MigratingSession { moved, socket, peer: conn.peer, nexus, served, last_work_total, places: luns };
         // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
         match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
             Ok(()) => table.moved(&key, to),
             Err(full) => {
                 drop(table);
-                self.mail(full.0);
+                self.handle_message(full.0);
             }
         }
         Some(())
@@ -150,7 +150,8 @@ impl Worker {
 
     /// Takes over a session from another worker.
     pub fn migrate_in(&mut self, migrating: MigratingSession) {
-        let MigratingSession { moved, socket, peer, nexus, served, worked, places: luns } = migrating;
+        let MigratingSession { moved, socket, peer, nexus, served, last_work_total, places: luns } =
+            migrating;
         let (tid, tsih, incarnation) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
         tracing::debug!(
             target = %nexus.target.name,
@@ -169,8 +170,10 @@ impl Worker {
         };
         let luns = luns.into_iter().map(restore_lun).collect();
         let (session, conn) = with_machine!(self, migrate_in, moved);
-        self.sessions
-            .insert(session, WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, worked });
+        self.sessions.insert(
+            session,
+            WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, last_work_total },
+        );
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct BackedUnit {
     pub identity: Mutex<Option<LunIdentity>>,
     pub target: String,
     /// Set if the cluster persists the LUN's state.
-    pub tied: Mutex<Option<LunRegistration>>,
+    pub registration: Mutex<Option<LunRegistration>>,
     /// Whether the LUN's target is a cluster service.
     pub served: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
@@ -137,8 +137,8 @@ impl SessionTable {
 /// The configuration and tables that all workers and the control plane share.
 pub(crate) struct EngineShared {
     pub config: EngineConfig,
-    posts: OnceLock<Vec<MailboxSender<WorkerMessage>>>,
-    to_all: RwLock<()>,
+    mailboxes: OnceLock<Vec<MailboxSender<WorkerMessage>>>,
+    broadcast_lock: RwLock<()>,
     snapshot: RwLock<Arc<Snapshot>>,
     units: RwLock<HashMap<LunHandle, Arc<BackedUnit>>>,
     sessions: Mutex<SessionTable>,
@@ -161,8 +161,8 @@ impl EngineShared {
         let admission = Arc::new(AdmissionStore::open(&config.root, config.control_port)?);
         Ok(EngineShared {
             config,
-            posts: OnceLock::new(),
-            to_all: RwLock::default(),
+            mailboxes: OnceLock::new(),
+            broadcast_lock: RwLock::default(),
             snapshot: RwLock::default(),
             units: RwLock::default(),
             sessions: Mutex::default(),
@@ -179,22 +179,22 @@ impl EngineShared {
 
     pub fn set_mailboxes(&self, mailboxes: Vec<MailboxSender<WorkerMessage>>) {
         // Set only once, when the engine starts.
-        let _ = self.posts.set(mailboxes);
+        let _ = self.mailboxes.set(mailboxes);
     }
 
     /// The workers' message queues, by worker number.
-    pub fn posts(&self) -> &[MailboxSender<WorkerMessage>] {
-        self.posts.get().map_or(&[], Vec::as_slice)
+    pub fn mailboxes(&self) -> &[MailboxSender<WorkerMessage>] {
+        self.mailboxes.get().map_or(&[], Vec::as_slice)
     }
 
     /// Held while posting a broadcast that must reach every session. No session moves in the meantime.
-    pub fn to_all(&self) -> RwLockReadGuard<'_, ()> {
-        self.to_all.read().unwrap_or_else(PoisonError::into_inner)
+    pub fn broadcast_lock(&self) -> RwLockReadGuard<'_, ()> {
+        self.broadcast_lock.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Held while a session moves. `None` if another thread holds [`EngineShared::to_all`].
+    /// Held while a session moves. `None` if another thread holds [`EngineShared::broadcast_lock`].
     pub fn try_block_broadcasts(&self) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.to_all.try_write().ok()
+        self.broadcast_lock.try_write().ok()
     }
 
     pub fn snapshot(&self) -> Arc<Snapshot> {
@@ -222,7 +222,7 @@ impl EngineShared {
     }
 
     /// The names of the LUNs on which these workers are blocked.
-    pub fn held_by(&self, workers: &[usize]) -> Vec<String> {
+    pub fn luns_blocking_workers(&self, workers: &[usize]) -> Vec<String> {
         let handles =
             workers.iter().filter_map(|&w| self.submitting_lun.get(w)).map(|s| s.0.load(Ordering::Relaxed));
         handles.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()

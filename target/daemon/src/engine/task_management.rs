@@ -100,7 +100,7 @@ impl Worker {
             served,
             party: owner,
             places: Vec::new(),
-            worked: 0,
+            last_work_total: 0,
         };
         match state.target(&snapshot) {
             Some(target) => self.update_session_luns(&mut state, target),
@@ -275,14 +275,14 @@ impl Worker {
         skipped_nexus: Option<NexusId>,
         close: Option<Tid>,
     ) {
-        let workers = self.shared.posts().len();
+        let workers = self.shared.mailboxes().len();
         own.open += workers;
         self.jobs.own.insert(job, own);
         let request = AbortRequest { from: self.index, job, units, nexuses, spare: skipped_nexus, close };
         // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
         // session.
         let needs_message = |to: &u32| *to != self.index || close.is_some();
-        let broadcast_guard = self.shared.to_all();
+        let broadcast_guard = self.shared.broadcast_lock();
         (0..workers as u32)
             .filter(needs_message)
             .for_each(|to| self.send(to, WorkerMessage::Abort(request.clone())));

@@ -63,7 +63,7 @@ pub(super) struct WorkerSession {
     /// The session's LUNs, sorted by number.
     pub places: Vec<Rc<SessionLun>>,
     /// The session's total work at the last load check of [`super::balance`].
-    pub worked: u64,
+    pub last_work_total: u64,
 }
 
 impl WorkerSession {
@@ -118,7 +118,7 @@ pub(super) struct RunningTask {
     /// The backing store of one of the task's LUNs has changed since the task arrived, so its I/O must not be submitted.
     outdated: bool,
     /// The other LUN that a copy is currently reading or writing.
-    elsewhere: Option<Arc<BackedUnit>>,
+    copy_unit: Option<Arc<BackedUnit>>,
     /// Set while the task's request in flight writes to a LUN that other nodes serve too.
     shared_write: Option<SharedWrite>,
     cdb: [u8; 16],
@@ -153,7 +153,7 @@ impl RunningTask {
 
     /// The LUN that the task is currently working on.
     pub fn active_unit(&self) -> &Arc<BackedUnit> {
-        self.elsewhere.as_ref().unwrap_or(&self.place.unit)
+        self.copy_unit.as_ref().unwrap_or(&self.place.unit)
     }
 
     /// Whether the task is persisting a change that has already been made, and so must run to completion.
@@ -218,7 +218,7 @@ impl Worker {
             aborted: false,
             busy: false,
             outdated: false,
-            elsewhere: None,
+            copy_unit: None,
             shared_write: None,
             cdb,
         });
@@ -368,7 +368,7 @@ impl Worker {
         if running.outdated {
             return self.drive(key, failed(IoErrorKind::Gone));
         }
-        running.elsewhere = match on {
+        running.copy_unit = match on {
             None => None,
             Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, &lu)) {
                 Some(unit) if unit.lu.is_served() => Some(unit),

@@ -193,12 +193,12 @@ impl Worker {
         }
     }
 
-    pub fn mail(&mut self, message: WorkerMessage) {
+    pub fn handle_message(&mut self, message: WorkerMessage) {
         match message {
             WorkerMessage::Connection { socket, peer } => self.accept_connection(socket, peer),
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
             WorkerMessage::Session(migrating) => self.migrate_in(*migrating),
-            WorkerMessage::HowBusy { from } => self.report_load(from),
+            WorkerMessage::LoadRequest { from } => self.report_load(from),
             WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
@@ -207,7 +207,7 @@ impl Worker {
             WorkerMessage::Abort(request) => self.abort_local_tasks(&request),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
             WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
-            WorkerMessage::Order { unit, order: operation, underway: completion } => {
+            WorkerMessage::Order { unit, order: operation, completion } => {
                 self.carry_out(unit, operation, completion)
             }
             WorkerMessage::Refresh { targets, answer: reply } => {
@@ -243,7 +243,7 @@ impl Worker {
                 let _ = reply.send(self.drop_connection(tid, sid, cid));
             }
             WorkerMessage::DropSessions { tid, sid, answer: reply } => self.drop_sessions(tid, sid, reply),
-            WorkerMessage::AskAway { connections, answer: reply } => {
+            WorkerMessage::RequestLogout { connections, answer: reply } => {
                 let _ = reply.send(self.ask_away(&connections));
             }
             WorkerMessage::Fence { closing: fence, index, answer: reply } => {
@@ -256,7 +256,7 @@ impl Worker {
     /// Sends `message` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
     /// worker, so it will drain.
     pub fn send(&self, to: u32, message: WorkerMessage) {
-        let Some(mailbox) = self.shared.posts().get(to as usize) else { return };
+        let Some(mailbox) = self.shared.mailboxes().get(to as usize) else { return };
         let mut message = message;
         for _ in 0..1000 {
             match mailbox.send(message) {
@@ -272,19 +272,19 @@ impl Worker {
 
     /// Logs a slow command, at most a few per second.
     pub fn log_slow(&mut self, initiator: &str, unit: &str, cdb: &[u8], took: Duration) {
-        const A_SECOND: u32 = 10;
+        const LOGS_PER_SECOND_MAX: u32 = 10;
         let second = self.now.as_nanos() / 1_000_000_000;
         if self.slow_log_rate.0 != second {
-            if self.slow_log_rate.1 > A_SECOND {
+            if self.slow_log_rate.1 > LOGS_PER_SECOND_MAX {
                 tracing::warn!(
-                    suppressed = self.slow_log_rate.1 - A_SECOND,
+                    suppressed = self.slow_log_rate.1 - LOGS_PER_SECOND_MAX,
                     "more slow commands in the same second were not logged"
                 );
             }
             self.slow_log_rate = (second, 0);
         }
         self.slow_log_rate.1 += 1;
-        if self.slow_log_rate.1 <= A_SECOND {
+        if self.slow_log_rate.1 <= LOGS_PER_SECOND_MAX {
             tracing::warn!(
                 lun = %unit,
                 %initiator,
@@ -307,7 +307,7 @@ impl Handler for Worker {
             Event::Connected { .. } | Event::Ready { .. } => {}
             Event::Woken => {
                 while let Some(message) = self.mailbox.take() {
-                    self.mail(message);
+                    self.handle_message(message);
                 }
             }
         }
@@ -320,7 +320,7 @@ impl Handler for Worker {
         if self.progress() {
             return true;
         }
-        if self.depart() {
+        if self.advance_migration() {
             return true;
         }
         if self.deadline() <= now {

@@ -130,7 +130,7 @@ impl ConfigStore {
     }
 
     /// Prepares the write that compacts the log into the state file. `None` if there is no log.
-    pub(super) fn gathers(&self, control: &ControlState) -> Option<StoreOperation> {
+    pub(super) fn plan_compaction(&self, control: &ControlState) -> Option<StoreOperation> {
         self.changes.as_ref()?;
         let state = control.saved_for_next_start();
         Some(Box::new(move |store: &mut ConfigStore| store.write(&state)))
@@ -294,7 +294,7 @@ mod tests {
         }
         assert!(rig.changes().exists());
         assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));
-        rig.store.gathers(&rig.control).unwrap()(&mut rig.store).unwrap();
+        rig.store.plan_compaction(&rig.control).unwrap()(&mut rig.store).unwrap();
         assert!(!rig.changes().exists());
         assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));
     }

@@ -26,7 +26,7 @@ struct StoreWrite {
     /// Receives the result, unless the requester has timed out.
     told: SyncSender<StoreWriteResult>,
     /// Supplies the state to write instead, if the requester has timed out.
-    instead: Receiver<SavedState>,
+    replacement_state: Receiver<SavedState>,
     home: Sender<ConfigStore>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct ConfigWriter {
     place: StoreSlot,
     jobs: Sender<StoreWrite>,
     /// The channel for the replacement state of a write that timed out.
-    instead: Option<Sender<SavedState>>,
+    replacement_state: Option<Sender<SavedState>>,
 }
 
 impl ConfigWriter {
@@ -53,7 +53,13 @@ impl ConfigWriter {
         let (jobs, job_rx) = channel();
         let thread = task::detach("keeper", move || serve(&job_rx));
         thread.map_err(|e| refused(&path, "start the writer thread", e))?;
-        Ok(ConfigWriter { path, wait, place: StoreSlot::Here(Box::new(store)), jobs, instead: None })
+        Ok(ConfigWriter {
+            path,
+            wait,
+            place: StoreSlot::Here(Box::new(store)),
+            jobs,
+            replacement_state: None,
+        })
     }
 
     /// Makes `change` durable, or fails. After a failure, the caller must call [`ConfigWriter::holds`].
@@ -63,14 +69,14 @@ impl ConfigWriter {
 
     /// Compacts the change log into the state file.
     pub fn gather(&mut self, control: &ControlState) -> Result<(), PersistError> {
-        self.write(|store| store.gathers(control))
+        self.write(|store| store.plan_compaction(control))
     }
 
     /// Supplies the state that is in effect after a failed change was rolled back.
     pub fn holds(&mut self, control: &ControlState) {
-        if let Some(instead) = self.instead.take() {
+        if let Some(replacement_state) = self.replacement_state.take() {
             // The thread is waiting for this, or it has exited and writes nothing more.
-            let _ = instead.send(control.saved_for_next_start());
+            let _ = replacement_state.send(control.saved_for_next_start());
         }
     }
 
@@ -102,9 +108,14 @@ impl ConfigWriter {
         };
         // A rendezvous channel, so that the thread knows if the result was not received in time.
         let (result_tx, result_rx) = sync_channel(0);
-        let (instead, replacement_rx) = channel();
-        let job =
-            StoreWrite { store: *store, write, told: result_tx, instead: replacement_rx, home: store_return };
+        let (replacement_state, replacement_rx) = channel();
+        let job = StoreWrite {
+            store: *store,
+            write,
+            told: result_tx,
+            replacement_state: replacement_rx,
+            home: store_return,
+        };
         if self.jobs.send(job).is_err() {
             return Err(exited_error());
         }
@@ -115,7 +126,7 @@ impl ConfigWriter {
             }
             Err(RecvTimeoutError::Disconnected) => Err(exited_error()),
             Err(RecvTimeoutError::Timeout) => {
-                self.instead = Some(instead);
+                self.replacement_state = Some(replacement_state);
                 Err(timeout_error(format!("the disk has not responded for {} s", self.wait.as_secs())))
             }
         }
@@ -123,11 +134,11 @@ impl ConfigWriter {
 }
 
 fn serve(jobs: &Receiver<StoreWrite>) {
-    for StoreWrite { mut store, write, told: result_tx, instead, home: store_return } in jobs {
+    for StoreWrite { mut store, write, told: result_tx, replacement_state, home: store_return } in jobs {
         let result = write(&mut store);
         let Err(undelivered) = result_tx.send((store, result)) else { continue };
         let (mut store, _) = undelivered.0;
-        if let Ok(state) = instead.recv()
+        if let Ok(state) = replacement_state.recv()
             && let Err(e) = store.replace(&state)
         {
             tracing::error!(

@@ -93,7 +93,7 @@ pub enum NegotiationError {
     BadSessionType(String),
     /// An answer that does not follow from the proposal.
     #[error("{}={value} is not a valid reply to the proposal {}={proposed}", key.name(), key.name())]
-    BadAnswer {
+    InvalidReply {
         /// The key.
         key: Key,
         /// The received value.
@@ -240,7 +240,7 @@ impl Negotiator {
 
     /// Whether every proposal of this side that needs an answer has one.
     pub fn is_settled(&self) -> bool {
-        Key::ALL.iter().all(|&key| self.state[key as usize] != KeyState::Proposed || self.decides(key))
+        Key::ALL.iter().all(|&key| self.state[key as usize] != KeyState::Proposed || self.needs_no_reply(key))
     }
 
     /// Processes a complete text from the peer in `stage`, and writes the answers to `out`.
@@ -260,7 +260,7 @@ impl Negotiator {
                     }
                     continue;
                 };
-                if pass == pass_of(key) {
+                if pass == key_pass(key) {
                     self.receive_key(key, value, stage, out, &mut received)?;
                 }
             }
@@ -474,20 +474,20 @@ impl Negotiator {
             return if value == IRRELEVANT || !self.must_propose(key) {
                 Ok(())
             } else {
-                Err(self.bad_answer(key, value))
+                Err(self.invalid_reply_error(key, value))
             };
         }
-        match self.follows(key, value) {
+        match self.validate_reply(key, value) {
             Some(agreed) => {
                 self.agree(key, agreed);
                 Ok(())
             }
-            None => Err(self.bad_answer(key, value)),
+            None => Err(self.invalid_reply_error(key, value)),
         }
     }
 
-    fn bad_answer(&self, key: Key, value: &str) -> NegotiationError {
-        NegotiationError::BadAnswer { key, value: value.to_owned(), proposed: self.proposal(key) }
+    fn invalid_reply_error(&self, key: Key, value: &str) -> NegotiationError {
+        NegotiationError::InvalidReply { key, value: value.to_owned(), proposed: self.proposal(key) }
     }
 
     /// Writes this side's own keys for the operational stage. Both roles declare MaxRecvDataSegmentLength. An initiator proposes
@@ -524,7 +524,7 @@ impl Negotiator {
             }
         }
         for &key in Key::ALL {
-            if self.state[key as usize] == KeyState::Proposed && self.decides(key) {
+            if self.state[key as usize] == KeyState::Proposed && self.needs_no_reply(key) {
                 self.agree(key, NegotiatedValue::Number(u32::from(key.rule() == NegotiationRule::Or)));
             }
         }
@@ -532,7 +532,7 @@ impl Negotiator {
 }
 
 /// The pass over a text in which a key is handled.
-fn pass_of(key: Key) -> u8 {
+fn key_pass(key: Key) -> u8 {
     match key {
         Key::SessionType => 0,
         Key::FirstBurstLength => 2,

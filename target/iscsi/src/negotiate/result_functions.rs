@@ -95,7 +95,7 @@ impl Negotiator {
     }
 
     /// The agreed value, if the peer's answer is consistent with this side's proposal.
-    pub(super) fn follows(&self, key: Key, text: &str) -> Option<NegotiatedValue> {
+    pub(super) fn validate_reply(&self, key: Key, text: &str) -> Option<NegotiatedValue> {
         if key.rule() == NegotiationRule::List {
             return self.listed(key, text);
         }
@@ -152,7 +152,7 @@ impl Negotiator {
 
     /// Whether this side's proposal alone determines the result, so that the peer need not answer (RFC 7143 6.2.2): No for an AND
     /// key, and Yes for an OR key.
-    pub(super) fn decides(&self, key: Key) -> bool {
+    pub(super) fn needs_no_reply(&self, key: Key) -> bool {
         match key.rule() {
             NegotiationRule::And => self.proposed(key) == Some(0),
             NegotiationRule::Or => self.proposed(key) == Some(1),

@@ -269,11 +269,11 @@ fn first_burst_length_never_exceeds_max_burst_length() {
     assert!(!n.is_settled());
     assert!(matches!(
         answer(&mut n.clone(), "FirstBurstLength=8192"),
-        Err(NegotiationError::BadAnswer { .. })
+        Err(NegotiationError::InvalidReply { .. })
     ));
     assert!(matches!(
         answer(&mut n.clone(), "FirstBurstLength=Reject"),
-        Err(NegotiationError::BadAnswer { .. })
+        Err(NegotiationError::InvalidReply { .. })
     ));
     answer(&mut n, "FirstBurstLength=1024").unwrap();
     assert!(n.is_settled());
@@ -322,7 +322,7 @@ fn target_proposes_only_required_keys() {
         let mut n = Negotiator::leading(Role::Target, strict.clone());
         n.offer(&mut TextWriter::new());
         let error = answer(&mut n, refused).unwrap_err();
-        assert!(matches!(error, NegotiationError::BadAnswer { .. }), "{error}");
+        assert!(matches!(error, NegotiationError::InvalidReply { .. }), "{error}");
     }
 }
 
@@ -477,7 +477,7 @@ proptest! {
                 };
                 prop_assert!(nothing_in_common);
             }
-            Err(NegotiationError::BadAnswer { key, .. }) => {
+            Err(NegotiationError::InvalidReply { key, .. }) => {
                 // The target rejected a digest that the initiator insists on.
                 prop_assert!(matches!(key, Key::HeaderDigest | Key::DataDigest));
             }

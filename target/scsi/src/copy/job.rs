@@ -103,13 +103,13 @@ enum CopyPhase {
     /// Waiting for the destination's range lock, with the data that was read.
     Destination(Bufs),
     /// Reading a partly overwritten destination block, to merge the data into it.
-    Edge(Bufs),
+    ReadPartialBlock(Bufs),
     Write,
 }
 
 /// A running EXTENDED COPY.
 pub(super) struct CopyJob {
-    home: Arc<LogicalUnit>,
+    copy_manager: Arc<LogicalUnit>,
     list: CopyParameterList,
     record: CopyRecordId,
     /// The index of the current segment.
@@ -128,7 +128,7 @@ pub(super) struct CopyJob {
 impl Drop for CopyJob {
     fn drop(&mut self) {
         if !self.ended {
-            self.home.lock().copies.forget(self.record);
+            self.copy_manager.lock().copies.forget(self.record);
         }
     }
 }
@@ -161,7 +161,7 @@ impl CommandJob for CopyJob {
 impl CopyJob {
     pub(super) fn new(unit: &Arc<LogicalUnit>, list: CopyParameterList, record: CopyRecordId) -> CopyJob {
         CopyJob {
-            home: Arc::clone(unit),
+            copy_manager: Arc::clone(unit),
             list,
             record,
             at: 0,
@@ -177,7 +177,7 @@ impl CopyJob {
 
     fn end(&mut self, failed: Option<Sense>) {
         self.ended = true;
-        let mut state = self.home.lock();
+        let mut state = self.copy_manager.lock();
         state.copies.progress(self.record, self.at, self.total);
         state.copies.end(self.record, failed);
     }
@@ -193,7 +193,7 @@ impl CopyJob {
                 self.lock_destination(call, bufs)
             }
             CopyPhase::Destination(bufs) => self.write(call, bufs),
-            CopyPhase::Edge(bufs) => {
+            CopyPhase::ReadPartialBlock(bufs) => {
                 let block = completed(input)?;
                 self.overlay(call, &bufs, &block)
             }
@@ -202,7 +202,7 @@ impl CopyJob {
                 self.hold = None;
                 self.done += self.piece.1;
                 self.total += self.piece.1;
-                self.home.lock().copies.progress(self.record, self.at, self.total);
+                self.copy_manager.lock().copies.progress(self.record, self.at, self.total);
                 self.next(call)
             }
         }
@@ -320,7 +320,7 @@ impl CopyJob {
         let (range, partly) = self.target()?;
         if partly {
             let on = other(call.at, &self.current()?.destination);
-            self.phase = CopyPhase::Edge(bufs);
+            self.phase = CopyPhase::ReadPartialBlock(bufs);
             let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
             return Ok(TaskStep::Io { on, op });
         }

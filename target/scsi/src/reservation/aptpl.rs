@@ -129,7 +129,7 @@ impl Reservations {
             targets.push(String::new());
         }
         for (i, r) in image.registrations.iter().enumerate() {
-            let target = r.target.as_ref().map_or(0, |name| super::learn(&mut targets, name));
+            let target = r.target.as_ref().map_or(0, |name| super::intern_target(&mut targets, name));
             let r = r.check(target).map_err(|error| ImageError::Registration(i, error))?;
             if registrants.iter().any(|other| other.is(&r.initiator, r.via)) {
                 return Err(ImageError::Registration(i, InvalidRegistration::DuplicateNexus));

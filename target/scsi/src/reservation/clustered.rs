@@ -128,15 +128,15 @@ pub(super) struct ClusteredState {
 
 impl Reservations {
     pub(crate) fn tie(&mut self) {
-        (self.tied, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
+        (self.cluster_state, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
     }
 
     pub(crate) fn set_node_index(&mut self, node_index: u16) {
-        self.tied.iter_mut().for_each(|clustered| clustered.place = node_index);
+        self.cluster_state.iter_mut().for_each(|clustered| clustered.place = node_index);
     }
 
     pub(crate) fn set_all_ports(&mut self, ports: Vec<u16>) {
-        if let Some(clustered) = &mut self.tied {
+        if let Some(clustered) = &mut self.cluster_state {
             clustered.ports = ports;
         }
     }
@@ -185,7 +185,7 @@ impl Reservations {
             present: self.present.clone(),
             targets: self.targets.clone(),
             groups: self.groups.clone(),
-            tied: self.tied.clone(),
+            cluster_state: self.cluster_state.clone(),
             pending: super::pending::PendingReservation::default(),
             ..*self
         }
@@ -238,9 +238,11 @@ impl LogicalUnit {
             Some(LegacyHolder::Elsewhere) => Some(REMOTE_NEXUS),
             None => None,
         };
-        r.tied.iter_mut().for_each(|clustered| (clustered.number, clustered.is_unsettled) = (number, true));
+        r.cluster_state
+            .iter_mut()
+            .for_each(|clustered| (clustered.number, clustered.is_unsettled) = (number, true));
         drop(r);
-        shared.moved();
+        shared.advance_epoch();
         shared.tell(&attentions);
         attentions.retain(|&(_, attention)| {
             cause == ChangeCause::PreemptAndAbort && attention == ReservationAttention::RegistrationsPreempted
@@ -251,8 +253,8 @@ impl LogicalUnit {
     /// Records that everything installed so far is durable and known to all nodes.
     pub fn settled(&self) {
         let shared = Arc::clone(&self.lock().reservations);
-        shared.lock().tied.iter_mut().for_each(|clustered| clustered.is_unsettled = false);
-        shared.give_up();
+        shared.lock().cluster_state.iter_mut().for_each(|clustered| clustered.is_unsettled = false);
+        shared.discard_pending();
     }
 }
 
@@ -263,12 +265,12 @@ pub(super) type ReservationHandler = fn(&mut Reservations, &CommandContext<'_>, 
 pub(super) struct ProposalJob {
     command: ReservationHandler,
     data: Vec<u8>,
-    asked: Option<PendingVerdict>,
+    pending_verdict: Option<PendingVerdict>,
 }
 
 impl ProposalJob {
     pub(super) fn job(command: ReservationHandler, data: Vec<u8>) -> HandlerOutcome {
-        HandlerOutcome::Job(Box::new(ProposalJob { command, data, asked: None }))
+        HandlerOutcome::Job(Box::new(ProposalJob { command, data, pending_verdict: None }))
     }
 
     fn propose(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, CommandError> {
@@ -281,7 +283,9 @@ impl ProposalJob {
         (self.command)(&mut next, call, &self.data)?;
         let registry = next.registry();
         let changes = next.legacy != current.legacy || registry != current.registry();
-        let (true, Some(link), Some(clustered)) = (changes, call.unit().tie.get(), &mut current.tied) else {
+        let (true, Some(link), Some(clustered)) =
+            (changes, call.unit().tie.get(), &mut current.cluster_state)
+        else {
             return Ok(TaskStep::Done(call.good()));
         };
         clustered.is_unsettled = true;
@@ -294,7 +298,7 @@ impl ProposalJob {
         let (base, by, reserves) = (clustered.number, call.at.nexus.id, next.legacy.is_some());
         drop(current);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
-        self.asked =
+        self.pending_verdict =
             Some(link.ask((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
         Ok(TaskStep::Wait)
     }
@@ -302,13 +306,13 @@ impl ProposalJob {
 
 impl CommandJob for ProposalJob {
     fn step(&mut self, call: &mut CommandContext<'_>, _: TaskInput) -> Result<TaskStep, CommandError> {
-        let Some(pending) = &self.asked else { return self.propose(call) };
+        let Some(pending) = &self.pending_verdict else { return self.propose(call) };
         match pending.verdict() {
             None => Ok(TaskStep::Wait),
             Some(ClusterVerdict::Agreed) => Ok(TaskStep::Done(call.good())),
             Some(ClusterVerdict::Full) => Err(Refused::NoRegistrationResources.into()),
             Some(ClusterVerdict::Again) => {
-                self.asked = None;
+                self.pending_verdict = None;
                 Ok(again(call.cx))
             }
         }

@@ -155,7 +155,7 @@ fn change_of<T>(
     let changed = reservations.epoch() != before;
     drop(reservations);
     if changed {
-        shared.moved();
+        shared.advance_epoch();
     }
     Ok(Some(result?))
 }
@@ -268,7 +268,7 @@ impl CommitJob {
         nexus: NexusId,
     ) -> Result<(), CommandError> {
         if let Err(error) = result {
-            self.shared.give_up();
+            self.shared.discard_pending();
             return Err(persist_error(error));
         }
         // A port that lost its registration may have reconnected with a new session in the meantime.
@@ -284,7 +284,7 @@ impl CommitJob {
 impl Drop for CommitJob {
     fn drop(&mut self) {
         if self.effect.persist.is_some() {
-            self.shared.give_up();
+            self.shared.discard_pending();
         }
     }
 }
@@ -348,12 +348,12 @@ impl LogicalUnit {
         if let Some(interrupted) = durable.interrupted {
             let shared = Arc::clone(&self.lock().reservations);
             *shared.activity_lock() = interrupted.into();
-            shared.moved();
+            shared.advance_epoch();
         }
         if let Some(image) = durable.persistent_reservations {
             let shared = Arc::clone(&self.lock().reservations);
             shared.lock().restore(&image).map_err(|e| ConfigError::State(e.to_string()))?;
-            self.moved();
+            self.advance_epoch();
         }
         Ok(())
     }

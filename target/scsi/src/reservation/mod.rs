@@ -251,7 +251,7 @@ pub struct Reservations {
     has_stored_registrations: bool,
     pending: pending::PendingReservation,
     /// Set if the LUN is clustered.
-    tied: Option<clustered::ClusteredState>,
+    cluster_state: Option<clustered::ClusteredState>,
 }
 
 impl Default for Reservations {
@@ -278,7 +278,7 @@ impl Reservations {
             durable: 0,
             has_stored_registrations: false,
             pending: pending::PendingReservation::default(),
-            tied: None,
+            cluster_state: None,
         }
     }
 
@@ -292,7 +292,7 @@ impl Reservations {
 
     fn via(&self, nexus: &Nexus) -> TargetPortId {
         let group = nexus.target.portal_group;
-        match &self.tied {
+        match &self.cluster_state {
             // The port number identifies the port, whatever the target is called on this node.
             Some(clustered) => {
                 TargetPortId { target: 0, group: crate::config::port_number(clustered.place, group) }
@@ -304,7 +304,7 @@ impl Reservations {
     /// Attaches a nexus. If its ports have a registration, it applies from now on.
     pub fn attach(&mut self, nexus: &Nexus) {
         self.detach(nexus.id);
-        learn(&mut self.targets, &nexus.target.name);
+        intern_target(&mut self.targets, &nexus.target.name);
         self.present.push(nexus.clone());
     }
 
@@ -451,7 +451,8 @@ impl Reservations {
     /// All known target ports.
     fn known_target_ports(&self) -> Vec<TargetPortId> {
         let targets = 0..self.targets.len().max(1);
-        let groups = self.tied.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
+        let groups =
+            self.cluster_state.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
         let mut all: Vec<TargetPortId> = targets
             .flat_map(|target| groups.iter().map(move |&group| TargetPortId { target, group }))
             .collect();
@@ -487,7 +488,7 @@ fn number_of(targets: &[String], name: &str) -> usize {
 }
 
 /// The index of a target, adding it if it is unknown.
-fn learn(targets: &mut Vec<String>, name: &str) -> usize {
+fn intern_target(targets: &mut Vec<String>, name: &str) -> usize {
     let at = number_of(targets, name);
     match targets.get_mut(at) {
         Some(unnamed) if unnamed.is_empty() => name.clone_into(unnamed),

@@ -30,7 +30,7 @@ impl std::fmt::Debug for PendingReservation {
 
 impl Reservations {
     /// Applies a change, or leaves it pending if it must be persisted. In that case, [`Reservations::commit`] or
-    /// [`Reservations::give_up`] must follow.
+    /// [`Reservations::discard_pending`] must follow.
     pub(super) fn propose(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<ReservationEffect, ReservationError>,
@@ -45,8 +45,8 @@ impl Reservations {
 
     /// Whether a change is pending. If so, `waker` is called when it finishes.
     pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
-        let busy =
-            self.pending.next.is_some() || self.tied.as_ref().is_some_and(|clustered| clustered.is_unsettled);
+        let busy = self.pending.next.is_some()
+            || self.cluster_state.as_ref().is_some_and(|clustered| clustered.is_unsettled);
         if busy {
             self.pending.waiting.push(waker());
         }
@@ -66,7 +66,7 @@ impl Reservations {
     }
 
     /// Discards a change that could not be written. The state on disk is now unknown, so the next command writes it again.
-    pub(super) fn give_up(&mut self) -> Vec<Waker> {
+    pub(super) fn discard_pending(&mut self) -> Vec<Waker> {
         self.has_stored_registrations |= self.pending.next.take().is_some();
         std::mem::take(&mut self.pending.waiting)
     }

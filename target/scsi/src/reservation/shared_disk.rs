@@ -29,7 +29,7 @@ impl SharedDiskState {
         *self.activity_lock()
     }
 
-    /// Locks the activity. Commands see a change once their LUNs' epochs advance ([`SharedDiskState::moved`]).
+    /// Locks the activity. Commands see a change once their LUNs' epochs advance ([`SharedDiskState::advance_epoch`]).
     pub(crate) fn activity_lock(&self) -> MutexGuard<'_, SanitizeState> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -41,21 +41,21 @@ impl SharedDiskState {
     }
 
     /// Advances the LUNs' epochs, so that every command checks the reservations again.
-    pub(crate) fn moved(&self) {
-        self.units().iter().for_each(|unit| unit.moved());
+    pub(crate) fn advance_epoch(&self) {
+        self.units().iter().for_each(|unit| unit.advance_epoch());
     }
 
     /// Makes the pending change effective, now that it is durable. Returns the sessions that lost their registration.
     pub(super) fn commit(&self, ticket: u64) -> Vec<NexusId> {
         let (lost, waiting) = self.lock().commit(ticket);
-        self.moved();
+        self.advance_epoch();
         waiting.into_iter().for_each(|wake| wake());
         lost
     }
 
     /// Discards the pending change.
-    pub(super) fn give_up(&self) {
-        let waiting = self.lock().give_up();
+    pub(super) fn discard_pending(&self) {
+        let waiting = self.lock().discard_pending();
         waiting.into_iter().for_each(|wake| wake());
     }
 
@@ -71,7 +71,7 @@ impl SharedDiskState {
                 state.raise_for(nexus, Asc(u16::from_be_bytes([asc, ascq])));
             }
             drop(state);
-            unit.moved();
+            unit.advance_epoch();
         }
     }
 
@@ -139,7 +139,7 @@ impl LogicalUnit {
         drop(state);
         old.leave(self);
         new.enter(self);
-        old.moved();
-        new.moved();
+        old.advance_epoch();
+        new.advance_epoch();
     }
 }

@@ -150,9 +150,9 @@ fn unregistering_the_holder_releases_the_reservation() {
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         let effect = out(&mut r, &a, REGISTER, 0, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None, "type {kind}");
-        let told: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
+        let reported_failures: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
         let expected = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
-        assert_eq!(told, expected, "type {kind}");
+        assert_eq!(reported_failures, expected, "type {kind}");
         assert!(effect.attentions.iter().all(|x| x.1 == ReservationAttention::ReservationsReleased));
     }
     for kind in [7, 8] {
@@ -192,8 +192,12 @@ fn release_requires_holder_and_matching_type() {
         }
         let effect = out(&mut r, &a, RELEASE, kind, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None);
-        let told = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
-        assert_eq!(effect.attentions.iter().map(|x| x.0).collect::<Vec<_>>(), told, "type {kind}");
+        let reported_failures = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
+        assert_eq!(
+            effect.attentions.iter().map(|x| x.0).collect::<Vec<_>>(),
+            reported_failures,
+            "type {kind}"
+        );
         assert_eq!(generation(&r, &a), before, "RESERVE and RELEASE do not count");
     }
 }

@@ -165,16 +165,16 @@ fn unmutated_stream_is_accepted_without_errors() {
     let all = valid_stream();
     // Remove the SNACKs, which error recovery level 0 does not support.
     let mut at = 0;
-    let mut kept = vec![];
+    let mut retained = vec![];
     while at < all.len() {
         let bhs: Bhs = all[at..at + 48].try_into().unwrap();
         let len = SegmentLengths::of(&bhs).wire_len(false, false);
         if bhs[0] & 0x3f != Opcode::Snack as u8 {
-            kept.extend_from_slice(&all[at..at + len]);
+            retained.extend_from_slice(&all[at..at + len]);
         }
         at += len;
     }
-    w.send(i.conn, &kept);
+    w.send(i.conn, &retained);
     let stats = w.m.session(s).unwrap().stats;
     assert_eq!((stats.commands, stats.format_errors, stats.bytes_in), (4, 0, 5000));
     serve(&mut w);

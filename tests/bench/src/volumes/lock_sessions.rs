@@ -30,7 +30,7 @@ impl LockClient {
             LockSessionEvent::Refused { .. } | LockSessionEvent::Lost => Some(None),
             LockSessionEvent::Waits { .. }
             | LockSessionEvent::Blocks { .. }
-            | LockSessionEvent::Feared(_)
+            | LockSessionEvent::AwaitingFence(_)
             | LockSessionEvent::Harmless(_)
             | LockSessionEvent::Said(..) => None,
         };

@@ -73,7 +73,7 @@ fn dies_out(cluster: &mut TestCluster<'_>, enough: usize) -> Result<()> {
         left.retain(|&id| id != victim);
         let since = cluster.kill(victim)?;
         if n >= enough {
-            loses(cluster, &left)?;
+            copy_error(cluster, &left)?;
             continue;
         }
         cluster.go_on(&left, &since)?;
@@ -92,7 +92,7 @@ fn dies_out(cluster: &mut TestCluster<'_>, enough: usize) -> Result<()> {
 }
 
 /// Waits until the survivors have lost quorum and report why.
-fn loses(cluster: &TestCluster<'_>, survivors: &[u8]) -> Result<()> {
+fn copy_error(cluster: &TestCluster<'_>, survivors: &[u8]) -> Result<()> {
     let count = format!("There is no quorum: {} of ", survivors.len());
     for member in survivors.iter().map(|&id| cluster.member(id)) {
         let what = format!("{} says {count:?}", member.name());

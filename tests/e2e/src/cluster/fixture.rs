@@ -275,7 +275,7 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Rewrites /etc/hosts so that only the names of these nodes resolve.
-    pub fn know(&self, ids: &[u8]) -> Result<()> {
+    pub fn register_resource(&self, ids: &[u8]) -> Result<()> {
         self.story.mark(format!("/etc/hosts has the nodes {ids:?}"));
         write_hosts(&self.dir, ids)
     }

@@ -37,12 +37,12 @@ pub fn names(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("names", &ClusterSpec::nodes(2))?;
     cluster.settles(&[1, 2])?;
     cluster.member_mut(1).node.stop()?;
-    cluster.know(&[])?;
+    cluster.register_resource(&[])?;
     cluster.launch(1)?;
     tells(&cluster, 1, "node web1: ")?;
     ensure!(cluster.member(1).run("clustat")?.code != Some(0), "it is in no cluster yet");
-    cluster.know(&[1])?;
+    cluster.register_resource(&[1])?;
     tells(&cluster, 1, "node web2: ").context("its own name is known, and that of the other one is not")?;
-    cluster.know(&[1, 2])?;
+    cluster.register_resource(&[1, 2])?;
     cluster.settles(&[1, 2]).context("the names are known")
 }

@@ -19,13 +19,13 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn excused(&self, kind: LunKind) -> bool {
+    fn left_cleanly(&self, kind: LunKind) -> bool {
         known_results::contradiction(self.test, kind).is_some()
     }
 
     fn verdict(&self) -> Verdict {
         let fails = |(kind, outcome): &(LunKind, Option<&TestOutcome>)| match outcome {
-            Some(TestOutcome::Failed(_)) => !self.excused(*kind),
+            Some(TestOutcome::Failed(_)) => !self.left_cleanly(*kind),
             None => true,
             _ => false,
         };
@@ -60,7 +60,7 @@ impl Row<'_> {
             Some(TestOutcome::Passed) => ".",
             Some(TestOutcome::InPart(_)) => "p",
             Some(TestOutcome::Skipped(_)) => "s",
-            Some(TestOutcome::Failed(_)) if self.excused(kind) => "C",
+            Some(TestOutcome::Failed(_)) if self.left_cleanly(kind) => "C",
             Some(TestOutcome::Failed(_)) | None => "F",
             Some(TestOutcome::NotApplicable(_)) => "-",
         }

@@ -335,7 +335,7 @@ impl ResourcePair<'_> {
     }
 
     /// Corrupts blocks of one disk without its node's knowledge.
-    pub fn spoil(&self, ours: bool, blocks: &[u64]) -> Result<()> {
+    pub fn invalidate_snapshot(&self, ours: bool, blocks: &[u64]) -> Result<()> {
         let side = if ours { "ours" } else { "peer" };
         let path = self.rig.dir.join(format!("{side}{}.img", self.minor));
         let file = std::fs::File::options().write(true).open(path)?;

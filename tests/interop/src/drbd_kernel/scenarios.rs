@@ -158,7 +158,7 @@ fn digests(pair: ResourcePair<'_>) -> Result<()> {
         let adm = |on_ours, words| if on_ours { pair.ours(words) } else { pair.peer(words) };
         let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY_SECONDARY };
         adm(!ours, "primary")?;
-        pair.spoil(ours, &[7, 900, 901, 4000])?;
+        pair.invalidate_snapshot(ours, &[7, 900, 901, 4000])?;
         adm(!ours, "verify")?;
         until(Duration::from_secs(60), "a verify finds four blocks", || {
             let found = pair.states()?.iter().all(|s| s.connection == "Connected" && s.out_of_sync == 16);

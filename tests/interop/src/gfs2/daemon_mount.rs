@@ -80,9 +80,9 @@ impl<'a> DaemonMount<'a> {
                 scope.spawn(|| (1..).try_for_each(|number| write_synced(&load, number, &synced))),
                 scope.spawn(|| (0..).try_for_each(|number| come_and_go(&churn, number))),
             ];
-            let is_early = || loads.iter().any(|load| load.is_finished());
+            let needs_cluster = || loads.iter().any(|load| load.is_finished());
             let busy = until(Duration::from_secs(60), "files are synced", || {
-                Ok((synced.load(Ordering::Relaxed) >= 20 || is_early()).then(is_early))
+                Ok((synced.load(Ordering::Relaxed) >= 20 || needs_cluster()).then(needs_cluster))
             });
             self.node.kill()?;
             let ends = loads.map(|load| load.join().unwrap_or_else(|_| Err(anyhow!("it panicked"))));

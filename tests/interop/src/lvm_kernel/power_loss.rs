@@ -57,7 +57,7 @@ fn prepare(rig: &LvmKernelFixture) -> Result<()> {
 type ExpectedChecksums = [(&'static str, String); 3];
 
 /// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
-fn promised(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
+fn configured_backing_disks(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
     let sum = |volume: &str| rig.sum(side, volume, None);
     Ok([
         ("plain/linear", sum("plain/linear")?),
@@ -100,7 +100,7 @@ fn block(number: usize) -> String {
 fn check(
     rig: &LvmKernelFixture,
     side: ActiveHost,
-    promised: &ExpectedChecksums,
+    configured_backing_disks: &ExpectedChecksums,
     safe: &BTreeMap<String, usize>,
 ) -> Result<()> {
     for spec in SPECS {
@@ -121,7 +121,7 @@ fn check(
         ensure!(expected.starts_with(&found), "{volume} has not all of the {blocks} blocks that were safe");
     }
     moved(rig, side)?;
-    for (volume, sum) in promised {
+    for (volume, sum) in configured_backing_disks {
         ensure!(rig.sum(side, volume, None)? == *sum, "{volume} has other data");
     }
     for spec in SPECS {
@@ -137,7 +137,7 @@ fn kernel(rig: &LvmKernelFixture) -> Result<()> {
         rig.lvm(Ours, &format!("vgchange -an {}", spec.name))?;
         rig.take(spec.name, Kernel)?;
     }
-    let promised = promised(rig, Kernel)?;
+    let configured_backing_disks = configured_backing_disks(rig, Kernel)?;
     for (number, volume) in VOLUMES.iter().enumerate() {
         rig.peer(&format!("count_up /dev/{volume} {number} & true"))?;
     }
@@ -153,7 +153,7 @@ fn kernel(rig: &LvmKernelFixture) -> Result<()> {
     let safe = until(Duration::from_secs(10), "all volumes have them still", counts)?;
     let safe = VOLUMES.iter().map(ToString::to_string).zip(safe).collect();
     rig.cut_kernel();
-    check(rig, Ours, &promised, &safe)
+    check(rig, Ours, &configured_backing_disks, &safe)
 }
 
 /// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
@@ -161,7 +161,7 @@ fn ending(rig: &LvmKernelFixture) -> Result<()> {
     rig.renew()?;
     rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
     rig.scatter(Ours, "plain/linear", 1)?;
-    let promised = rig.sum(Ours, "plain/linear", None)?;
+    let configured_backing_disks = rig.sum(Ours, "plain/linear", None)?;
     rig.lvm(Ours, "vgchange -an plain")?;
     rig.take("plain", Kernel)?;
     let (disk, hold) = (rig.disk_there("plain", 0)?, "/dev/mapper/plain-pvmove0");
@@ -178,7 +178,7 @@ fn ending(rig: &LvmKernelFixture) -> Result<()> {
     );
     rig.lvm(Ours, "vgchange -ay plain")?;
     moved(rig, Ours)?;
-    ensure!(rig.sum(Ours, "plain/linear", None)? == promised, "plain/linear has other data");
+    ensure!(rig.sum(Ours, "plain/linear", None)? == configured_backing_disks, "plain/linear has other data");
     Ok(())
 }
 
@@ -197,7 +197,7 @@ fn count_up(device: &Path, safe: &AtomicUsize) -> Result<()> {
 
 fn ours(rig: &LvmKernelFixture) -> Result<()> {
     prepare(rig)?;
-    let promised = promised(rig, Ours)?;
+    let configured_backing_disks = configured_backing_disks(rig, Ours)?;
     let devices = VOLUMES.iter().map(|volume| rig.attach(volume)).collect::<Result<Vec<_>>>()?;
     let counts: Vec<AtomicUsize> = devices.iter().map(|_| AtomicUsize::new(0)).collect();
     std::thread::scope(|scope| -> Result<()> {
@@ -214,5 +214,5 @@ fn ours(rig: &LvmKernelFixture) -> Result<()> {
     })?;
     rig.start_ours()?;
     let safe = std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
-    check(rig, Kernel, &promised, &safe.collect())
+    check(rig, Kernel, &configured_backing_disks, &safe.collect())
 }

@@ -153,7 +153,7 @@ impl ClusterSim {
         self.calm();
         self.bad = None;
         for id in self.ids() {
-            self.machine(id).broken = false;
+            self.machine(id).host_failure = false;
             if self.machines[&id].node.is_none() {
                 self.machine(id).powered = true;
                 let after = self.random.below(S);
@@ -166,10 +166,10 @@ impl ClusterSim {
     pub(super) fn bury(&mut self, node: NodeId) -> Result<(), Failure> {
         let Some(node) = self.whom(node.0) else { return Ok(()) };
         self.crash(node);
-        self.machine(node).broken = true;
+        self.machine(node).host_failure = true;
         let end = self.now() + QDISK_TAKEOVER_TIMEOUT;
         let goes_on = |m: &super::SimHost| m.node.as_ref().is_some_and(Node::is_active);
-        while !self.machines.values().filter(|m| !m.broken).all(goes_on) {
+        while !self.machines.values().filter(|m| !m.host_failure).all(goes_on) {
             if self.now() >= end {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
                 fail!(

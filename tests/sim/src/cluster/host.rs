@@ -47,7 +47,7 @@ pub(super) struct SimHost {
     pub born: u64,
     pub died: Option<u64>,
     /// The host never boots again.
-    pub broken: bool,
+    pub host_failure: bool,
     /// The process has exited, and the host refuses datagrams sent to it.
     pub ended: bool,
     /// The host is paused until this time.
@@ -97,7 +97,7 @@ impl SimHost {
             told: None,
             born: 0,
             died: Some(0),
-            broken: false,
+            host_failure: false,
             ended: false,
             paused: 0,
             uses: None,

@@ -566,7 +566,7 @@ impl ClusterSim {
     fn boot(&mut self, id: NodeId) {
         let (now, paths) = (self.now(), self.paths);
         let machine = self.machine(id);
-        if machine.node.is_some() || !machine.powered || machine.broken {
+        if machine.node.is_some() || !machine.powered || machine.host_failure {
             return;
         }
         machine.start(now, paths);
@@ -640,7 +640,7 @@ impl ClusterSim {
                 self.push(after, ClusterEvent::Persisted { node: id, incarnation, number });
             }
             NodeOutput::Mark(mark) => self.machine(id).mark = mark,
-            NodeOutput::Remember { number, memory } => {
+            NodeOutput::StoreRecord { number, memory } => {
                 self.with_disk(id, |disk, cx| disk.remember(cx, number, memory));
             }
             NodeOutput::Run(run) => self.ask_device(id, &run),

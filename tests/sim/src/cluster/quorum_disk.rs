@@ -161,7 +161,7 @@ impl ClusterSim {
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::LetGo { why } => {
+            QdiskOutput::ReleaseVote { why } => {
                 self.trace.say(self.time.now(), format_args!("{id}: {why}"));
                 if self.mutation != Some(Mutation::LongLease) {
                     self.with(id, |node, cx| node.set_device(cx, None));
@@ -169,7 +169,7 @@ impl ClusterSim {
                 }
                 self.with_disk(id, Qdisk::let_go);
             }
-            QdiskOutput::Remembered(number) => {
+            QdiskOutput::RecordStored(number) => {
                 self.with(id, |node, cx| node.remembered(cx, number));
             }
             QdiskOutput::Kill(node) => {

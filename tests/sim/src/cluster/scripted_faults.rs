@@ -65,12 +65,13 @@ impl ClusterSim {
     }
 
     fn leave_for_good(&mut self, node: NodeId) -> Result<(), Failure> {
-        if self.machines.values().filter(|m| !m.broken).count() < 2 || self.machines[&node].broken {
+        if self.machines.values().filter(|m| !m.host_failure).count() < 2 || self.machines[&node].host_failure
+        {
             return Ok(());
         }
         let machine = self.machine(node);
         // The node does not restart automatically.
-        (machine.broken, machine.uses) = (true, None);
+        (machine.host_failure, machine.uses) = (true, None);
         let keeps = self.mutation == Some(Mutation::KeepVotes);
         self.with(node, |n, cx| if keeps { n.leave(cx) } else { n.resign(cx) });
         let what = format!("those that are left have no quorum, though node {node} left for good");
@@ -78,7 +79,7 @@ impl ClusterSim {
             let view = m.node.as_ref().and_then(Node::view);
             is_active(m) && view.is_some_and(|v| v.member(node).is_none())
         };
-        self.wait(LEAVE_TIMEOUT, &what, |c| c.machines.values().filter(|m| !m.broken).all(goes_on))
+        self.wait(LEAVE_TIMEOUT, &what, |c| c.machines.values().filter(|m| !m.host_failure).all(goes_on))
     }
 
     /// Starts a node while its peer `away` is unavailable. The peer is permanently off, since the same moment or earlier, or only
@@ -91,7 +92,7 @@ impl ClusterSim {
             self.talk_for(rest)?;
         } else {
             self.crash(away);
-            self.machine(away).broken = true;
+            self.machine(away).host_failure = true;
         }
         if kind == FaultKind::Crash {
             let what = format!("node {other} has not gone on without node {away}");
@@ -138,7 +139,7 @@ impl ClusterSim {
             fail!("node {requester} refuses to have node {victim} fenced");
         }
         // The victim does not boot when the switch turns it back on.
-        self.machine(victim).broken = true;
+        self.machine(victim).host_failure = true;
         self.run_until(self.now() + delay)?;
         match kind {
             FaultKind::Crash => self.crash(victim),

@@ -134,7 +134,7 @@ pub struct Host {
     sockets: BTreeMap<LinkId, Socket>,
     links: BTreeMap<(usize, ConnId), LinkId>,
     calls: Vec<ConnectAttempt>,
-    returning: Vec<PendingBuffers>,
+    promotable_volumes: Vec<PendingBuffers>,
     finished: Rc<CompletionQueue>,
     next: u64,
     /// The host is logging out permanently.
@@ -171,7 +171,7 @@ impl Host {
             sockets: BTreeMap::new(),
             links: BTreeMap::new(),
             calls: Vec::new(),
-            returning: Vec::new(),
+            promotable_volumes: Vec::new(),
             finished: Rc::default(),
             next: 0,
             leaving: false,
@@ -203,9 +203,9 @@ impl Host {
             None => c.again,
         });
         let disks = self.disks.values().map(Disk::next_deadline);
-        let returning = self.returning.iter().map(|r| r.at);
+        let promotable_volumes = self.promotable_volumes.iter().map(|r| r.at);
         let calls = self.calls.iter().map(|c| c.due);
-        sessions.chain(disks).chain(returning).chain(calls).min().unwrap_or(Mono::NEVER)
+        sessions.chain(disks).chain(promotable_volumes).chain(calls).min().unwrap_or(Mono::NEVER)
     }
 
     /// Takes the connection attempts that are due. Answer each with [`Host::answered`], or postpone it with [`Host::put_off`].
@@ -472,7 +472,9 @@ impl Host {
 
     /// Whether every session is logged out.
     pub fn has_left(&self) -> bool {
-        self.leaving && self.carriers.iter().all(|c| c.session.is_none()) && self.returning.is_empty()
+        self.leaving
+            && self.carriers.iter().all(|c| c.session.is_none())
+            && self.promotable_volumes.is_empty()
     }
 
     /// Kills the host's process. Its state machines are shut down without any network traffic so that they return what they hold.

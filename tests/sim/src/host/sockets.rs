@@ -84,16 +84,17 @@ impl Host {
         let Some(socket) = self.sockets.remove(&link) else { return };
         if socket.armed.is_some() || socket.sending.is_some() {
             let at = self.now + Duration::from_micros(self.random.below(3_000));
-            let returning = PendingBuffers { at, id: socket.id, rx: socket.armed, tx: socket.sending };
-            self.returning.push(returning);
+            let promotable_volumes =
+                PendingBuffers { at, id: socket.id, rx: socket.armed, tx: socket.sending };
+            self.promotable_volumes.push(promotable_volumes);
         }
     }
 
     /// Returns the buffers that the kernel has released.
     pub(super) fn give_back(&mut self) -> bool {
         let now = self.now;
-        let (due, rest): (Vec<_>, Vec<_>) = self.returning.drain(..).partition(|r| r.at <= now);
-        self.returning = rest;
+        let (due, rest): (Vec<_>, Vec<_>) = self.promotable_volumes.drain(..).partition(|r| r.at <= now);
+        self.promotable_volumes = rest;
         let any = !due.is_empty();
         for PendingBuffers { id: (at, conn), rx, tx, .. } in due {
             let keep = self.config.mutation == Some(Mutation::KeepBatches);

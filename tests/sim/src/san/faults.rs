@@ -31,7 +31,7 @@ pub(super) enum PortalMode {
 pub(super) struct Portal {
     pub address: SocketAddr,
     pub node: usize,
-    pub door: PortalMode,
+    pub gate: PortalMode,
     pub health: PathHistory,
 }
 
@@ -67,7 +67,7 @@ impl SanSim {
                 let portal = self.random.below(self.portals.len() as u64) as usize;
                 let node = self.portals[portal].node;
                 let others = |(i, p): (usize, &super::Portal)| {
-                    i != portal && p.node == node && p.door == PortalMode::Open
+                    i != portal && p.node == node && p.gate == PortalMode::Open
                 };
                 if self.portals.iter().enumerate().any(others) {
                     let time = self.length(2 * replacement);
@@ -163,7 +163,7 @@ impl SanSim {
 
     /// Takes a portal down for `time`.
     fn shut(&mut self, portal: usize, time: Duration) {
-        if self.portals[portal].door != PortalMode::Open {
+        if self.portals[portal].gate != PortalMode::Open {
             return;
         }
         let silent = self.random.below(2) == 0;
@@ -172,7 +172,7 @@ impl SanSim {
             "shut",
             &[portal as u64, u64::from(silent), time.as_micros() as u64],
         );
-        self.portals[portal].door = if silent { PortalMode::Silent } else { PortalMode::Refuses };
+        self.portals[portal].gate = if silent { PortalMode::Silent } else { PortalMode::Refuses };
         let links: Vec<LinkId> = self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
         for link in links {
             if silent {
@@ -272,13 +272,13 @@ impl SanSim {
             FaultEnd::Go(link) => {
                 // A link to a silent portal stays frozen until the portal reopens.
                 let portal = self.routes.get(&link).map(|&p| &self.portals[p]);
-                if portal.is_none_or(|p| p.door != PortalMode::Silent) {
+                if portal.is_none_or(|p| p.gate != PortalMode::Silent) {
                     self.net.go(link);
                 }
             }
             FaultEnd::Open(portal) => {
                 self.trace.note(self.time.now(), "open", &[portal as u64]);
-                self.portals[portal].door = PortalMode::Open;
+                self.portals[portal].gate = PortalMode::Open;
                 self.portals[portal].health.mend(self.time.now());
                 let links: Vec<LinkId> =
                     self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
@@ -334,7 +334,7 @@ impl SanSim {
             let portal = self.portals[at];
             let Some(host) = &mut self.host else { return };
             let target = self.nodes[portal.node].target();
-            match (portal.door, target) {
+            match (portal.gate, target) {
                 (PortalMode::Silent, _) => host.put_off(call, self.time.now() + Duration::from_secs(1)),
                 (PortalMode::Open, Some(target)) => {
                     let link = self.net.connect();
@@ -394,7 +394,7 @@ impl SanSim {
         let patience = t.replacement + t.ping_interval + t.ping + ERROR_DELAY_MAX;
         for node in 0..self.nodes.len() {
             let runs = self.nodes[node].runs();
-            let dark = self.portals.iter().all(|p| p.node != node || p.door != PortalMode::Open || !runs);
+            let dark = self.portals.iter().all(|p| p.node != node || p.gate != PortalMode::Open || !runs);
             let since = *self.dark[node].get_or_insert(self.time.now());
             if !dark {
                 self.dark[node] = None;

@@ -100,7 +100,7 @@ impl SanSim {
         let portal = |i: usize| Portal {
             address: address(i),
             node: i / scenario.portals,
-            door: PortalMode::Open,
+            gate: PortalMode::Open,
             health: PathHistory::new(Mono::ZERO),
         };
         let portals: Vec<Portal> = (0..scenario.nodes * scenario.portals).map(portal).collect();

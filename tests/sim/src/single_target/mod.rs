@@ -225,7 +225,7 @@ impl TargetSim {
                 self.tick(i);
             }
             self.hear(i)?;
-            self.greet(i);
+            self.start_volume_handshake(i);
             if load && self.next_load[i] <= self.time.now() {
                 self.load(i);
             }
@@ -328,7 +328,7 @@ impl TargetSim {
     }
 
     /// Clears each LUN's unit attentions before the LUN is used.
-    fn greet(&mut self, i: usize) {
+    fn start_volume_handshake(&mut self, i: usize) {
         for unit in 0..self.scenario.units {
             if self.greetings[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
                 let first = self.initiators[i].greets(unit as u32);

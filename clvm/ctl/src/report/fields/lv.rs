@@ -54,7 +54,7 @@ fn active<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
 /// Whether the LV is active, or `None` if that is unknown.
 fn is_active(row: &ReportRow<'_>) -> Option<bool> {
     let (group, lv) = row.group().zip(row.lv())?;
-    let is_known = !matches!(row.world.states.daemon, DaemonState::Unasked | DaemonState::Silent(_));
+    let is_known = !matches!(row.world.states.daemon, DaemonState::NotQueried | DaemonState::Silent(_));
     is_known.then(|| row.world.states.is_active(group, lv))
 }
 

@@ -66,7 +66,7 @@ impl MountedDisk {
     }
 
     /// Whether the disk of `entry` is recorded. Does not open any device.
-    pub fn is_noted(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> bool {
+    pub fn is_recorded(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> bool {
         records(p, t)
             .iter()
             .any(|(_, disk)| is_on(entry, disk.number) && disk.sequence == sequence(disk.number))

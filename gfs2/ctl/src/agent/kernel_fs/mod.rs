@@ -49,7 +49,9 @@ fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfEr
         !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
     let fits = |entry: &MountEntry| match wanted {
         Some(disk) => {
-            entry.number == disk || number_of(&entry.source) == wanted || MountedDisk::is_noted(entry, p, t)
+            entry.number == disk
+                || number_of(&entry.source) == wanted
+                || MountedDisk::is_recorded(entry, p, t)
         }
         // Only file systems without a disk get major number 0.
         None => !is_network_fs || (entry.number.0 == 0 && entry.kind != BTRFS),
@@ -68,7 +70,7 @@ fn is_whole(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
 fn note(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
     if own.kind != BTRFS
         && is_whole(own, &places()?, p)
-        && !MountedDisk::is_noted(own, p, t)
+        && !MountedDisk::is_recorded(own, p, t)
         && let Some(disk) = MountedDisk::of(own, p)
     {
         disk.note(t);
@@ -80,7 +82,7 @@ pub fn validate(p: &Parameters) -> Result<(), OcfError> {
     if p.device.is_empty() {
         return Err(wrong("the device parameter is required".into()));
     }
-    if p.is_shared && is_local(p) && !p.only_reads() && !CLUSTER_FS_TYPES.contains(&p.kind.as_str()) {
+    if p.is_shared && is_local(p) && !p.is_read_only_mount() && !CLUSTER_FS_TYPES.contains(&p.kind.as_str()) {
         return Err(wrong(format!(
             "running as a clone would corrupt {}: its file system does not support writes from several nodes",
             p.device

@@ -36,7 +36,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 .map_err(|e| generic(format!("{}: {}", own.at.display(), std::io::Error::from(e))))?;
         }
         for entry in below.into_iter().rev() {
-            take_away(entry, true, p, &mut eviction, t)?;
+            unmount_entry(entry, true, p, &mut eviction, t)?;
         }
         match is_whole.then(|| MountedDisk::of(&own, p)).flatten() {
             Some(disk) => {
@@ -44,27 +44,27 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 held = Some(disk);
                 // Detach the mount first, so that no new users arrive while the old ones exit. Not for btrfs, whose users can be
                 // found only through its mounts.
-                if !p.ends_users || own.kind == BTRFS || unmount(&own.at, UnmountFlags::DETACH).is_err() {
-                    take_away(&own, false, p, &mut eviction, t)?;
+                if !p.kills_users || own.kind == BTRFS || unmount(&own.at, UnmountFlags::DETACH).is_err() {
+                    unmount_entry(&own, false, p, &mut eviction, t)?;
                 }
             }
             // If several subvolumes are stopped concurrently, the last stop waits for the disk.
             None if own.kind == BTRFS && is_local(p) => {
-                take_away(&own, false, p, &mut eviction, t)?;
+                unmount_entry(&own, false, p, &mut eviction, t)?;
                 if places()?.iter().all(|entry| entry.number != own.number) {
                     held = MountedDisk::of(&own, p);
                 }
             }
             // If the disk cannot be opened, there is no way to tell when it is free, so a whole file system is not detached
             // lazily.
-            None => take_away(&own, !is_whole, p, &mut eviction, t)?,
+            None => unmount_entry(&own, !is_whole, p, &mut eviction, t)?,
         }
     }
     while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
         let copies = MountCopies::of(disk.number);
         let users = users::users_of_mounts(Some(disk.number), &copies.places());
         let should_unmount =
-            p.ends_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
+            p.kills_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
         let mut reason = format!("{} is still in use.{}", p.device, copies.tell(should_unmount));
         if users.is_empty() {
             reason += " No process is using it, but a loop device, swap or an NFS export may be.";
@@ -79,14 +79,14 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 }
 
 /// Unmounts one mount. With `may_linger`, detaches it lazily if its users do not exit or new ones keep arriving.
-fn take_away(
+fn unmount_entry(
     entry: &MountEntry,
     may_linger: bool,
     p: &Parameters,
     eviction: &mut UserTermination,
     t: &mut Terminal<'_>,
 ) -> Result<(), OcfError> {
-    let (one, may_linger) = (std::slice::from_ref(entry), may_linger && p.ends_users);
+    let (one, may_linger) = (std::slice::from_ref(entry), may_linger && p.kills_users);
     let mut first = None;
     while places()?.contains(entry) {
         let Err(e) = unmount(&entry.at, UnmountFlags::empty()) else { continue };

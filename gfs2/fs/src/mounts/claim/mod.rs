@@ -177,7 +177,7 @@ impl Admission {
             match result.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(result) => return result,
                 Err(RecvTimeoutError::Timeout) if deadline.is_none_or(|end| Instant::now() < end) => {
-                    progress(obstacle(&lockspace));
+                    progress(admission_blocker(&lockspace));
                 }
                 Err(_) => {
                     is_abandoned.store(true, Ordering::Release);
@@ -286,7 +286,7 @@ impl Admission {
 }
 
 /// What an admission waits for.
-fn obstacle(lockspace: &Lockspace) -> String {
+fn admission_blocker(lockspace: &Lockspace) -> String {
     let all = lockspace.locks.lockspaces().unwrap_or_default();
     match all.iter().find(|space| space.name == lockspace.name) {
         Some(space) if !space.fencing.is_empty() => {

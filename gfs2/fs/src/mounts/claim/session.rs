@@ -82,7 +82,7 @@ impl ClaimEvents {
             }
             LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
             LockSessionEvent::Refused { why: refusal, .. } => self.done = Some(Err(*refusal)),
-            LockSessionEvent::Feared(nodes) => self.awaits_fence = !nodes.is_empty(),
+            LockSessionEvent::AwaitingFence(nodes) => self.awaits_fence = !nodes.is_empty(),
             LockSessionEvent::Said(_, bytes) => {
                 match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
                     Some(Ok(ClaimMessage::Challenge { uuid, to, nonce }))

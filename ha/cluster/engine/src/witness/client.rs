@@ -111,12 +111,12 @@ impl WitnessClient {
     }
 }
 
-fn is_late(e: &io::Error) -> bool {
+fn is_timeout(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
 fn broken(name: &str, e: &io::Error) -> WitnessClientError {
-    if is_late(e) {
+    if is_timeout(e) {
         WitnessClientError::Late(name.to_owned())
     } else {
         WitnessClientError::Broken(name.to_owned(), e.to_string())
@@ -161,7 +161,9 @@ fn explain(server: &str, cluster: &str, fault: &ChannelError) -> WitnessClientEr
         ChannelError::Foreign => {
             format!("{server} runs an incompatible version of plinthd")
         }
-        ChannelError::Unsealed => format!("{server} did not prove that it has the key of cluster {cluster}"),
+        ChannelError::AuthenticationFailed => {
+            format!("{server} did not prove that it has the key of cluster {cluster}")
+        }
         other => format!("{server}: {other}"),
     })
 }

@@ -25,7 +25,7 @@ pub(super) struct ClientConnection {
     /// Whether a request is in progress. Nothing is read until it has finished.
     pub busy: bool,
     /// Whether the client has authenticated by sending a request encrypted with this connection's keys.
-    pub proven: bool,
+    pub is_authenticated: bool,
     frames: FrameBuffer,
     sealed: Option<(String, ChannelCipher)>,
     output: Vec<u8>,
@@ -36,7 +36,7 @@ pub(super) enum PollOutcome {
     /// The connection is waiting for I/O.
     Waits,
     /// A request for the named cluster has arrived.
-    Asks(String, WitnessRequest),
+    RequestReceived(String, WitnessRequest),
     /// The connection has ended, with the reason if that is worth logging.
     Over(Option<ChannelError>),
 }
@@ -47,7 +47,16 @@ impl ClientConnection {
         socket.set_nodelay(true)?;
         let deadline = now + HANDSHAKE_TIMEOUT;
         let (frames, sealed, output) = (FrameBuffer::default(), None, Vec::new());
-        Ok(ClientConnection { socket, from, deadline, busy: false, proven: false, frames, sealed, output })
+        Ok(ClientConnection {
+            socket,
+            from,
+            deadline,
+            busy: false,
+            is_authenticated: false,
+            frames,
+            sealed,
+            output,
+        })
     }
 
     pub fn wants_to_read(&self) -> bool {
@@ -76,8 +85,8 @@ impl ClientConnection {
         match self.hear(keys) {
             Ok(None) => PollOutcome::Waits,
             Ok(Some((cluster, request))) => {
-                (self.busy, self.proven, self.deadline) = (true, true, Mono::NEVER);
-                PollOutcome::Asks(cluster, request)
+                (self.busy, self.is_authenticated, self.deadline) = (true, true, Mono::NEVER);
+                PollOutcome::RequestReceived(cluster, request)
             }
             Err(fault) => {
                 // The error message is only a hint for administrators, so drop whatever the socket does not accept now.

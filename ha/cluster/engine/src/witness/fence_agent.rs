@@ -19,8 +19,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a device's parameters are invalid.
 #[derive(Debug, thiserror::Error)]
 enum ParameterError {
-    #[error("{name} has {count} entries; the maximum is {most}")]
-    TooMany { name: &'static str, count: usize, most: usize },
+    #[error("{name} has {count} entries; the maximum is {max}")]
+    TooMany { name: &'static str, count: usize, max: usize },
     #[error(
         "fence_plinth requires ipaddr=\"HOST\": the storage server, or a comma-separated list of servers"
     )]
@@ -36,11 +36,11 @@ impl From<ParameterError> for FenceAgentError {
 }
 
 /// Splits a comma-separated parameter.
-fn list<'a>(run: &'a FenceRun, name: &'static str, most: usize) -> Result<Vec<&'a str>, ParameterError> {
+fn list<'a>(run: &'a FenceRun, name: &'static str, max: usize) -> Result<Vec<&'a str>, ParameterError> {
     let text = run.parameters.get(name).map_or("", String::as_str);
     let parts: Vec<&str> = text.split(',').map(str::trim).filter(|p| !p.is_empty()).collect();
-    if parts.len() > most {
-        return Err(ParameterError::TooMany { name, count: parts.len(), most });
+    if parts.len() > max {
+        return Err(ParameterError::TooMany { name, count: parts.len(), max });
     }
     Ok(parts)
 }
@@ -98,7 +98,7 @@ fn ask(
         WitnessReply::Refused(reason) | WitnessReply::Failed(reason) => {
             Err(FenceAgentError::Failed(format!("{server}: {reason}")))
         }
-        WitnessReply::Yours { .. } | WitnessReply::Taken { .. } => {
+        WitnessReply::Granted { .. } | WitnessReply::Taken { .. } => {
             Err(FenceAgentError::Failed(format!("{server} sent a reply that does not match the request")))
         }
     }

@@ -84,11 +84,13 @@ impl RequestHandler {
                 Some(reason) => HandlerResult::Now(WitnessReply::Refused(reason)),
                 None => self.votes.claim(now, cluster, &claim),
             },
-            WitnessRequest::LetGo { by, number } => HandlerResult::Now(self.votes.with(cluster, |lease| {
-                lease.let_go(now, by, number);
-                WitnessReply::Done
-            })),
-            WitnessRequest::Remember { by, number, memory } => {
+            WitnessRequest::ReleaseVote { by, number } => {
+                HandlerResult::Now(self.votes.with(cluster, |lease| {
+                    lease.let_go(now, by, number);
+                    WitnessReply::Done
+                }))
+            }
+            WitnessRequest::StoreRecord { by, number, memory } => {
                 self.votes.remember(now, cluster, |lease| lease.remember(now, by, number, memory))
             }
         }
@@ -188,7 +190,7 @@ impl VoteTable {
                 writes = first;
                 // The current holder already has the record.
                 let memory = if claim.holds { Vec::new() } else { lease.kept().memory.clone() };
-                WitnessReply::Yours { memory }
+                WitnessReply::Granted { memory }
             }
             Err(busy) => {
                 let left_ms = busy.left.as_millis().try_into().unwrap_or(u32::MAX);

@@ -69,7 +69,7 @@ struct ServerShared {
     /// Replies from worker threads, by connection number.
     done: Mutex<Vec<(u64, WitnessReply)>>,
     wake: OwnedFd,
-    ends: AtomicBool,
+    is_shutting_down: AtomicBool,
     requests: AtomicU64,
     refused: AtomicU64,
 }
@@ -118,14 +118,14 @@ impl Server {
             key_source: OnceLock::new(),
             done: Mutex::default(),
             wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            ends: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         });
         let serving = ServerLoop {
             shared: Arc::clone(&shared),
             listener,
-            callers: BTreeMap::new(),
+            connections: BTreeMap::new(),
             last: 0,
             working: 0,
             last_warning_at: None,
@@ -168,7 +168,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.shared.ends.store(true, Ordering::Release);
+        self.shared.is_shutting_down.store(true, Ordering::Release);
         self.shared.wake();
         // Any panic in the thread has been logged.
         self.thread.take().and_then(task::Task::join);
@@ -179,7 +179,7 @@ impl Drop for Server {
 struct ServerLoop {
     shared: Arc<ServerShared>,
     listener: TcpListener,
-    callers: BTreeMap<u64, ClientConnection>,
+    connections: BTreeMap<u64, ClientConnection>,
     /// The number given to the most recent connection.
     last: u64,
     working: usize,
@@ -194,7 +194,7 @@ impl ServerLoop {
     fn run(mut self) {
         hurry();
         let probe = thread_probe("the witness service", health::FailureScope::Report, STALL_TIMEOUT);
-        while !self.shared.ends.load(Ordering::Acquire) {
+        while !self.shared.is_shutting_down.load(Ordering::Acquire) {
             let ready = match self.sleep() {
                 Ok(ready) => ready,
                 Err(e) => {
@@ -207,20 +207,20 @@ impl ServerLoop {
             let now = clock::now();
             self.tell(now);
             for (number, hung_up) in ready {
-                let Some(connection) = self.callers.get_mut(&number) else { continue };
+                let Some(connection) = self.connections.get_mut(&number) else { continue };
                 // The client has hung up and no longer waits for its reply.
                 let hung_up = hung_up && !connection.wants_to_read();
                 let outcome = if hung_up { PollOutcome::Over(None) } else { connection.turn(&keys) };
                 self.follow(now, number, outcome);
             }
-            self.callers.retain(|_, connection| connection.deadline > now);
+            self.connections.retain(|_, connection| connection.deadline > now);
             self.accept(now);
         }
     }
 
     /// Sleeps until there is an event. Returns the ready connections, and whether each has hung up.
     fn sleep(&self) -> io::Result<Vec<(u64, bool)>> {
-        let mut numbers = Vec::with_capacity(self.callers.len());
+        let mut numbers = Vec::with_capacity(self.connections.len());
         let mut all = vec![
             PollFd::from_borrowed_fd(self.shared.wake.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(
@@ -228,7 +228,7 @@ impl ServerLoop {
                 if self.accept_retry_at.is_some() { PollFlags::empty() } else { PollFlags::IN },
             ),
         ];
-        for (&number, connection) in &self.callers {
+        for (&number, connection) in &self.connections {
             let mut wanted = PollFlags::empty();
             wanted.set(PollFlags::IN, connection.wants_to_read());
             wanted.set(PollFlags::OUT, connection.wants_to_write());
@@ -236,7 +236,7 @@ impl ServerLoop {
             numbers.push(number);
         }
         let due = self
-            .callers
+            .connections
             .values()
             .map(|c| c.deadline)
             .chain(self.accept_retry_at)
@@ -269,7 +269,7 @@ impl ServerLoop {
 
     fn answer(&mut self, now: Mono, number: u64, reply: &WitnessReply) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
-        if let Some(connection) = self.callers.get_mut(&number) {
+        if let Some(connection) = self.connections.get_mut(&number) {
             let outcome = connection.answer(now, reply);
             self.follow(now, number, outcome);
         }
@@ -278,11 +278,11 @@ impl ServerLoop {
     fn follow(&mut self, now: Mono, number: u64, outcome: PollOutcome) {
         match outcome {
             PollOutcome::Waits => {}
-            PollOutcome::Asks(cluster, request) => self.serve(now, number, &cluster, request),
+            PollOutcome::RequestReceived(cluster, request) => self.serve(now, number, &cluster, request),
             PollOutcome::Over(fault) => {
-                let connection = self.callers.remove(&number);
+                let connection = self.connections.remove(&number);
                 if let (Some(connection), Some(fault)) = (connection, fault) {
-                    self.complain(now, connection.from, &fault);
+                    self.log_refusal(now, connection.from, &fault);
                     self.reload_keys(now);
                 }
             }
@@ -338,7 +338,7 @@ impl ServerLoop {
         }
     }
 
-    fn complain(&mut self, now: Mono, from: IpAddr, fault: &ChannelError) {
+    fn log_refusal(&mut self, now: Mono, from: IpAddr, fault: &ChannelError) {
         let refused = self.shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if self.last_warning_at.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
             self.last_warning_at = Some(now);
@@ -363,29 +363,29 @@ impl ServerLoop {
                     return;
                 }
             };
-            self.make_room();
+            self.enforce_connection_limits();
             if let Ok(connection) = ClientConnection::new(socket, from.ip(), now) {
                 self.last += 1;
-                self.callers.insert(self.last, connection);
+                self.connections.insert(self.last, connection);
             }
         }
     }
 
     /// Closes connections as needed to stay within the limits after one more is accepted.
-    fn make_room(&mut self) {
+    fn enforce_connection_limits(&mut self) {
         let mut unauthenticated: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
-        for (&number, connection) in self.callers.iter().filter(|(_, c)| !c.proven) {
+        for (&number, connection) in self.connections.iter().filter(|(_, c)| !c.is_authenticated) {
             unauthenticated.entry(connection.from).or_default().push(number);
         }
         if unauthenticated.values().map(Vec::len).sum::<usize>() >= UNAUTHENTICATED_MAX {
             let oldest = unauthenticated.values().max_by_key(|all| all.len()).and_then(|all| all.first());
-            oldest.map(|number| self.callers.remove(number));
+            oldest.map(|number| self.connections.remove(number));
         }
-        let authenticated = || self.callers.iter().filter(|(_, c)| c.proven);
+        let authenticated = || self.connections.iter().filter(|(_, c)| c.is_authenticated);
         if authenticated().count() >= AUTHENTICATED_MAX {
             let idle =
                 authenticated().filter(|(_, c)| !c.busy).min_by_key(|(_, c)| c.deadline).map(|(&n, _)| n);
-            idle.map(|number| self.callers.remove(&number));
+            idle.map(|number| self.connections.remove(&number));
         }
     }
 }

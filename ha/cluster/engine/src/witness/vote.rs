@@ -35,7 +35,7 @@ struct VoteState {
     side: Option<LocalPartition>,
     life: NodeIncarnation,
     remember: Option<(u64, Vec<u8>)>,
-    stops: bool,
+    is_stopping: bool,
     online: bool,
     state: String,
 }
@@ -63,8 +63,14 @@ impl WitnessThread {
         let nodes: Vec<NodeId> = node.conf().nodes.iter().map(|n| n.id).collect();
         let deadtime = node.timing().timers.deadtime;
         let state = "not contacted yet".to_owned();
-        let vote =
-            VoteState { side: None, life: node.life(), remember: None, stops: false, online: false, state };
+        let vote = VoteState {
+            side: None,
+            life: node.life(),
+            remember: None,
+            is_stopping: false,
+            online: false,
+            state,
+        };
         let shared = Arc::new(VoteShared { post: Mutex::new(vote), changed: Condvar::new() });
         let (end, ended) = sync_channel(1);
         let worker = VoteWorker {
@@ -77,7 +83,7 @@ impl WitnessThread {
             inbox: Arc::clone(&context.inbox),
             liveness: Arc::clone(&context.liveness),
             is_withheld: false,
-            trouble: None,
+            last_error: None,
         };
         if let Err(e) = task::detach("cluster-witness", move || worker.run(&end)) {
             let reason = format!("cannot start the thread that requests the vote: {e}");
@@ -116,7 +122,7 @@ impl QuorumDevice for WitnessThread {
     }
 
     fn stop(self: Box<Self>) {
-        self.tell(|vote| vote.stops = true);
+        self.tell(|vote| vote.is_stopping = true);
         // The thread may still be in a request. It then finishes shortly, or the lease expires.
         let _ = self.ended.recv_timeout(STOP_TIMEOUT);
     }
@@ -135,7 +141,7 @@ struct VoteWorker {
     /// Whether renewal of the vote is suspended because this node is unhealthy.
     is_withheld: bool,
     /// The last error that was logged.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 impl VoteWorker {
@@ -152,12 +158,12 @@ impl VoteWorker {
             match self.holder.next(clock::now()) {
                 HolderAction::Wait(_) => {}
                 HolderAction::Ask => self.ask(),
-                HolderAction::LetGo => self.let_go("the cluster cannot use it"),
+                HolderAction::ReleaseVote => self.let_go("the cluster cannot use it"),
             }
             self.remember();
         }
         if self.holder.holds(clock::now()) {
-            self.give_back();
+            self.send_release();
         }
         // The caller may have timed out.
         let _ = end.send(());
@@ -168,7 +174,7 @@ impl VoteWorker {
         let shared = Arc::clone(&self.shared);
         let mut vote = shared.post();
         loop {
-            if vote.stops {
+            if vote.is_stopping {
                 return false;
             }
             if let Some(partition) = vote.side.take() {
@@ -197,7 +203,7 @@ impl VoteWorker {
         let shared = Arc::clone(&self.shared);
         self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
             // The node may be using another device by now.
-            if !shared.post().stops {
+            if !shared.post().is_stopping {
                 work(&mut driver.node, cx);
             }
         }));
@@ -225,7 +231,7 @@ impl VoteWorker {
     }
 
     /// Sends one vote request. Returns whether this node claimed to hold the vote, and the reply.
-    fn question(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
+    fn start_request(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
         self.channel()?;
         if let Some(until) = self.holder.shorten(clock::now()) {
             self.run_on_cluster_thread(move |node, cx| node.set_device(cx, Some(until)));
@@ -255,11 +261,11 @@ impl VoteWorker {
         }
         self.is_withheld = false;
         let was_connected = self.channel.is_some();
-        let mut result = self.question();
+        let mut result = self.start_request();
         if was_connected && matches!(result, Err(WitnessClientError::Broken(..))) {
             // The witness has closed the idle connection, or has restarted.
             self.channel = None;
-            result = self.question();
+            result = self.start_request();
         }
         let (held, reply) = match result {
             Ok(response) => response,
@@ -301,7 +307,8 @@ impl VoteWorker {
             return;
         }
         let Some((number, memory)) = self.shared.post().remember.take() else { return };
-        let request = WitnessRequest::Remember { by: self.life(), number: clock::now().as_nanos(), memory };
+        let request =
+            WitnessRequest::StoreRecord { by: self.life(), number: clock::now().as_nanos(), memory };
         match self.channel().and_then(|c| c.ask(&request, PERSIST_TIMEOUT)) {
             Ok(WitnessReply::Done) => self.put(move |node, cx| node.remembered(cx, number)),
             // The node repeats the request in the next view that needs it.
@@ -313,7 +320,7 @@ impl VoteWorker {
     }
 
     fn works(&mut self, state: String) {
-        if self.trouble.take().is_some() {
+        if self.last_error.take().is_some() {
             tracing::info!(witness = %self.server, "the witness is responding again");
         }
         let mut vote = self.shared.post();
@@ -326,9 +333,9 @@ impl VoteWorker {
     fn failed(&mut self, reason: &str) {
         self.channel = None;
         self.holder.failed(clock::now());
-        if self.trouble.as_deref() != Some(reason) {
+        if self.last_error.as_deref() != Some(reason) {
             tracing::error!(witness = %self.server, error = %reason, "witness request failed");
-            self.trouble = Some(reason.to_owned());
+            self.last_error = Some(reason.to_owned());
         }
         let mut vote = self.shared.post();
         (vote.online, vote.state) = (false, reason.to_owned());
@@ -338,14 +345,14 @@ impl VoteWorker {
     fn let_go(&mut self, reason: &str) {
         self.run_on_cluster_thread(|node, cx| node.set_device(cx, None));
         tracing::info!(witness = %self.server, %reason, "releasing the witness's vote");
-        self.give_back();
+        self.send_release();
         self.holder.let_go();
         self.shared.post().state =
             "this node released the vote because it would not be enough for quorum".into();
     }
 
-    fn give_back(&mut self) {
-        let request = WitnessRequest::LetGo { by: self.life(), number: clock::now().as_nanos() };
+    fn send_release(&mut self) {
+        let request = WitnessRequest::ReleaseVote { by: self.life(), number: clock::now().as_nanos() };
         if self.channel().and_then(|c| c.ask(&request, RELEASE_TIMEOUT)).is_err() {
             // If the witness did not receive the release, the lease expires instead.
             self.channel = None;

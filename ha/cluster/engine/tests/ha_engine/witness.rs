@@ -279,21 +279,24 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
         known = world.open();
         known.ask(&claim(1, false), TEST_TIMEOUT).unwrap();
     }
-    assert_eq!(known.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { memory: Vec::new() });
+    assert_eq!(
+        known.ask(&claim(1, true), TEST_TIMEOUT).unwrap(),
+        WitnessReply::Granted { memory: Vec::new() }
+    );
 }
 
 #[test]
 fn cluster_is_refused_after_its_key_is_removed() {
     let world = world();
     let mut channel = world.open();
-    assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Yours { .. })));
+    assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
     world.server.set_keys(ClusterKeys::new());
     assert!(
         matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(why)) if why.contains("its key is gone"))
     );
     assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
-    assert!(matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Yours { .. })));
+    assert!(matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
 }
 
 #[test]
@@ -303,7 +306,7 @@ fn concurrent_claims_give_vote_to_one_node() {
         let mut channel = world.open();
         let answers: Vec<WitnessReply> =
             (0..20).map(|_| channel.ask(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
-        answers.iter().filter(|a| matches!(a, WitnessReply::Yours { .. })).count()
+        answers.iter().filter(|a| matches!(a, WitnessReply::Granted { .. })).count()
     };
     let won: Vec<usize> = std::thread::scope(|scope| {
         let all: Vec<_> = (1..=16).map(|node| scope.spawn(move || ask(node))).collect();
@@ -320,9 +323,12 @@ fn concurrent_claims_give_vote_to_one_node() {
 fn restarted_witness_keeps_state_and_renews_only_the_holder() {
     let world = world();
     let mut one = world.open();
-    assert_eq!(one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { memory: Vec::new() });
+    assert_eq!(
+        one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(),
+        WitnessReply::Granted { memory: Vec::new() }
+    );
     let by = IncarnationId::from(&life(1, 1));
-    let remember = || WitnessRequest::Remember { by, number: number(), memory: vec![1, 2, 3] };
+    let remember = || WitnessRequest::StoreRecord { by, number: number(), memory: vec![1, 2, 3] };
     assert_eq!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
     let World { server, dir, .. } = world;
     drop(server);
@@ -337,14 +343,14 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
         matches!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Taken { .. }),
         "it has to ask first"
     );
-    assert!(matches!(one.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { .. }));
+    assert!(matches!(one.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Granted { .. }));
     assert_eq!(
-        one.ask(&WitnessRequest::LetGo { by, number: number() }, TEST_TIMEOUT).unwrap(),
+        one.ask(&WitnessRequest::ReleaseVote { by, number: number() }, TEST_TIMEOUT).unwrap(),
         WitnessReply::Done
     );
     assert_eq!(
         two.ask(&claim(2, false), TEST_TIMEOUT).unwrap(),
-        WitnessReply::Yours { memory: vec![1, 2, 3] }
+        WitnessReply::Granted { memory: vec![1, 2, 3] }
     );
 }
 

@@ -103,11 +103,11 @@ impl Net {
             while let Some(datagram) = links.poll_datagram(&mut cx) {
                 assert_eq!(datagram.to, address(3 - id, datagram.path));
                 let at = now + ONE_WAY_DELAY;
-                let flying =
+                let in_flight =
                     InFlightDatagram { at, from: id, to: 3 - id, path: datagram.path, bytes: datagram.bytes };
-                self.log.push(flying.clone());
+                self.log.push(in_flight.clone());
                 if !self.cut.contains(&(id, datagram.path)) {
-                    self.time.at(at, flying);
+                    self.time.at(at, in_flight);
                 }
             }
         }

@@ -35,7 +35,7 @@ fn member(me: u32) -> Membership {
         weight: 1,
         stored: PersistedMembership::default(),
         consensus: Duration::from_millis(1000),
-        storing: Duration::from_millis(5000),
+        persist_timeout: Duration::from_millis(5000),
         settle: Duration::from_millis(1),
         spread: Duration::from_millis(10),
         silence: Duration::from_millis(100),
@@ -60,7 +60,7 @@ fn member(me: u32) -> Membership {
 #[test]
 fn proposal_is_delayed_until_peers_notice_the_link_change() {
     let ms = |machine: &Membership, members: &[u32]| {
-        machine.patience(&members.iter().map(|&id| life(id)).collect::<Vec<_>>()).as_millis()
+        machine.proposal_delay(&members.iter().map(|&id| life(id)).collect::<Vec<_>>()).as_millis()
     };
     let mut three = member(3);
     assert_eq!(ms(&three, &[3]), 111, "two that are here seem to be without this one");
@@ -83,7 +83,7 @@ fn proposal_is_delayed_until_peers_notice_the_link_change() {
     one.peer_down(&mut cx, NodeId(2));
     one.peer_up(&mut cx, NodeId(2), Incarnation(1));
     assert_eq!(ms(&one, &[1, 2]), 21, "the third one may be found again, too");
-    one.give_up(&cx);
+    one.abandon_round(&cx);
     assert_eq!(ms(&one, &[1, 2]), 22, "also after a round that failed");
 }
 
@@ -112,12 +112,12 @@ fn view_is_invalidated_when_a_member_forfeits_it() {
     let mut machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
-    machine.consider(&mut cx);
+    machine.evaluate_view(&mut cx);
     assert!(!machine.broken);
     let present = machine.view.as_ref().map(|v| v.id);
     let row = machine.rows[&NodeId(2)].clone();
     machine.merge_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: present, ..row }]);
-    machine.consider(&mut cx);
+    machine.evaluate_view(&mut cx);
     assert!(machine.broken);
 }
 
@@ -131,12 +131,12 @@ fn group_state_source_is_a_continuing_member() {
     let standing = |first| {
         BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), if id == 2 { first } else { MemberStanding::Fresh })))
     };
-    let mut teacher = |first| {
+    let mut groups_sender = |first| {
         let decision = ViewDecision { standing: standing(first), ..ViewDecision::default() };
-        machine.compose(&mut cx, ViewId::default(), &all, &promises, &decision).teacher
+        machine.compose(&mut cx, ViewId::default(), &all, &promises, &decision).groups_sender
     };
-    assert_eq!(teacher(MemberStanding::Continuing), Some(NodeId(2)));
-    assert_eq!(teacher(MemberStanding::Fresh), None, "there are none");
+    assert_eq!(groups_sender(MemberStanding::Continuing), Some(NodeId(2)));
+    assert_eq!(groups_sender(MemberStanding::Fresh), None, "there are none");
 }
 
 #[test]
@@ -145,12 +145,12 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
     machine.update_own_row(|row| row.waits = true);
-    machine.meets = Some(Mono::ZERO);
+    machine.joining_since = Some(Mono::ZERO);
     assert!(machine.next_deadline() <= cx.now);
     let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
     machine.proposed(&mut cx, NodeId(2), ballot, &(1..=3).map(life).collect::<Vec<_>>());
     assert!(matches!(machine.phase, ViewChangePhase::Promised { .. }) && machine.next_deadline() > cx.now);
-    machine.give_up(&cx);
+    machine.abandon_round(&cx);
     assert!(machine.next_deadline() <= cx.now);
     machine.shut_down(&mut cx);
     assert!(machine.next_deadline() > cx.now);
@@ -184,13 +184,13 @@ fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
     let mut judge = NullJudge;
     let mut machine = asks(&mut judge);
     while machine.next_deadline() < Mono::ZERO + Duration::from_millis(6000) {
-        assert!(proposes(&machine) && machine.deaf.is_empty());
+        assert!(proposes(&machine) && machine.unresponsive.is_empty());
         let now = machine.next_deadline();
         machine.tick(&mut Cx { now, judge: &mut judge });
     }
     let now = machine.next_deadline();
     machine.tick(&mut Cx { now, judge: &mut judge });
-    assert!(!proposes(&machine) && machine.deaf.keys().eq([&NodeId(3)]), "not for ever");
+    assert!(!proposes(&machine) && machine.unresponsive.keys().eq([&NodeId(3)]), "not for ever");
 
     let mut machine = asks(&mut judge);
     let row = StatusRow { version: 9, reaches: Vec::new(), ..machine.rows[&NodeId(3)].clone() };

@@ -20,11 +20,11 @@ type VersionAnnouncement = Option<(ConfVersion, bool)>;
 pub(super) struct Fetch {
     links: BTreeMap<NodeId, VersionAnnouncement>,
     /// This node's last announcement.
-    told: VersionAnnouncement,
+    last_reported: VersionAnnouncement,
     /// The outstanding request: the peer, the version and the deadline.
     asked: Option<(NodeId, ConfVersion, Mono)>,
     turn: usize,
-    gathered: TextAssembler,
+    text_assembler: TextAssembler,
 }
 
 impl Fetch {
@@ -45,7 +45,7 @@ impl Configuration {
     pub fn unlinked(&mut self, now: Mono, peer: NodeId) {
         self.fetch.links.remove(&peer);
         self.fetch.asked = self.fetch.asked.filter(|a| a.0 != peer);
-        self.seek(now);
+        self.fetch_missing_conf(now);
     }
 
     fn here(&self) -> (ConfVersion, bool) {
@@ -59,7 +59,7 @@ impl Configuration {
     /// Announces this node's version to all peers, if it has changed.
     pub(super) fn announce(&mut self) {
         let here = self.here();
-        if self.fetch.told.replace(here) != Some(here) {
+        if self.fetch.last_reported.replace(here) != Some(here) {
             let (version, valid) = here;
             for peer in self.fetch.links.keys().copied().collect::<Vec<_>>() {
                 self.send(peer, &DirectMessage::Here { version, valid });
@@ -72,7 +72,7 @@ impl Configuration {
         match DirectMessage::decode(bytes) {
             Some(DirectMessage::Here { version, valid }) => {
                 self.fetch.links.insert(peer, Some((version, valid)));
-                self.seek(now);
+                self.fetch_missing_conf(now);
             }
             Some(DirectMessage::Ask(version)) if version == self.file => {
                 for piece in TextChunk::all(&self.text) {
@@ -92,7 +92,7 @@ impl Configuration {
     }
 
     /// Requests the missing text from a member.
-    pub(super) fn seek(&mut self, now: Mono) {
+    pub(super) fn fetch_missing_conf(&mut self, now: Mono) {
         if self.fetch.asked.is_some_and(|a| a.2 <= now) {
             self.fetch.asked = None;
             self.fetch.turn += 1;
@@ -120,7 +120,7 @@ impl Configuration {
         if self.fetch.asked.is_none_or(|a| (a.0, a.1) != (peer, version)) {
             return;
         }
-        let Some(text) = self.fetch.gathered.take(piece) else { return };
+        let Some(text) = self.fetch.text_assembler.take(piece) else { return };
         // If the text is invalid, another member is asked once this request times out.
         match VersionedConf::read(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {

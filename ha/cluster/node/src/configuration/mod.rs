@@ -46,7 +46,7 @@ use sha2::{Digest, Sha256};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_configuration;
 pub(crate) use state_machine::{ConfOutput, Configuration, QuorateView};
-pub(crate) use wire::is_ours;
+pub(crate) use wire::is_conf_message;
 
 /// The addresses of all nodes of a configuration.
 pub type Addresses = BTreeMap<NodeId, Vec<SocketAddr>>;

@@ -92,7 +92,7 @@ struct VoteRound {
 /// The progress of this node's own request.
 #[derive(Debug, PartialEq, Eq)]
 enum RequestStage {
-    Waits,
+    Waiting,
     /// The text has been offered to these members.
     Offered(Vec<NodeId>),
     /// The request has timed out, and this node's own rejection is in flight.
@@ -129,13 +129,13 @@ pub(crate) struct Configuration {
     /// Whether all members of the current view know the cluster's version.
     pub(super) settled: bool,
     /// The version that must be agreed on first, after all nodes have just started.
-    doubt: Option<ConfVersion>,
+    in_doubt_version: Option<ConfVersion>,
     /// The version of each member's file.
     has: BTreeMap<NodeId, ConfVersion>,
     offers: BTreeMap<NodeId, TextAssembler>,
     round: Option<VoteRound>,
     rounds: u64,
-    wish: Option<LocalRequest>,
+    pending_request: Option<LocalRequest>,
     last_ticket: u64,
     pub(super) fetch: Fetch,
     jobs: BTreeMap<u64, JobPurpose>,
@@ -161,12 +161,12 @@ impl Configuration {
             current: None,
             taken: HighestVersion::default(),
             settled: false,
-            doubt: None,
+            in_doubt_version: None,
             has: BTreeMap::new(),
             offers: BTreeMap::new(),
             round: None,
             rounds: 0,
-            wish: None,
+            pending_request: None,
             last_ticket: 0,
             fetch: Fetch::default(),
             jobs: BTreeMap::new(),
@@ -225,7 +225,7 @@ impl Configuration {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let checked = ha_conf::update(&self.conf, &text).map_err(ConfRejection::Text);
-        let busy = self.round.as_ref().map(|r| r.by).or(self.wish.as_ref().map(|_| self.me));
+        let busy = self.round.as_ref().map(|r| r.by).or(self.pending_request.as_ref().map(|_| self.me));
         let new = checked.and_then(|_| match busy {
             Some(by) => Err(self.busy(by)),
             None => Ok(VersionedConf::read(text)?),
@@ -236,11 +236,11 @@ impl Configuration {
         });
         match new {
             Ok(new) => {
-                self.wish = Some(LocalRequest {
+                self.pending_request = Some(LocalRequest {
                     ticket: Some(ticket),
                     new,
                     until: now + VOTE_TIMEOUT,
-                    stage: RequestStage::Waits,
+                    stage: RequestStage::Waiting,
                 });
                 self.offer_requested_conf();
             }
@@ -254,14 +254,14 @@ impl Configuration {
     }
 
     fn answer(&mut self, result: Result<ConfChange, ConfRejection>) {
-        let Some(wish) = self.wish.take() else { return };
-        match (wish.ticket, result) {
+        let Some(pending_request) = self.pending_request.take() else { return };
+        match (pending_request.ticket, result) {
             (Some(ticket), result) => self.outputs.push_back(ConfOutput::Answer { ticket, result }),
             (None, Ok(_)) => {}
             (None, Err(reason)) => self.log(format!(
                 "this node has cluster.conf version {}, but the cluster uses version {} and rejected this node's file; this node is \
                  not used until you distribute an even higher version with `ccs_tool update`: {reason}",
-                wish.new.version.number,
+                pending_request.new.version.number,
                 self.current.unwrap_or_default().number
             )),
         }
@@ -273,7 +273,7 @@ impl Configuration {
 
     /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
     pub fn view(&mut self, now: Mono, seen: Option<QuorateView>) {
-        (self.settled, self.is_report_sent, self.doubt) = (false, false, None);
+        (self.settled, self.is_report_sent, self.in_doubt_version) = (false, false, None);
         self.heard.clear();
         self.offers.clear();
         match &seen {
@@ -289,8 +289,8 @@ impl Configuration {
         }
         self.seen = seen;
         self.announce();
-        self.greet();
-        self.seek(now);
+        self.send_version_report();
+        self.fetch_missing_conf(now);
     }
 
     /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
@@ -298,18 +298,18 @@ impl Configuration {
         if self.round.take().is_some_and(|round| !round.again) {
             self.drop_prepared();
         }
-        let Some(wish) = &mut self.wish else { return };
-        let lost: Vec<NodeId> = match &wish.stage {
+        let Some(pending_request) = &mut self.pending_request else { return };
+        let lost: Vec<NodeId> = match &pending_request.stage {
             RequestStage::Offered(members) => {
                 members.iter().copied().filter(|m| !seen.members.contains(m)).collect()
             }
             RequestStage::Withdrawn => {
                 return self.refuse("not all members agreed in time; nothing was changed".into());
             }
-            RequestStage::Waits | RequestStage::Valid(_) => return,
+            RequestStage::Waiting | RequestStage::Valid(_) => return,
         };
         if lost.is_empty() {
-            wish.stage = RequestStage::Waits;
+            pending_request.stage = RequestStage::Waiting;
         } else {
             let names = self.names(lost);
             self.refuse(format!("{names} left before all members had agreed; nothing was changed"));
@@ -321,7 +321,7 @@ impl Configuration {
     pub fn forget(&mut self) {
         (self.current, self.round, self.settled) = (None, None, false);
         self.has.clear();
-        match self.wish.as_ref().map(|w| &w.stage) {
+        match self.pending_request.as_ref().map(|w| &w.stage) {
             Some(RequestStage::Valid(_)) => {
                 self.close(
                     "this node lost contact with the cluster before all members had written the file".into(),
@@ -332,7 +332,7 @@ impl Configuration {
                          rejoined";
                 self.answer(Err(ConfRejection::Unclear(reason.into())));
             }
-            Some(RequestStage::Waits) | None => {}
+            Some(RequestStage::Waiting) | None => {}
         }
     }
 
@@ -345,11 +345,11 @@ impl Configuration {
     /// Reports a change in the group's members.
     pub fn group(&mut self, members: &[NodeId]) {
         self.group = members.iter().copied().collect();
-        self.greet();
+        self.send_version_report();
     }
 
     /// Broadcasts this node's versions once all members can receive them.
-    fn greet(&mut self) {
+    fn send_version_report(&mut self) {
         let Some(seen) = self.seen.as_ref().filter(|_| !self.is_report_sent) else { return };
         if seen.members.iter().all(|m| self.group.contains(m)) {
             let have = VersionReport {
@@ -427,7 +427,7 @@ impl Configuration {
             version.number,
             self.name(holder)
         ));
-        self.doubt = Some(version);
+        self.in_doubt_version = Some(version);
         let prepared = self.record.prepared.as_ref().filter(|p| p.version == version);
         if holder == self.me {
             let text = prepared.filter(|_| self.file != version).map_or(&self.text, |p| &p.text).clone();
@@ -439,7 +439,7 @@ impl Configuration {
     fn settle(&mut self, now: Mono, current: ConfVersion) {
         let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
         let has_joined = self.current.replace(current).is_none();
-        (self.settled, self.doubt) = (true, None);
+        (self.settled, self.in_doubt_version) = (true, None);
         let record = self.record.clone();
         if self.file == current {
             self.record = ConfRecord { settled: epoch, prepared: None };
@@ -449,25 +449,25 @@ impl Configuration {
         if self.record != record {
             self.run(JobPurpose::Keep);
         }
-        self.complain(current);
+        self.log_conflicting_confs(current);
         if let Some(warning) = self.used_version_warning().filter(|_| has_joined) {
             self.log(warning);
         }
-        if has_joined && self.file.number > current.number && self.wish.is_none() {
+        if has_joined && self.file.number > current.number && self.pending_request.is_none() {
             let new = VersionedConf {
                 version: self.file,
                 text: self.text.clone(),
                 conf: Box::new(self.conf.clone()),
             };
-            self.wish = Some(LocalRequest {
+            self.pending_request = Some(LocalRequest {
                 ticket: None,
                 new,
                 until: now + VOTE_TIMEOUT,
-                stage: RequestStage::Waits,
+                stage: RequestStage::Waiting,
             });
         }
         self.announce();
-        self.seek(now);
+        self.fetch_missing_conf(now);
         self.finish();
         self.offer_requested_conf();
     }
@@ -484,7 +484,7 @@ impl Configuration {
     }
 
     /// Logs an error if members have different texts with the same version number, which is an administrator's mistake.
-    fn complain(&mut self, current: ConfVersion) {
+    fn log_conflicting_confs(&mut self, current: ConfVersion) {
         let other = |v: &ConfVersion| v.number == current.number && *v != current;
         let conflicting: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
         if !conflicting.is_empty() {
@@ -507,9 +507,13 @@ impl Configuration {
     /// Offers the requested text once the cluster's version is known.
     fn offer_requested_conf(&mut self) {
         let Some(seen) = self.seen.as_ref().filter(|_| self.settled) else { return };
-        let Some(wish) = self.wish.as_mut().filter(|w| w.stage == RequestStage::Waits) else { return };
-        wish.stage = RequestStage::Offered(seen.members.clone());
-        let (version, text) = (wish.new.version, wish.new.text.clone());
+        let Some(pending_request) =
+            self.pending_request.as_mut().filter(|w| w.stage == RequestStage::Waiting)
+        else {
+            return;
+        };
+        pending_request.stage = RequestStage::Offered(seen.members.clone());
+        let (version, text) = (pending_request.new.version, pending_request.new.text.clone());
         self.offer(version, &text);
     }
 
@@ -525,7 +529,7 @@ impl Configuration {
             }
             _ => None,
         };
-        if again && self.doubt != Some(version) {
+        if again && self.in_doubt_version != Some(version) {
             return;
         }
         if let Some(reason) = objection {
@@ -579,9 +583,9 @@ impl Configuration {
         let VoteRound { new, addresses, by, again, .. } = round;
         let version = new.version;
         let from = self.current.unwrap_or(self.file).number;
-        if let Some(wish) = self.wish.as_mut().filter(|_| by == self.me && !again) {
+        if let Some(pending_request) = self.pending_request.as_mut().filter(|_| by == self.me && !again) {
             let later = super::later(&self.conf, &new.conf);
-            wish.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
+            pending_request.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
         }
         self.log(format!(
             "all members agreed to cluster.conf version {} (previously {from})",
@@ -613,7 +617,9 @@ impl Configuration {
 
     /// Replies to the request once all members have written the file.
     fn finish(&mut self) {
-        let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.wish else { return };
+        let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.pending_request else {
+            return;
+        };
         let has = |m: &NodeId| self.has.get(m).is_some_and(|v| v.number >= change.to);
         if self.settled && self.seen.iter().flat_map(|s| &s.members).all(has) {
             let change = change.clone();
@@ -674,11 +680,11 @@ impl Configuration {
             (JobPurpose::Follow(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
             (JobPurpose::Install(new, addresses), Ok(_)) => self.installed(now, new, addresses),
             (JobPurpose::Keep, Ok(_)) => {}
-            (purpose, Err(reason)) => self.put_off(now, purpose, &reason),
+            (purpose, Err(reason)) => self.retry_job_later(now, purpose, &reason),
         }
     }
 
-    fn put_off(&mut self, now: Mono, purpose: JobPurpose, reason: &str) {
+    fn retry_job_later(&mut self, now: Mono, purpose: JobPurpose, reason: &str) {
         self.log(format!("ERROR: cannot store cluster.conf: {reason}; retrying"));
         self.again.push((now + RETRY_DELAY, purpose));
     }
@@ -690,7 +696,7 @@ impl Configuration {
                 round.addresses = Some(addresses);
                 self.send_broadcast(&ConfBroadcast::Yes(ballot));
             }
-            Err(reason) if round.again => self.put_off(now, JobPurpose::Vote(ballot), &reason),
+            Err(reason) if round.again => self.retry_job_later(now, JobPurpose::Vote(ballot), &reason),
             Err(reason) => self.reject(ballot, reason),
         }
     }
@@ -704,14 +710,14 @@ impl Configuration {
             self.send_broadcast(&ConfBroadcast::Has(version));
         }
         self.announce();
-        self.seek(now);
+        self.fetch_missing_conf(now);
     }
 
     /// Returns the latest time at which [`Configuration::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let again = self.again.iter().map(|(at, _)| *at);
-        let wish = self.wish.as_ref().map(|w| w.until);
-        again.chain(wish).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
+        let pending_request = self.pending_request.as_ref().map(|w| w.until);
+        again.chain(pending_request).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
     }
 
     /// Handles expired timers.
@@ -721,14 +727,14 @@ impl Configuration {
         let due: Vec<(Mono, JobPurpose)> = due;
         due.into_iter().for_each(|(_, purpose)| self.run(purpose));
         self.abandon_stalled_request(now);
-        self.seek(now);
+        self.fetch_missing_conf(now);
     }
 
     fn abandon_stalled_request(&mut self, now: Mono) {
-        let Some(wish) = self.wish.as_mut().filter(|w| w.until <= now) else { return };
-        match &wish.stage {
-            RequestStage::Waits => {
-                let missing = match (&self.seen, &self.doubt) {
+        let Some(pending_request) = self.pending_request.as_mut().filter(|w| w.until <= now) else { return };
+        match &pending_request.stage {
+            RequestStage::Waiting => {
+                let missing = match (&self.seen, &self.in_doubt_version) {
                     (None, _) => "there is no quorum",
                     (_, Some(_)) => {
                         "the members are still agreeing on the cluster.conf that they started with"
@@ -738,8 +744,8 @@ impl Configuration {
                 self.refuse(format!("{missing}; nothing was changed"));
             }
             RequestStage::Offered(_) => {
-                wish.stage = RequestStage::Withdrawn;
-                wish.until = now + VOTE_TIMEOUT;
+                pending_request.stage = RequestStage::Withdrawn;
+                pending_request.until = now + VOTE_TIMEOUT;
                 let own = self.round.as_ref().filter(|r| r.by == self.me);
                 let silent = own.map(|r| {
                     let all = r.members.iter().copied().filter(|m| !r.yes.contains(m));
@@ -767,7 +773,7 @@ impl Configuration {
 
     /// Replies with a caveat, because all members have agreed but not all have written the file.
     fn close(&mut self, caveat: String) {
-        if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.wish {
+        if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.pending_request {
             let mut change = change.clone();
             change.later.push(caveat);
             self.answer(Ok(change));

@@ -129,7 +129,7 @@ impl ConfBroadcast {
 }
 
 /// Whether a link message is about cluster.conf instead of membership.
-pub(crate) fn is_ours(bytes: &[u8]) -> bool {
+pub(crate) fn is_conf_message(bytes: &[u8]) -> bool {
     bytes.first() == Some(&DIRECT_MESSAGE_TAG)
 }
 

@@ -14,7 +14,7 @@ impl Node {
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
         self.check_leases(cx);
         let ticket = self.configuration.ask(cx.now, text);
-        self.go_on(cx);
+        self.process_outputs(cx);
         ticket
     }
 
@@ -37,7 +37,7 @@ impl Node {
             result => result,
         };
         self.configuration.done(cx.now, number, result);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Updates the other nodes' addresses after more of their names have resolved.
@@ -49,7 +49,7 @@ impl Node {
             }
         }
         self.links.set_peers(&mut link_cx(cx), peers(self.me, &self.conf, &self.addresses));
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Returns the text of the cluster.conf that this node uses.

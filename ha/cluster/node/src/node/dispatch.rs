@@ -16,7 +16,7 @@ impl Node {
     pub(super) fn linked(&mut self, cx: &mut Cx<'_>, event: LinkEvent) {
         match event {
             LinkEvent::Up { peer, incarnation } => {
-                self.tally.up(peer);
+                self.counter_tracker.up(peer);
                 self.refused_by.remove(&peer);
                 let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
@@ -27,11 +27,11 @@ impl Node {
             }
             LinkEvent::Down { peer, why: reason } => {
                 self.log(format!("[TOTEM] lost the link to {}: {reason}", self.name(peer)));
-                self.tally.down(cx.now, peer, self.timing.timers.deadtime);
+                self.counter_tracker.down(cx.now, peer, self.timing.timers.deadtime);
                 self.member(cx, |m, cx| m.peer_down(cx, peer));
                 self.configuration.unlinked(cx.now, peer);
             }
-            LinkEvent::Message { peer, bytes } if configuration::is_ours(&bytes) => {
+            LinkEvent::Message { peer, bytes } if configuration::is_conf_message(&bytes) => {
                 self.configuration.heard(cx.now, peer, &bytes);
             }
             LinkEvent::Message { peer, bytes } => {
@@ -49,7 +49,7 @@ impl Node {
                 }
             }
             LinkEvent::Late { peer, silent } => {
-                self.tally.late(cx.now, peer, silent);
+                self.counter_tracker.late(cx.now, peer, silent);
                 self.log(log_lines::late(&self.name(peer), silent));
             }
             LinkEvent::Path { peer, path, works } => {
@@ -76,23 +76,23 @@ impl Node {
     }
 
     pub(super) fn agreed(&mut self, cx: &mut Cx<'_>, output: MembershipOutput) {
-        self.tally.counts.messages += u64::from(matches!(output, MembershipOutput::Deliver { .. }));
+        self.counter_tracker.counts.messages += u64::from(matches!(output, MembershipOutput::Deliver { .. }));
         match output {
             MembershipOutput::Send { to, bytes } => self.send_to(cx, to, &bytes),
             MembershipOutput::Persist { number, stored } => {
                 if self.hold.until.is_some() {
                     if self.arbiter.view_relies_on_device() {
-                        // The other members wait `storing` for this write. Release the device while they are still waiting.
-                        self.hold.wait(cx.now, self.timing.storing / 2, number);
+                        // The other members wait `persist_timeout` for this write. Release the device while they are still waiting.
+                        self.hold.wait(cx.now, self.timing.persist_timeout / 2, number);
                     }
                     let memory = device_lease::memory(stored.clone());
-                    self.outputs.push_back(NodeOutput::Remember { number, memory });
+                    self.outputs.push_back(NodeOutput::StoreRecord { number, memory });
                 }
                 self.outputs.push_back(NodeOutput::Persist { number, stored });
             }
             MembershipOutput::Interrupted => {
                 self.fence.interrupted(fence_cx(cx));
-                self.tell(NodeEvent::Interrupted);
+                self.emit_event(NodeEvent::Interrupted);
             }
             MembershipOutput::View { view, place } => self.viewed(cx, view, place),
             MembershipOutput::Deliver { group, from, bytes, place } if group == FENCE_GROUP => {
@@ -134,7 +134,7 @@ impl Node {
     }
 
     pub(super) fn viewed(&mut self, cx: &mut Cx<'_>, view: View, place: u64) {
-        self.tally.viewed(cx.now, &view);
+        self.counter_tracker.viewed(cx.now, &view);
         let lines = log_lines::configuration(&self.addresses, &self.before, &view);
         lines.into_iter().for_each(|line| self.log(line));
         self.before = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
@@ -163,7 +163,7 @@ impl Node {
         (self.configuration.taken, self.pending_persist) = (self.arbiter.taken, None);
         self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
         self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
-        self.tell(NodeEvent::View(view));
+        self.emit_event(NodeEvent::View(view));
         let reason =
             if must_discard_state { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
         self.notify_quorum_change(quorate, reason);
@@ -172,7 +172,7 @@ impl Node {
         }
         match self.leave_stage {
             LeaveStage::Asked(_) if !quorate => self.depart(cx),
-            LeaveStage::Resigns(_) => self.continue_resigning(cx, quorate),
+            LeaveStage::Resigning(_) => self.continue_resigning(cx, quorate),
             _ => {}
         }
     }
@@ -181,7 +181,7 @@ impl Node {
     fn alone(&self) -> LoneStartPolicy {
         let waits = self.conf.cman.wait_for_all == Some(true);
         let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
-        LoneStartPolicy { patience: self.start.patience(is_lower).filter(|_| !waits) }
+        LoneStartPolicy { max_wait: self.start.max_wait(is_lower).filter(|_| !waits) }
     }
 
     /// Updates the mark that is persisted for the next start.
@@ -241,7 +241,7 @@ impl Node {
             self.log(format!("[CMAN] {reason}"));
             self.groups.evict(reason);
             self.emit_group_events();
-            self.tell(NodeEvent::Evicted { why: reason.into() });
+            self.emit_event(NodeEvent::Evicted { why: reason.into() });
         }
     }
 
@@ -279,7 +279,7 @@ impl Node {
                     other_keys,
                     registrations,
                 };
-                self.tally.asked(&run);
+                self.counter_tracker.asked(&run);
                 self.outputs.push_back(NodeOutput::Run(run));
             }
             ha_fence::FenceOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((FENCE_GROUP, bytes)),
@@ -293,14 +293,14 @@ impl Node {
                     self.member(cx, |m, cx| m.reevaluate_quorum(cx));
                 }
                 self.outputs.extend(self.start.fenced(node).map(NodeOutput::Mark));
-                self.tell(NodeEvent::Fenced { node, incarnation, epoch });
+                self.emit_event(NodeEvent::Fenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Unfenced { node, incarnation, epoch } => {
-                self.tell(NodeEvent::Unfenced { node, incarnation, epoch });
+                self.emit_event(NodeEvent::Unfenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Evicted => self.evict("this node was fenced; discarding its state"),
             ha_fence::FenceOutput::Released => self.depart(cx),
-            ha_fence::FenceOutput::Drilled(checks) => self.tell(NodeEvent::Drilled(checks)),
+            ha_fence::FenceOutput::DrillFinished(checks) => self.emit_event(NodeEvent::DrillFinished(checks)),
             ha_fence::FenceOutput::Log(text) => self.outputs.push_back(NodeOutput::FenceLog(text)),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::{Mono, NodeId};
 use ha_membership::BroadcastError;
 
-use super::{Node, is_own};
+use super::{Node, is_internal_group};
 use crate::group::{GroupJoinError, GroupSendError, Groups, PendingGroupOp, VERSION};
 use crate::{Cx, NodeEvent};
 
@@ -26,14 +26,14 @@ impl Node {
     /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::News`].
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) -> Result<(), GroupJoinError> {
         self.check_leases(cx);
-        if is_own(group) {
+        if is_internal_group(group) {
             return Err(GroupJoinError::Name(group.to_owned()));
         }
         if self.is_leaving() {
             return Err(GroupJoinError::Leaving);
         }
         self.groups.join(group)?;
-        self.go_on(cx);
+        self.process_outputs(cx);
         Ok(())
     }
 
@@ -42,7 +42,7 @@ impl Node {
     pub fn send(&mut self, cx: &mut Cx<'_>, group: &str, message: &[u8]) -> Result<(), GroupSendError> {
         self.check_leases(cx);
         self.groups.send(group, message)?;
-        self.go_on(cx);
+        self.process_outputs(cx);
         Ok(())
     }
 
@@ -51,7 +51,7 @@ impl Node {
         self.check_leases(cx);
         self.groups.part(group);
         self.rejoin(cx);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Confirms that the group's user has released everything that it held before [`crate::group::GroupEvent::Evicted`].
@@ -59,7 +59,7 @@ impl Node {
         self.check_leases(cx);
         self.groups.release(group);
         self.rejoin(cx);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Returns the groups that are in use on this node.
@@ -90,7 +90,7 @@ impl Node {
             self.evicted = false;
             self.queued_broadcasts.clear();
             // Include the groups whose user has left since the eviction, because nothing else would remove this node from them.
-            let groups = self.membership.joined().filter(|group| !is_own(group));
+            let groups = self.membership.joined().filter(|group| !is_internal_group(group));
             let groups: Vec<String> = groups.map(str::to_owned).collect();
             self.groups.reset();
             self.member(cx, |m, cx| {
@@ -168,7 +168,7 @@ impl Node {
 
     pub(super) fn emit_group_events(&mut self) {
         for (group, news) in self.groups.take_pending_events() {
-            self.tell(NodeEvent::News { group, news });
+            self.emit_event(NodeEvent::News { group, news });
         }
     }
 }

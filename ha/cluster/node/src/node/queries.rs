@@ -29,7 +29,7 @@ impl Node {
 
     /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
     pub(super) fn is_participating(&self) -> bool {
-        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting)
+        matches!(self.leave_stage, LeaveStage::In | LeaveStage::Resigning(_) | LeaveStage::LeavingGroups)
             && !self.evicted
     }
 
@@ -93,7 +93,7 @@ impl Node {
 
     /// Returns the node's counters since it started.
     pub fn counts(&self) -> NodeCounters {
-        self.tally.counts
+        self.counter_tracker.counts
     }
 
     /// Returns the number of this node's undelivered messages.

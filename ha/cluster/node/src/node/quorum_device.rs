@@ -21,7 +21,7 @@ impl Node {
             (Some(_), None) => self.let_go(cx),
             (_, until) => self.hold.until = until,
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
@@ -31,15 +31,15 @@ impl Node {
             self.membership.recall(&stored);
             self.arbiter.recall(&stored.knowledge);
         }
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
-    /// Reports that the quorum device has persisted an [`crate::NodeOutput::Remember`] and all earlier ones.
+    /// Reports that the quorum device has persisted an [`crate::NodeOutput::StoreRecord`] and all earlier ones.
     pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.check_leases(cx);
         let number = self.hold.remembered(number);
         self.stored(cx, number);
-        self.go_on(cx);
+        self.process_outputs(cx);
     }
 
     /// Expires the quorum device's lease and the groups' lease. This must run before anything else, because the node may have
@@ -54,7 +54,7 @@ impl Node {
         if self.hold.end() <= cx.now {
             self.log("[CMAN] lost contact with quorum device".into());
             self.let_go(cx);
-            self.go_on(cx);
+            self.process_outputs(cx);
         }
     }
 
@@ -127,7 +127,7 @@ mod tests {
             while let Some(output) = node.poll_output() {
                 match output {
                     NodeOutput::Persist { number, .. } => node.persisted(cx, number),
-                    NodeOutput::Remember { number, .. } => {
+                    NodeOutput::StoreRecord { number, .. } => {
                         device_writes.push_back((cx.now + latency, number));
                     }
                     _ => {}

@@ -73,12 +73,12 @@ pub enum QdiskOutput {
     },
     /// This node no longer holds the disk. Call `let_go` once nothing on this node relies on the disk's votes. The other nodes
     /// are told only after that.
-    LetGo {
+    ReleaseVote {
         /// A human-readable reason.
         why: String,
     },
     /// The record passed to `remember` is on the disk, and this node held the disk throughout.
-    Remembered(u64),
+    RecordStored(u64),
     /// This member of the partition has stopped writing, and must be fenced (`allow_kill`).
     Kill(NodeId),
     /// A log line in qdiskd's wording.

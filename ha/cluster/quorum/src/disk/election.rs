@@ -84,7 +84,7 @@ impl Qdisk {
             ElectionRole::Bidding { since } => self.bid(cx, since, &claims, master),
             ElectionRole::Master { since } => {
                 // A fenced master sees this node's claim and releases the disk.
-                let is_fenced = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
+                let is_fenced = |node| self.peers.iter().any(|p| p.node == node && p.is_proven_fenced());
                 self.run_master_cycle(cx, since, master.filter(|m| !is_fenced(*m)));
             }
             ElectionRole::Leaving => {}
@@ -99,7 +99,7 @@ impl Qdisk {
             self.log("Making bid for master".into());
             self.bid = self.bid.wrapping_add(1);
             self.role = ElectionRole::Bidding { since: cx.now };
-            self.hurry(cx);
+            self.run_cycle_now(cx);
             return;
         }
         let lowest = claims.iter().find(|c| c.1 == DiskClaim::Bid).map(|c| c.0);
@@ -107,7 +107,7 @@ impl Qdisk {
         let message = if master.is_some() { ElectionMessage::Nack } else { ElectionMessage::Ack };
         let vote = bidder.map(|b| (b.node, b.sequence, message));
         if vote.is_some() && vote != self.vote {
-            self.hurry(cx);
+            self.run_cycle_now(cx);
         }
         self.vote = vote;
     }
@@ -133,7 +133,7 @@ impl Qdisk {
             self.log("Assuming master role".into());
             self.role = ElectionRole::Master { since: cx.now };
             self.begin_term();
-            self.hurry(cx);
+            self.run_cycle_now(cx);
         }
     }
 
@@ -159,8 +159,9 @@ impl Qdisk {
             self.release(reason);
             return;
         }
-        let steady = self.steady.unwrap_or(cx.now).max(since);
-        let overdue = self.peers.iter_mut().filter(|p| p.is_overdue(steady, cx.now, self.patience));
+        let healthy_since = self.healthy_since.unwrap_or(cx.now).max(since);
+        let overdue =
+            self.peers.iter_mut().filter(|p| p.is_overdue(healthy_since, cx.now, self.claim_timeout));
         let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(PeerSlot::notice).collect();
         for (node, incarnation) in overdue {
             self.notices.push(node);

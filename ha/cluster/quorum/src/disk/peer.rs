@@ -144,7 +144,7 @@ impl PeerSlot {
     }
 
     /// Whether the node is proven fenced and has not written since.
-    pub fn is_harmless(&self) -> bool {
+    pub fn is_proven_fenced(&self) -> bool {
         self.fenced.is_some()
     }
 

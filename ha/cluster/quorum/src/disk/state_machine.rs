@@ -50,7 +50,7 @@ pub struct Qdisk {
     /// How long a write sustains this node's claim, measured from the start of the write.
     pub(super) lease: Duration,
     /// How long another node must be silent before its claim has expired.
-    pub(super) patience: Duration,
+    pub(super) claim_timeout: Duration,
     pub(super) score: u32,
     pub(super) side: LocalPartition,
     /// When `side.enough` last changed.
@@ -73,14 +73,14 @@ pub struct Qdisk {
     /// When this node stopped being the master.
     pub(super) left: Option<Mono>,
     /// The time since which reads and writes have worked.
-    pub(super) steady: Option<Mono>,
+    pub(super) healthy_since: Option<Mono>,
     /// The nodes whose slots need an eviction notice.
     pub(super) notices: Vec<NodeId>,
     /// Whether the next cycle starts immediately.
     pub(super) urgent: bool,
     /// The current I/O error, if any.
-    trouble: Option<String>,
-    memories: [QdiskRecord; 2],
+    io_error: Option<String>,
+    records: [QdiskRecord; 2],
     /// The index of the record that is certainly on the disk. A new record replaces the other one.
     safe: usize,
     /// The index of the newest record.
@@ -109,7 +109,7 @@ impl Qdisk {
             interval,
             lease,
             // One clock may be 1% too fast and another 1% too slow.
-            patience: lease + lease / 32,
+            claim_timeout: lease + lease / 32,
             score: 0,
             side: LocalPartition::default(),
             partition_changed_at: cx.now,
@@ -122,11 +122,11 @@ impl Qdisk {
             handover: config.handover,
             free_since: None,
             left: None,
-            steady: None,
+            healthy_since: None,
             notices: Vec::new(),
             urgent: false,
-            trouble: None,
-            memories: [QdiskRecord::default(), QdiskRecord::default()],
+            io_error: None,
+            records: [QdiskRecord::default(), QdiskRecord::default()],
             safe: 0,
             newest: 0,
             unsaved: None,
@@ -142,14 +142,14 @@ impl Qdisk {
             config,
         };
         disk.log("Quorum Daemon Initializing".into());
-        disk.go_on(cx);
+        disk.start_next_io(cx);
         disk
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: Cx) {
         self.expire(cx);
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Returns the latest time at which [`Qdisk::tick`] must be called.
@@ -184,11 +184,11 @@ impl Qdisk {
         }
         match result {
             Ok(bytes) if bytes.len() == self.slots_bytes() => {
-                if self.cycle_last > self.patience {
-                    self.steady = None;
+                if self.cycle_last > self.claim_timeout {
+                    self.healthy_since = None;
                 }
-                self.steady.get_or_insert(cx.now);
-                if self.trouble.take().is_some() {
+                self.healthy_since.get_or_insert(cx.now);
+                if self.io_error.take().is_some() {
                     self.log("the quorum disk is accessible again".into());
                 }
                 self.take(cx, began, &bytes);
@@ -202,7 +202,7 @@ impl Qdisk {
         let bids = matches!(self.role, ElectionRole::Bidding { .. });
         let pause = if bids { self.interval / 4 } else { self.interval };
         self.due = if std::mem::take(&mut self.urgent) { cx.now } else { (self.began + pause).max(cx.now) };
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Reports the result of an [`QdiskOutput::Write`].
@@ -224,7 +224,7 @@ impl Qdisk {
         } else if matches!(operation, InFlightIo::Write { .. }) {
             self.begin_read(cx);
         }
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Handles a successful write of this node's slot, which has its content as of `began`.
@@ -239,11 +239,11 @@ impl Qdisk {
         self.expire(cx);
         if let ElectionRole::Master { .. } = self.role {
             // The first of these writes contains the start of this node's term.
-            let memory_bytes = self.memories[self.newest].bytes.clone();
+            let memory_bytes = self.records[self.newest].bytes.clone();
             self.put(QdiskOutput::Holds { until, memory: memory_bytes });
             if let Some(number) = memory.filter(|n| self.unsaved == Some(*n)) {
                 self.unsaved = None;
-                self.put(QdiskOutput::Remembered(number));
+                self.put(QdiskOutput::RecordStored(number));
             }
         }
     }
@@ -251,25 +251,25 @@ impl Qdisk {
     /// Moves the disk's record into this node's term. Unfinished writes of earlier masters may still arrive, but they have a
     /// lower order.
     pub(super) fn begin_term(&mut self) {
-        let last = &self.memories[self.newest];
+        let last = &self.records[self.newest];
         let term = QdiskRecord {
             order: ((last.order >> 32) + 1) << 32,
             disk_created_s: self.config.disk_created_s,
             ..last.clone()
         };
         self.newest = 1 - self.safe;
-        self.memories[self.newest] = term;
+        self.records[self.newest] = term;
         self.unsaved = None;
     }
 
     fn fail(&mut self, operation: &str, reason: &str) {
-        self.steady = None;
+        self.healthy_since = None;
         let text = format!("Error {operation} quorum disk: {reason}");
         // Log only once until the disk recovers, because reads and writes may fail with different messages.
-        if self.trouble.is_none() {
+        if self.io_error.is_none() {
             self.log(text.clone());
         }
-        self.trouble = Some(text);
+        self.io_error = Some(text);
     }
 
     /// Drops a claim that was not renewed in time.
@@ -278,10 +278,10 @@ impl Qdisk {
             return;
         }
         if let ElectionRole::Master { .. } = self.role {
-            let reason = self.trouble.clone().unwrap_or_else(|| "the disk is not responding".into());
+            let reason = self.io_error.clone().unwrap_or_else(|| "the disk is not responding".into());
             let reason = format!("no write to the quorum disk succeeded for {:?}: {reason}", self.lease);
             self.log(format!("{reason}; this node is no longer the master"));
-            self.put(QdiskOutput::LetGo { why: reason });
+            self.put(QdiskOutput::ReleaseVote { why: reason });
         }
         self.step_down(cx);
     }
@@ -293,37 +293,37 @@ impl Qdisk {
         }
         (self.role, self.claim_until, self.free_since) = (ElectionRole::None, None, None);
         self.wait_until = cx.now + self.interval * self.config.settings.upgrade_wait;
-        self.hurry(cx);
+        self.run_cycle_now(cx);
     }
 
-    /// Confirms, in response to [`QdiskOutput::LetGo`], that nothing on this node relies on the disk's votes.
+    /// Confirms, in response to [`QdiskOutput::ReleaseVote`], that nothing on this node relies on the disk's votes.
     pub fn let_go(&mut self, cx: Cx) {
         self.expire(cx);
         if self.role == ElectionRole::Leaving {
             self.step_down(cx);
         }
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Starts the next cycle as soon as possible.
-    pub(super) fn hurry(&mut self, cx: Cx) {
+    pub(super) fn run_cycle_now(&mut self, cx: Cx) {
         self.urgent = true;
         self.due = cx.now;
     }
 
-    /// Replaces the disk's record with `memory`. [`QdiskOutput::Remembered`] follows if this node is still the master by then. A later
+    /// Replaces the disk's record with `memory`. [`QdiskOutput::RecordStored`] follows if this node is still the master by then. A later
     /// record supersedes earlier ones.
     pub fn remember(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
         self.expire(cx);
         if matches!(self.role, ElectionRole::Master { .. }) {
-            let order = self.memories[self.newest].order + 1;
+            let order = self.records[self.newest].order + 1;
             self.newest = 1 - self.safe;
-            self.memories[self.newest] =
+            self.records[self.newest] =
                 QdiskRecord { disk_created_s: self.config.disk_created_s, order, bytes: memory };
             self.unsaved = Some(number);
-            self.hurry(cx);
+            self.run_cycle_now(cx);
         }
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Reports a change in this node's partition.
@@ -331,10 +331,10 @@ impl Qdisk {
         self.expire(cx);
         if side.enough != self.side.enough {
             self.partition_changed_at = cx.now;
-            self.hurry(cx);
+            self.run_cycle_now(cx);
         }
         self.side = side;
-        self.go_on(cx);
+        self.start_next_io(cx);
     }
 
     /// Reports that an incarnation of `node` and all earlier ones are fenced. `None` means the incarnation that wrote last.
@@ -343,8 +343,8 @@ impl Qdisk {
         for peer in self.peers.iter_mut().filter(|p| p.node == node) {
             peer.record_fenced(incarnation.map(|l| l.0));
         }
-        self.hurry(cx);
-        self.go_on(cx);
+        self.run_cycle_now(cx);
+        self.start_next_io(cx);
     }
 
     /// Announces on the disk that this node has stopped. [`QdiskOutput::Ended`] follows.
@@ -356,18 +356,18 @@ impl Qdisk {
         } else if self.role != ElectionRole::Leaving {
             self.step_down(cx);
         }
-        self.hurry(cx);
-        self.go_on(cx);
+        self.run_cycle_now(cx);
+        self.start_next_io(cx);
     }
 
     /// Gives up the master role: first the node stops using the votes, then the disk is updated.
     pub(super) fn release(&mut self, reason: String) {
         self.role = ElectionRole::Leaving;
-        self.put(QdiskOutput::LetGo { why: reason });
+        self.put(QdiskOutput::ReleaseVote { why: reason });
     }
 
     /// Starts the next I/O, if one is due.
-    fn go_on(&mut self, cx: Cx) {
+    fn start_next_io(&mut self, cx: Cx) {
         if self.io.is_some() || self.ended || cx.now < self.due && self.notices.is_empty() {
             return;
         }
@@ -419,7 +419,7 @@ impl Qdisk {
         let status = self.status_block(cx);
         let mut data = status.encode(self.config.layout);
         data.resize(usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES), 0);
-        for (index, memory) in self.memories.iter().enumerate().filter(|(_, m)| m.order > 0) {
+        for (index, memory) in self.records.iter().enumerate().filter(|(_, m)| m.order > 0) {
             memory.put(&mut data, index == 1);
         }
         let claim = (self.role != ElectionRole::None).then_some(self.bid);
@@ -500,7 +500,7 @@ impl Qdisk {
             self.peers = others.map(|n| PeerSlot::new(n, cx.now)).collect();
             self.log("Initialization complete".into());
         }
-        let patience = (self.patience, self.interval * 3 / 2);
+        let claim_timeout = (self.claim_timeout, self.interval * 3 / 2);
         let blocks = bytes.chunks(bytes.len() / SLOTS).zip((1..).map(NodeId));
         let mut changes = Vec::new();
         for (block, node) in blocks {
@@ -512,7 +512,7 @@ impl Qdisk {
                 self.own_slot(first, slot.ok());
             } else if let Some(peer) = self.peers.iter_mut().find(|p| p.node == node) {
                 let tko_up = self.config.settings.tko_up;
-                let change = peer.read((began, cx.now), &slot, patience, tko_up);
+                let change = peer.read((began, cx.now), &slot, claim_timeout, tko_up);
                 changes.extend(change.map(|c| (node, c)));
             }
         }
@@ -530,12 +530,12 @@ impl Qdisk {
 
     /// Adopts a record from any slot if it is newer. `index` is its position if it is in this node's own slot.
     fn recall(&mut self, memory: QdiskRecord, index: Option<usize>) {
-        if memory.order <= self.memories[self.newest].order {
+        if memory.order <= self.records[self.newest].order {
             return;
         }
         self.newest = index.unwrap_or(1 - self.safe);
         self.safe = index.unwrap_or(self.safe);
-        self.memories[self.newest] = memory;
+        self.records[self.newest] = memory;
         self.unsaved = None;
     }
 
@@ -555,14 +555,14 @@ impl Qdisk {
         online.push(self.config.me);
         online.sort_unstable();
         DiskStatus {
-            online: self.trouble.is_none() && !hangs && !self.peers.is_empty(),
+            online: self.io_error.is_none() && !hangs && !self.peers.is_empty(),
             state: self.state().to_string(),
             master: self.master(),
             score: self.score,
             score_max: self.score_max(),
             score_needed: self.score_needed(),
             nodes: online,
-            why: match &self.trouble {
+            why: match &self.io_error {
                 Some(error) => error.clone(),
                 None if hangs => "the disk is not responding".into(),
                 None => self.why(cx),

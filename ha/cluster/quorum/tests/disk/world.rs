@@ -143,12 +143,12 @@ impl World {
                 }
                 m.holds = Some(until);
             }
-            QdiskOutput::LetGo { why } => {
+            QdiskOutput::ReleaseVote { why } => {
                 m.let_go.push(why);
                 m.holds = None;
                 self.call(id, Qdisk::let_go);
             }
-            QdiskOutput::Remembered(number) => {
+            QdiskOutput::RecordStored(number) => {
                 assert!(m.holds.is_some());
                 self.remembered = number;
             }

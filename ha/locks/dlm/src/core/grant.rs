@@ -43,12 +43,12 @@ impl LockTable {
     /// Whether another lock holds a mode that conflicts with `wanted`.
     fn is_blocked(&self, lock: &Lock, wanted: Mode) -> bool {
         let held = &self.resource(lock.resource).held;
-        let own = |mode: Mode| lock.queue != LockQueue::Nowhere && lock.mode == Some(mode);
+        let own = |mode: Mode| lock.queue != LockQueue::Unqueued && lock.mode == Some(mode);
         let blocks = |mode: &Mode| held[*mode as usize] > u32::from(own(*mode));
         Mode::ALL.iter().filter(|mode| !wanted.is_compatible(**mode)).any(blocks)
     }
 
-    fn may_have(&self, l: u32, wanted: Mode, is_new: bool) -> bool {
+    fn can_grant(&self, l: u32, wanted: Mode, is_new: bool) -> bool {
         let lock = self.lock(l);
         let [_, converting, waiting] = self.resource(lock.resource).lists;
         if lock.flags.has(Flags::EXPEDITE) {
@@ -70,7 +70,7 @@ impl LockTable {
     fn grantable_mode(&self, l: u32, is_new: bool) -> Option<Mode> {
         let lock = self.lock(l);
         let mut modes = [Some(lock.wanted), lock.alternate_mode()].into_iter().flatten();
-        modes.find(|mode| self.may_have(l, *mode, is_new))
+        modes.find(|mode| self.can_grant(l, *mode, is_new))
     }
 
     /// Whether this conversion would wait for another conversion that waits for it.
@@ -93,7 +93,7 @@ impl LockTable {
         let resource = &self.resources[lock.resource as usize];
         let mut value = resource.value;
         // Unless grants are allowed, another node may know a newer value.
-        value.valid &= !reads || self.door == GrantGate::Open;
+        value.valid &= !reads || self.gate == GrantGate::Open;
         let done = RequestDone {
             who: lock.who,
             id: lock.id,
@@ -144,13 +144,14 @@ impl LockTable {
         let r = self.lock(l).resource;
         if self.is_idle(r) && self.resource(r).value.number == 0 {
             // During a rebuild, start from 0, because holders may still report lower sequence numbers.
-            let is_complete = matches!(self.door, GrantGate::Open | GrantGate::Shut);
-            let (number, valid) = (if is_complete { self.forgotten } else { 0 }, !self.is_doubtful);
+            let is_complete = matches!(self.gate, GrantGate::Open | GrantGate::NoLease);
+            let (number, valid) =
+                (if is_complete { self.max_dropped_sequence } else { 0 }, !self.may_have_lost_values);
             let value = &mut self.resource_mut(r).value;
             *value = ValueBlock { number, valid, ..*value };
         }
-        if self.door != GrantGate::Open {
-            self.put_off(now, l, LockQueue::Waiting);
+        if self.gate != GrantGate::Open {
+            self.defer(now, l, LockQueue::Waiting);
         } else if let Some(mode) = self.grantable_mode(l, true) {
             self.grant(now, l, mode);
             self.notify_blocking_holders(r);
@@ -177,7 +178,7 @@ impl LockTable {
     }
 
     /// Defers a request while grants are not allowed.
-    fn put_off(&mut self, now: Mono, l: u32, queue: LockQueue) {
+    fn defer(&mut self, now: Mono, l: u32, queue: LockQueue) {
         if self.is_refused(l) {
             self.refuse(now, l, LockStatus::Again);
         } else {
@@ -192,7 +193,7 @@ impl LockTable {
     pub fn is_refused(&self, l: u32) -> bool {
         let Lock { mode, wanted, flags, .. } = *self.lock(l);
         flags.has(Flags::NOQUEUE)
-            && self.door == GrantGate::Fenced
+            && self.gate == GrantGate::Fenced
             && !is_middle_conversion(mode, wanted, flags)
     }
 
@@ -215,8 +216,8 @@ impl LockTable {
         let Lock { resource: r, wanted, flags, mode, .. } = *self.lock(l);
         if mode.is_some_and(|mode| mode.gives_up(wanted)) {
             self.grant(now, l, wanted);
-        } else if self.door != GrantGate::Open {
-            self.put_off(now, l, LockQueue::Converting);
+        } else if self.gate != GrantGate::Open {
+            self.defer(now, l, LockQueue::Converting);
         } else if let Some(mode) = self.grantable_mode(l, true) {
             self.grant(now, l, mode);
         } else if !flags.has(Flags::NOQUEUE) && self.is_deadlock(l) {
@@ -244,7 +245,7 @@ impl LockTable {
         self.take(l);
         let lock = self.lock_mut(l);
         (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
-        if queue != LockQueue::Nowhere {
+        if queue != LockQueue::Unqueued {
             self.put(l, queue, false);
         }
     }
@@ -267,7 +268,7 @@ impl LockTable {
     /// Cancels a lock's request, unless it has already been granted.
     pub fn cancel(&mut self, now: Mono, l: u32, status: LockStatus) {
         let Lock { queue, resource: r, mode, wanted, flags, .. } = *self.lock(l);
-        let is_rebuilt = matches!(self.door, GrantGate::Rebuilt | GrantGate::Fenced);
+        let is_rebuilt = matches!(self.gate, GrantGate::Rebuilding | GrantGate::Fenced);
         if queue == LockQueue::Converting && is_rebuilt && is_middle_conversion(mode, wanted, flags) {
             self.lock_mut(l).marks |= CANCELLED;
         } else if matches!(queue, LockQueue::Waiting | LockQueue::Converting) {
@@ -299,7 +300,7 @@ impl LockTable {
         if converting.is_empty() && waiting.is_empty() {
             return;
         }
-        if self.door != GrantGate::Open {
+        if self.gate != GrantGate::Open {
             self.stall(r);
             return;
         }

@@ -69,7 +69,7 @@ pub(crate) enum LockQueue {
     Converting,
     Waiting,
     /// The lock is in no queue, because it is new or its slot is free.
-    Nowhere,
+    Unqueued,
 }
 
 /// The request for which one of this node's locks awaits its master's reply.
@@ -149,9 +149,9 @@ pub(crate) enum GrantGate {
     /// Grants are allowed.
     Open,
     /// No grants, because this node has no valid lease.
-    Shut,
+    NoLease,
     /// No grants, because not all holders have reported their locks.
-    Rebuilt,
+    Rebuilding,
     /// No grants, and the holders that have not reported have failed, so the rebuild lasts until they are fenced.
     Fenced,
 }
@@ -214,14 +214,14 @@ pub(crate) struct LockTable {
     idle_count: usize,
     /// The greatest sequence number of any dropped value. A recreated resource starts from it, because a holder may still report
     /// what it wrote before the resource was dropped.
-    pub forgotten: u64,
+    pub max_dropped_sequence: u64,
     /// The locks of other nodes, by holder number and lock ID.
     pub copies: HashMap<(u8, u64), u32>,
     pub effects: Vec<HolderNotification>,
     /// The grant state of the shard that is being processed.
-    pub door: GrantGate,
+    pub gate: GrantGate,
     /// A resource that looks new in this shard may be an old one whose value was lost.
-    pub is_doubtful: bool,
+    pub may_have_lost_values: bool,
     /// Resources to reexamine once grants are allowed.
     pub stalled: Vec<u32>,
 }
@@ -242,11 +242,11 @@ impl LockTable {
             families: vec![NONE; SHARDS],
             idle: EMPTY,
             idle_count: 0,
-            forgotten: 0,
+            max_dropped_sequence: 0,
             copies: HashMap::new(),
             effects: Vec::new(),
-            door: GrantGate::Open,
-            is_doubtful: false,
+            gate: GrantGate::Open,
+            may_have_lost_values: false,
             stalled: Vec::new(),
         }
     }
@@ -316,7 +316,7 @@ impl LockTable {
     }
 
     /// All resources of a shard.
-    pub fn of_family(&self, family: u16) -> Vec<u32> {
+    pub fn shard_resources(&self, family: u16) -> Vec<u32> {
         let first = self.families[usize::from(family)];
         let next = |r: &u32| Some(self.resource(*r).next).filter(|r| *r != NONE);
         std::iter::successors(Some(first).filter(|r| *r != NONE), next).collect()
@@ -379,7 +379,7 @@ impl LockTable {
     pub fn drop_resource(&mut self, r: u32) {
         debug_assert!(self.is_idle(r), "cannot drop a resource that has locks");
         self.wake(r);
-        self.forgotten = self.forgotten.max(self.resource(r).value.number);
+        self.max_dropped_sequence = self.max_dropped_sequence.max(self.resource(r).value.number);
         let (hash, family) = (self.resource(r).hash, self.resource(r).family);
         self.index.remove(hash, r, &self.resources);
         let (previous, next) = (self.resource(r).previous, self.resource(r).next);
@@ -412,7 +412,7 @@ impl LockTable {
             pid: 0,
             flags: Flags::NONE,
             who,
-            queue: LockQueue::Nowhere,
+            queue: LockQueue::Unqueued,
             mode: None,
             wanted: Mode::Nl,
             told: None,
@@ -459,7 +459,7 @@ impl LockTable {
 
     /// Frees the slot of a lock, which must be in no queue.
     pub fn free(&mut self, l: u32) {
-        debug_assert_eq!(self.lock(l).queue, LockQueue::Nowhere);
+        debug_assert_eq!(self.lock(l).queue, LockQueue::Unqueued);
         let next = self.free_lock_head;
         let lock = self.lock_mut(l);
         let key = (lock.who, lock.id);
@@ -519,10 +519,10 @@ impl LockTable {
         let lock = self.lock_mut(l);
         let (r, queue, mode) = (lock.resource, lock.queue, lock.mode);
         let (previous, next) = (lock.previous, lock.next);
-        if queue == LockQueue::Nowhere {
+        if queue == LockQueue::Unqueued {
             return;
         }
-        lock.queue = LockQueue::Nowhere;
+        lock.queue = LockQueue::Unqueued;
         if let Some(mode) = mode {
             self.resource_mut(r).held[mode as usize] -= 1;
         }

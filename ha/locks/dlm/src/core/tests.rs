@@ -219,7 +219,7 @@ fn lock_and_resource_slots_are_reused() {
         }
         let found = |n: u32| core.find(name(n).as_bytes()).is_some();
         assert!((0..1000).all(|n| found(n) != n.is_multiple_of(2 + round as u32)));
-        let listed: usize = (0..7).map(|family| core.of_family(family).len()).sum();
+        let listed: usize = (0..7).map(|family| core.shard_resources(family).len()).sum();
         assert_eq!(listed, core.resource_count);
     }
     let r = core.find_or_create_resource(&name(1), 0);

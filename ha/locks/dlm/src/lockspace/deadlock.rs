@@ -73,7 +73,7 @@ impl Lockspace {
         if self.core.all().any(long) {
             match self.first() {
                 Some(first) if first == self.me => self.start_deadlock_search(now),
-                Some(first) => self.tell(first, &Message::Suspect),
+                Some(first) => self.send_message(first, &Message::Suspect),
                 None => {}
             }
         }
@@ -87,7 +87,7 @@ impl Lockspace {
         {
             let number = self.search.number;
             self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
-            self.run_request_batch(now);
+            self.start_search_round(now);
             if !self.search.is_due {
                 return;
             }
@@ -101,15 +101,15 @@ impl Lockspace {
         }
     }
 
-    fn run_request_batch(&mut self, now: Mono) {
+    fn start_search_round(&mut self, now: Mono) {
         // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
         self.search.number = (self.search.number + 1).max(self.epoch << 16);
         let number = self.search.number;
         let all = self.members.synced_members();
         self.search.asked = all.iter().copied().collect();
         for node in all {
-            // `tell` skips this node itself.
-            self.tell(node, &Message::Search { number });
+            // `send_message` skips this node itself.
+            self.send_message(node, &Message::Search { number });
         }
         let local_edges = self.waits(now);
         self.handle_wait_edges(now, self.me, number, true, local_edges);
@@ -119,13 +119,16 @@ impl Lockspace {
         let (waits, released) = self.waits(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
-            self.tell(to, &Message::Waits { number, is_last: false, waits, gone: Vec::new() });
+            self.send_message(to, &Message::Waits { number, is_last: false, waits, gone: Vec::new() });
         }
         for released in released.chunks(WAITS_PER_MESSAGE) {
             let released = released.to_vec();
-            self.tell(to, &Message::Waits { number, is_last: false, waits: Vec::new(), gone: released });
+            self.send_message(
+                to,
+                &Message::Waits { number, is_last: false, waits: Vec::new(), gone: released },
+            );
         }
-        self.tell(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
+        self.send_message(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
     }
 
     /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
@@ -209,15 +212,15 @@ impl Lockspace {
         search.round += 1;
         if search.round < SEARCH_ROUNDS && !edges.is_empty() {
             search.persistent_edges = Some(edges);
-            return self.run_request_batch(now);
+            return self.start_search_round(now);
         }
         let released = std::mem::take(&mut search.gone);
         edges.retain(|(_, holds), _| !released.contains(&(holds.process.node, holds.id)));
-        self.decide(now, &edges);
+        self.break_deadlock(now, &edges);
     }
 
     /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
-    fn decide(&mut self, now: Mono, waits: &WaitGraph) {
+    fn break_deadlock(&mut self, now: Mono, waits: &WaitGraph) {
         let Some(mut cycle) = cycle(waits) else { return };
         let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waits));
         cycle.rotate_left(youngest.unwrap_or_default());
@@ -232,7 +235,7 @@ impl Lockspace {
             self.search.is_due = self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
             self.search.victim_master = Some(master);
-            self.tell(master, &Message::Victim { name: &name, waits });
+            self.send_message(master, &Message::Victim { name: &name, waits });
         }
     }
 
@@ -245,7 +248,7 @@ impl Lockspace {
     ) {
         if self.first() == Some(from) {
             self.judge(now, name, waits);
-            self.tell(from, &Message::Judged);
+            self.send_message(from, &Message::VictimCancelled);
         }
     }
 
@@ -263,12 +266,12 @@ impl Lockspace {
         if lock.op == waits.op && resource.name.as_bytes() == name && self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Deadlock);
-            self.carry_out(None);
+            self.deliver_effects(None);
         }
     }
 
     /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
-    pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
+    pub(super) fn handle_victim_cancelled(&mut self, now: Mono, by: NodeId) {
         if self.search.victim_master.take_if(|master| *master == by).is_some() {
             self.start_deadlock_search(now);
         }

@@ -57,7 +57,7 @@ impl Lockspace {
         match event {
             GroupEvent::Active { .. } => {
                 self.is_active = true;
-                self.go_on(now);
+                self.resume_grants(now);
             }
             GroupEvent::Suspended => self.is_active = false,
             GroupEvent::Evicted { why: reason } => {
@@ -73,11 +73,11 @@ impl Lockspace {
             GroupEvent::Members(group)
                 if group.joined.iter().any(|incarnation| incarnation.node == self.me) =>
             {
-                self.come(now, group);
+                self.begin_join(now, group);
             }
             _ => match &mut self.standing {
                 JoinState::Out => {}
-                JoinState::Comes(_) => self.learn(now, event),
+                JoinState::Joining(_) => self.learn(now, event),
                 JoinState::In => {
                     self.apply(now, event);
                     self.read_ahead(now);
@@ -99,7 +99,7 @@ impl Lockspace {
             self.core.free(l);
         }
         for family in 0..SHARDS as u16 {
-            self.core.of_family(family).into_iter().for_each(|r| self.core.drop_resource(r));
+            self.core.shard_resources(family).into_iter().for_each(|r| self.core.drop_resource(r));
         }
         self.core.effects.clear();
         self.core.stalled.clear();
@@ -108,16 +108,16 @@ impl Lockspace {
         }
         self.last = self.last.max(self.epoch);
         (self.standing, self.is_active, self.epoch) = (JoinState::Out, false, 0);
-        self.gathers.clear();
+        self.shard_rebuilds.clear();
         self.words.clear();
-        self.dying.clear();
-        (self.retires, self.is_departing, self.needs_rebalance) = (false, false, false);
+        self.pending_releases.clear();
+        (self.is_retiring, self.is_departing, self.needs_rebalance) = (false, false, false);
         let links = std::mem::take(&mut self.members.links);
         self.members = MemberTable { links, ..MemberTable::new(self.me) };
         self.members.links.values_mut().for_each(crate::members::PeerChannel::close);
     }
 
-    fn come(&mut self, now: Mono, group: &Group) {
+    fn begin_join(&mut self, now: Mono, group: &Group) {
         if !matches!(self.standing, JoinState::Out) {
             self.lose("this node has rejoined the lockspace's group");
         }
@@ -128,12 +128,12 @@ impl Lockspace {
         // in the group's order.
         let asked = place << EVENT_COUNTER_BITS;
         self.standing =
-            JoinState::Comes(PendingJoin { all, feared, place, before, asked, ..PendingJoin::default() });
+            JoinState::Joining(PendingJoin { all, feared, place, before, asked, ..PendingJoin::default() });
         self.request_or_create_state(now);
     }
 
     fn request_or_create_state(&mut self, now: Mono) {
-        let JoinState::Comes(join) = &mut self.standing else { return };
+        let JoinState::Joining(join) = &mut self.standing else { return };
         if join.before.is_empty() {
             let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(join);
             // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
@@ -152,14 +152,14 @@ impl Lockspace {
     fn begin(&mut self, now: Mono, all: &[NodeId], feared: &[NodeIncarnation], is_first: bool) {
         let present = |id: &NodeId| MemberEntry { node: *id, knows: *id == self.me, leaves: false, asked: 0 };
         let others = all.iter().map(present).collect::<Vec<_>>();
-        self.meet(&others, feared);
+        self.add_members(&others, feared);
         self.enter(now);
         let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|family| (family, self.me)).collect();
         self.transfer(now, &moves, !is_first);
     }
 
     /// Adds the current members, and the failed nodes that are not among them.
-    fn meet(&mut self, all: &[MemberEntry], feared: &[NodeIncarnation]) {
+    fn add_members(&mut self, all: &[MemberEntry], feared: &[NodeIncarnation]) {
         self.feared = feared.to_vec();
         for &MemberEntry { node, knows, leaves, asked } in all {
             let member = Member { knows, leaves, asked, ..Member::new(node) };
@@ -178,17 +178,17 @@ impl Lockspace {
     }
 
     fn enter(&mut self, now: Mono) {
-        (self.standing, self.looked) = (JoinState::In, now);
+        (self.standing, self.last_maintenance) = (JoinState::In, now);
         self.events.push_back(LockEvent::Joined);
     }
 
     /// Handles a group event while this node is still waiting for the state.
     fn learn(&mut self, now: Mono, event: &GroupEvent) {
-        let JoinState::Comes(join) = &mut self.standing else { return };
+        let JoinState::Joining(join) = &mut self.standing else { return };
         match event {
             GroupEvent::Members(group) => {
                 self.record_membership_change(group);
-                let JoinState::Comes(join) = &mut self.standing else { return };
+                let JoinState::Joining(join) = &mut self.standing else { return };
                 join.all.clone_from(&group.all);
                 join.feared.clone_from(&group.feared);
                 join.place = group.place;
@@ -212,7 +212,7 @@ impl Lockspace {
                 Some(broadcast @ LockspaceBroadcast::State { .. })
                     if join.is_matching_response(self.me, &broadcast) =>
                 {
-                    self.know(now, &broadcast, event);
+                    self.adopt_state(now, &broadcast, event);
                     return;
                 }
                 Some(LockspaceBroadcast::State { to, .. }) if to != self.me => {
@@ -222,7 +222,7 @@ impl Lockspace {
             },
             _ => {}
         }
-        let JoinState::Comes(join) = &mut self.standing else { return };
+        let JoinState::Joining(join) = &mut self.standing else { return };
         if join.heard.is_some() {
             join.later.push(event.clone());
         }
@@ -233,18 +233,18 @@ impl Lockspace {
     }
 
     /// Adopts the state as of this node's request, and then applies the events since.
-    fn know(&mut self, now: Mono, state: &LockspaceBroadcast, event: &GroupEvent) {
+    fn adopt_state(&mut self, now: Mono, state: &LockspaceBroadcast, event: &GroupEvent) {
         let LockspaceBroadcast::State { epoch, tail, members, masters, .. } = state else { return };
-        let JoinState::Comes(join) = &mut self.standing else { return };
+        let JoinState::Joining(join) = &mut self.standing else { return };
         let Some((_, feared)) = join.heard.take() else { return };
         let later = std::mem::take(&mut join.later);
         (self.epoch, self.tail) = (*epoch, *tail);
-        self.meet(members, &feared);
+        self.add_members(members, &feared);
         let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
         for (family, master) in self.families.iter_mut().zip(each) {
             (family.master, family.since) = (master, *epoch);
             (family.rebuilds, family.moved) = (0, false);
-            (family.is_short, family.is_doubtful) = (false, false);
+            (family.is_missing_report, family.may_have_lost_values) = (false, false);
         }
         self.standing = JoinState::In;
         for earlier in &later {
@@ -261,7 +261,7 @@ impl Lockspace {
         // Abandon the deadlock search, whose replies may never arrive.
         self.search = super::deadlock::DeadlockSearch::default();
         match event {
-            GroupEvent::Members(group) => self.regroup(now, group),
+            GroupEvent::Members(group) => self.handle_membership_change(now, group),
             GroupEvent::Harmless(incarnation) => self.release(now, incarnation),
             GroupEvent::Message { from, bytes } => {
                 if let Some(broadcast) = LockspaceBroadcast::decode(bytes) {
@@ -282,7 +282,7 @@ impl Lockspace {
                     self.broadcast_state(from, *number);
                 }
             }
-            LockspaceBroadcast::State { to, number, .. } => self.greet(*to, *number),
+            LockspaceBroadcast::State { to, number, .. } => self.mark_synced(*to, *number),
             LockspaceBroadcast::Move { to, families } => {
                 let knows = self.members.synced_members().contains(to);
                 let is_senders =
@@ -302,7 +302,7 @@ impl Lockspace {
             LockspaceBroadcast::Broken { peer, since } => {
                 let other = if from == self.me { *peer } else { from };
                 if from == self.me || *peer == self.me {
-                    self.mend(now, other, *since);
+                    self.recover_link(now, other, *since);
                 }
             }
         }
@@ -327,7 +327,7 @@ impl Lockspace {
     }
 
     /// Records that a member has received the state. From now on, all members exchange frames with it.
-    fn greet(&mut self, to: NodeId, number: u64) {
+    fn mark_synced(&mut self, to: NodeId, number: u64) {
         let Some(member) = self.members.find_mut(to).filter(|m| m.asked == number && !m.knows) else {
             return;
         };
@@ -340,7 +340,7 @@ impl Lockspace {
     }
 
     /// Handles a membership change.
-    fn regroup(&mut self, now: Mono, group: &Group) {
+    fn handle_membership_change(&mut self, now: Mono, group: &Group) {
         self.feared.clone_from(&group.feared);
         let mut touched = Vec::new();
         for node in &group.left {
@@ -356,7 +356,7 @@ impl Lockspace {
             self.members.add(Member::new(incarnation.node));
         }
         self.record_membership_change(group);
-        let masters = self.members.lasting();
+        let masters = self.members.eligible_masters();
         let orphaned = |f: &(usize, &super::Shard)| group.left.contains(&f.1.master);
         let families = self.families.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
         let moves: Vec<_> = families.filter_map(|f| Some((f, choose(f, &masters)?))).collect();
@@ -376,7 +376,7 @@ impl Lockspace {
         let touched = all.iter().map(|l| self.core.lock(*l).resource).collect();
         // The failed node does not receive these completions.
         all.into_iter().for_each(|l| self.core.refuse(now, l, LockStatus::Cancelled));
-        self.carry_out(None);
+        self.deliver_effects(None);
         touched
     }
 
@@ -392,7 +392,7 @@ impl Lockspace {
                 self.core.rest(now, r);
             }
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Frees the locks of an incarnation that has been fenced or has left.
@@ -405,7 +405,7 @@ impl Lockspace {
         };
         let ended: Vec<u8> = self.members.iter().filter(|(_, m)| is_covered(m)).map(|(who, _)| who).collect();
         for who in ended {
-            let (touched, writers) = self.strike(who);
+            let (touched, writers) = self.remove_holder_locks(who);
             self.members.all[usize::from(who)] = None;
             self.invalidate_writer_values(who, writers);
             self.grant_on_resources(now, touched);
@@ -413,7 +413,7 @@ impl Lockspace {
     }
 
     /// Recovers from lost messages between this node and another member. Each reports its locks to the other again.
-    fn mend(&mut self, now: Mono, other: NodeId, since: u64) {
+    fn recover_link(&mut self, now: Mono, other: NodeId, since: u64) {
         let Some(who) = self.members.find(other) else { return };
         let link = self.members.link(other);
         if link.since != Some(since) {
@@ -421,7 +421,7 @@ impl Lockspace {
             return;
         }
         link.open(self.epoch);
-        let (touched, mut writers) = self.strike(who);
+        let (touched, mut writers) = self.remove_holder_locks(who);
         writers.extend(self.stop_awaiting_report(who));
         let (mut local_shards, mut peer_shards) = (Vec::new(), Vec::new());
         for (family, entry) in self.families.iter().enumerate() {
@@ -432,9 +432,9 @@ impl Lockspace {
             }
         }
         peer_shards.into_iter().for_each(|family| self.report_shard_locks(now, family));
-        self.tell(other, &Message::Told { epoch: self.epoch });
+        self.send_message(other, &Message::Told { epoch: self.epoch });
         if !local_shards.is_empty() {
-            self.gather(now, local_shards, 1 << who, writers);
+            self.start_rebuild(now, local_shards, 1 << who, writers);
         }
         self.grant_on_resources(now, touched);
     }

@@ -51,7 +51,7 @@ impl Lockspace {
         lock.marks = lock.marks & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
         lock.since = now;
         // The value is as the master reported it, so the local grant state must not invalidate it.
-        self.core.door = GrantGate::Open;
+        self.core.gate = GrantGate::Open;
         let lock = self.core.lock_mut(l);
         if is_retained {
             lock.mode = mode;
@@ -63,7 +63,7 @@ impl Lockspace {
             self.core.free(l);
             self.core.forget(r);
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
@@ -107,18 +107,18 @@ impl Lockspace {
         let age_us = now.since(since).as_micros() as u64;
         if pending == PendingOp::Unlock {
             let value = known_value.filter(|_| marks & WROTE != 0);
-            self.tell(to, &Message::Gone { name, id, op, value });
+            self.send_message(to, &Message::Gone { name, id, op, value });
             return;
         }
         let awaits_grant = lock.asks();
         let value = known_value.filter(|_| mode.is_some());
         let wanted = Some(wanted).filter(|_| awaits_grant);
-        self.tell(to, &Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value });
+        self.send_message(to, &Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value });
         if let (PendingOp::Release, Some(wanted)) = (pending, mode) {
-            self.tell(to, &Message::Convert { family, id, op, wanted, flags, value: None });
+            self.send_message(to, &Message::Convert { family, id, op, wanted, flags, value: None });
         }
         if awaits_grant && marks & CANCELLED != 0 {
-            self.tell(to, &Message::Cancel { family, id, op });
+            self.send_message(to, &Message::Cancel { family, id, op });
         }
     }
 }

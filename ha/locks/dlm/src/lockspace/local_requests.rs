@@ -138,7 +138,7 @@ impl Lockspace {
             }
             let master = self.families[usize::from(family)].master;
             let message = Message::Convert { family, id: lock.0, op, wanted: mode, flags, value: written };
-            self.tell(master, &message);
+            self.send_message(master, &message);
         }
         Ok(self.reply(lock.0))
     }
@@ -161,7 +161,7 @@ impl Lockspace {
             PendingOp::Unlock | PendingOp::Release => return Err(LockRefusal::Busy),
             _ if flags.has(Flags::FORCEUNLOCK) => {
                 self.core.done(l, LockStatus::Cancelled, false);
-                self.carry_out(None);
+                self.deliver_effects(None);
             }
             _ => return Err(LockRefusal::Busy),
         }
@@ -178,7 +178,7 @@ impl Lockspace {
         } else {
             set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
             let master = self.families[usize::from(family)].master;
-            self.tell(master, &Message::Unlock { family, id: lock.0, op, value: written });
+            self.send_message(master, &Message::Unlock { family, id: lock.0, op, value: written });
         }
         Ok(self.reply(lock.0))
     }
@@ -195,11 +195,11 @@ impl Lockspace {
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Cancelled);
-            self.carry_out(None);
+            self.deliver_effects(None);
         } else {
             self.core.lock_mut(l).marks |= CANCELLED;
             let master = self.families[usize::from(family)].master;
-            self.tell(master, &Message::Cancel { family, id: lock.0, op });
+            self.send_message(master, &Message::Cancel { family, id: lock.0, op });
         }
         Ok(())
     }
@@ -248,19 +248,19 @@ impl Lockspace {
         let writes = self.core.lock(l).flags.has(Flags::VALBLK);
         let flags = if writes { Flags::FORCEUNLOCK | Flags::IVVALBLK } else { Flags::FORCEUNLOCK };
         if self.unlock(now, id, flags, 0, None) == Err(LockRefusal::Busy) {
-            self.dying.push(id);
+            self.pending_releases.push(id);
         }
     }
 
     /// Retries the release of exited processes' locks that were busy.
-    pub(super) fn bury(&mut self, now: Mono) {
-        std::mem::take(&mut self.dying).into_iter().for_each(|id| self.give_up(now, id));
+    pub(super) fn retry_releases(&mut self, now: Mono) {
+        std::mem::take(&mut self.pending_releases).into_iter().for_each(|id| self.give_up(now, id));
     }
 
     /// Releases the orphans of process `pid` on `node`, or all of that node's orphans if `pid` is 0.
     pub fn purge(&mut self, now: Mono, node: NodeId, pid: u32) {
         if node != self.me {
-            self.tell(node, &Message::Purge { pid });
+            self.send_message(node, &Message::Purge { pid });
             return;
         }
         let is_match = |l: &u32| {

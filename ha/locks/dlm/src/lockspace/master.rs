@@ -51,7 +51,7 @@ impl Lockspace {
             Message::Blocks { family, id, mode } => self.handle_blocking_notice(from, family, id, mode),
             Message::Demoted { family, id } => self.handle_demoted(from, family, id),
             Message::Value { name, value } => self.handle_value_block(from, name, value),
-            Message::Doubtful { family } => self.handle_shard_in_doubt(now, from, family),
+            Message::ValuesLost { family } => self.handle_shard_in_doubt(now, from, family),
             Message::Told { epoch } => self.handle_locks_reported(now, from.0, epoch),
             Message::Purge { pid } => self.purge(now, self.me, pid),
             Message::Suspect => self.start_deadlock_search(now),
@@ -61,12 +61,12 @@ impl Lockspace {
                 self.continue_deadlock_search(now);
             }
             Message::Victim { name, waits } => self.handle_deadlock_victim(now, from.1, name, waits),
-            Message::Judged => self.judged(now, from.1),
+            Message::VictimCancelled => self.handle_victim_cancelled(now, from.1),
         }
     }
 
     /// Whether this node is the master that the sender addressed.
-    fn is_meant(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
+    fn is_addressed_master(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
         let entry = self.families.get(usize::from(family));
         entry.is_some_and(|entry| entry.master == self.me && entry.since <= epoch)
     }
@@ -75,7 +75,7 @@ impl Lockspace {
         let Some(name) = ResourceName::new(reported.name) else { return };
         let family = family(reported.name, self.tail);
         let who = from.0;
-        if !self.is_meant(from, family) || self.core.copies.contains_key(&(who, reported.id)) {
+        if !self.is_addressed_master(from, family) || self.core.copies.contains_key(&(who, reported.id)) {
             return;
         }
         let is_new = reported.mode.is_none();
@@ -89,7 +89,7 @@ impl Lockspace {
         if is_new && self.core.lock_count >= LOCKS_MAX {
             let ReportedLock { id, op, .. } = *reported;
             let (status, mode) = (LockStatus::Full, None);
-            self.tell(from.1, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
+            self.send_message(from.1, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
             return;
         }
         let r = self.core.find_or_create_resource(&name, family);
@@ -112,12 +112,12 @@ impl Lockspace {
         } else {
             self.core.put(l, LockQueue::Converting, false);
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Finds another member's lock. It may be gone, if both sides ended it at the same time.
     fn copy(&self, from: MessageOrigin, (family, id, _): (u16, u64, u32)) -> Option<u32> {
-        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_meant(from, family))?;
+        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_addressed_master(from, family))?;
         (self.core.resource(self.core.lock(l).resource).family == family).then_some(l)
     }
 
@@ -142,7 +142,7 @@ impl Lockspace {
         self.prepare_core_for_shard(now, key.0);
         self.vote(key.0, from.0);
         self.core.convert(now, l);
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     fn handle_unlock(
@@ -152,7 +152,7 @@ impl Lockspace {
         key: (u16, u64, u32),
         value: Option<ValueBlock>,
     ) {
-        if !self.is_meant(from, key.0) {
+        if !self.is_addressed_master(from, key.0) {
             return;
         }
         let Some(l) = self.copy(from, key) else {
@@ -167,12 +167,12 @@ impl Lockspace {
         self.prepare_core_for_shard(now, key.0);
         self.vote(key.0, from.0);
         self.core.unlock(now, l);
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     fn send_unlock_reply(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
         let (status, mode) = (LockStatus::Unlocked, None);
-        self.tell(to, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
+        self.send_message(to, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
     }
 
     /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was
@@ -187,7 +187,7 @@ impl Lockspace {
     ) {
         let Some(resource_name) = ResourceName::new(name) else { return };
         let family = family(name, self.tail);
-        if !self.is_meant(from, family) {
+        if !self.is_addressed_master(from, family) {
             return;
         }
         if let Some(value) = value {
@@ -202,14 +202,14 @@ impl Lockspace {
         let Some(l) = self.copy(from, key).filter(|l| self.core.lock(*l).op == key.2) else { return };
         self.prepare_core_for_shard(now, key.0);
         self.core.cancel(now, l, LockStatus::Cancelled);
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Handles the previous master's report of a value block.
     fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
         let Some(resource_name) = ResourceName::new(name) else { return };
         let family = family(name, self.tail);
-        if !self.is_meant(from, family) || !self.is_awaited(family, from.0) {
+        if !self.is_addressed_master(from, family) || !self.is_awaited(family, from.0) {
             return;
         }
         let r = self.core.find_or_create_resource(&resource_name, family);
@@ -218,8 +218,8 @@ impl Lockspace {
     }
 
     fn handle_shard_in_doubt(&mut self, now: Mono, from: MessageOrigin, family: u16) {
-        if self.is_meant(from, family) && self.is_awaited(family, from.0) {
-            self.families[usize::from(family)].is_doubtful = true;
+        if self.is_addressed_master(from, family) && self.is_awaited(family, from.0) {
+            self.families[usize::from(family)].may_have_lost_values = true;
             self.in_doubt_until = now + IDLE_RESOURCE_TTL;
         }
     }

@@ -58,10 +58,10 @@ struct Shard {
     /// The shard has moved here from another master, and its rebuild has not finished.
     moved: bool,
     /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
-    is_short: bool,
+    is_missing_report: bool,
     /// The previous master has failed, and the values of its idle resources are lost. For as long as it would have retained them,
     /// a resource that looks new may be an old one.
-    is_doubtful: bool,
+    may_have_lost_values: bool,
     /// The shard's most frequent user, that user's lead over all others, and the total number of uses.
     favourite: u8,
     votes: u32,
@@ -73,7 +73,7 @@ enum JoinState {
     /// This node is not a member.
     Out,
     /// This node has joined the group, and is waiting to learn the master of each shard.
-    Comes(PendingJoin),
+    Joining(PendingJoin),
     In,
 }
 
@@ -92,22 +92,22 @@ pub struct Lockspace {
     members: MemberTable,
     /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
     feared: Vec<NodeIncarnation>,
-    /// When the `is_doubtful` marks of the shards expire.
+    /// When the `may_have_lost_values` marks of the shards expire.
     in_doubt_until: Mono,
     families: Vec<Shard>,
-    gathers: Vec<ShardRebuild>,
+    shard_rebuilds: Vec<ShardRebuild>,
     is_active: bool,
     acts_until: Mono,
     /// A member has joined, and may be given some of the unused shards.
     needs_rebalance: bool,
     /// A shard has been used often enough to check who its main user is.
     has_votes: bool,
-    retires: bool,
+    is_retiring: bool,
     /// `retire` was called in this membership. The driver may leave the group at any time, so a new lock would be unprotected.
     is_departing: bool,
-    looked: Mono,
+    last_maintenance: Mono,
     change: MembershipChange,
-    dying: Vec<LockId>,
+    pending_releases: Vec<LockId>,
     search: DeadlockSearch,
     words: VecDeque<Vec<u8>>,
     events: VecDeque<LockEvent>,
@@ -122,8 +122,8 @@ impl Lockspace {
             since: 0,
             rebuilds: 0,
             moved: false,
-            is_short: false,
-            is_doubtful: false,
+            is_missing_report: false,
+            may_have_lost_values: false,
             favourite: LOCAL_HOLDER,
             votes: 0,
             uses: 0,
@@ -140,16 +140,16 @@ impl Lockspace {
             feared: Vec::new(),
             in_doubt_until: Mono::NEVER,
             families: vec![family; SHARDS],
-            gathers: Vec::new(),
+            shard_rebuilds: Vec::new(),
             is_active: false,
             acts_until: Mono::ZERO,
             needs_rebalance: false,
             has_votes: false,
-            retires: false,
+            is_retiring: false,
             is_departing: false,
-            looked: Mono::ZERO,
+            last_maintenance: Mono::ZERO,
             change: MembershipChange::default(),
-            dying: Vec::new(),
+            pending_releases: Vec::new(),
             search: DeadlockSearch::default(),
             words: VecDeque::new(),
             events: VecDeque::new(),
@@ -166,7 +166,7 @@ impl Lockspace {
         let was_active = self.acts(now);
         self.acts_until = until;
         if !was_active && self.acts(now) {
-            self.go_on(now);
+            self.resume_grants(now);
         }
     }
 
@@ -176,7 +176,11 @@ impl Lockspace {
 
     /// When to call [`Lockspace::tick`].
     pub fn next_deadline(&self) -> Mono {
-        if matches!(self.standing, JoinState::In) { self.looked + MAINTENANCE_INTERVAL } else { Mono::NEVER }
+        if matches!(self.standing, JoinState::In) {
+            self.last_maintenance + MAINTENANCE_INTERVAL
+        } else {
+            Mono::NEVER
+        }
     }
 
     /// Drops expired idle resources, and moves shards to the nodes that use them.
@@ -184,7 +188,7 @@ impl Lockspace {
         if now < self.next_deadline() {
             return;
         }
-        self.looked = now;
+        self.last_maintenance = now;
         while let Some((r, since)) = self.core.longest_idle()
             && now.since(since) >= IDLE_RESOURCE_TTL
         {
@@ -192,10 +196,10 @@ impl Lockspace {
         }
         if now >= self.in_doubt_until {
             self.in_doubt_until = Mono::NEVER;
-            self.families.iter_mut().for_each(|family| family.is_doubtful = false);
+            self.families.iter_mut().for_each(|family| family.may_have_lost_values = false);
         }
-        self.go_on(now);
-        self.bury(now);
+        self.resume_grants(now);
+        self.retry_releases(now);
         self.spread(now);
         self.check_long_waits(now);
     }
@@ -274,32 +278,32 @@ impl Lockspace {
         self.words.push_back(broadcast.encode());
     }
 
-    fn tell(&mut self, to: NodeId, message: &Message<'_>) {
+    fn send_message(&mut self, to: NodeId, message: &Message<'_>) {
         self.members.link(to).send((self.id, self.epoch), message);
     }
 
     /// The grant state of a shard that this node masters.
-    fn door(&self, now: Mono, family: u16) -> GrantGate {
+    fn gate(&self, now: Mono, family: u16) -> GrantGate {
         if self.families[usize::from(family)].rebuilds == 0 {
-            return if self.acts(now) { GrantGate::Open } else { GrantGate::Shut };
+            return if self.acts(now) { GrantGate::Open } else { GrantGate::NoLease };
         }
         let present = self.members.bits(|m| !m.is_lost);
-        let rebuilds = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        let rebuilds = self.shard_rebuilds.iter().filter(|g| g.families.binary_search(&family).is_ok());
         match rebuilds.fold(0, |all, g| all | g.awaits) {
             // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
-            awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilt,
+            awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilding,
             _ => GrantGate::Fenced,
         }
     }
 
     /// Prepares the core to process a shard that this node masters.
     fn prepare_core_for_shard(&mut self, now: Mono, family: u16) {
-        self.core.door = self.door(now, family);
-        self.core.is_doubtful = self.families[usize::from(family)].is_doubtful;
+        self.core.gate = self.gate(now, family);
+        self.core.may_have_lost_values = self.families[usize::from(family)].may_have_lost_values;
     }
 
     /// Grants the requests that were deferred while grants were not allowed.
-    fn go_on(&mut self, now: Mono) {
+    fn resume_grants(&mut self, now: Mono) {
         self.finish(now);
         if !self.acts(now) || self.core.stalled.is_empty() {
             return;
@@ -308,13 +312,13 @@ impl Lockspace {
             let resource = self.core.resource_mut(r);
             if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).family) {
                 self.prepare_core_for_shard(now, self.core.resource(r).family);
-                if self.core.door == GrantGate::Open {
+                if self.core.gate == GrantGate::Open {
                     self.core.grant_waiting(now, r);
                     self.core.complete_deferred(now, r);
                 }
             }
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     fn is_master(&self, family: u16) -> bool {
@@ -322,7 +326,7 @@ impl Lockspace {
     }
 
     /// Notifies holders of the core's decisions. The completion of `requested_lock`, a lock of this node, is returned instead.
-    fn carry_out(&mut self, requested_lock: Option<u64>) -> Option<Completion> {
+    fn deliver_effects(&mut self, requested_lock: Option<u64>) -> Option<Completion> {
         let mut reply = None;
         let mut effects = std::mem::take(&mut self.core.effects);
         for effect in effects.drain(..) {
@@ -354,7 +358,7 @@ impl Lockspace {
 
     fn notify_holder(&mut self, who: u8, message: &Message<'_>) {
         if let Some(to) = self.members.get(who).filter(|m| !m.is_lost).map(|m| m.node) {
-            self.tell(to, message);
+            self.send_message(to, message);
         }
     }
 
@@ -365,7 +369,7 @@ impl Lockspace {
     }
 
     fn reply(&mut self, id: u64) -> LockReply {
-        self.carry_out(Some(id)).map_or(LockReply::Waits(LockId(id)), LockReply::Done)
+        self.deliver_effects(Some(id)).map_or(LockReply::Waits(LockId(id)), LockReply::Done)
     }
 }
 

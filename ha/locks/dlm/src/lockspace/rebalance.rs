@@ -38,14 +38,14 @@ impl Lockspace {
         if !self.feared.is_empty() || !self.acts(now) {
             return;
         }
-        let masters = self.members.lasting();
+        let masters = self.members.eligible_masters();
         let others: Vec<NodeId> = masters.iter().copied().filter(|id| *id != self.me).collect();
-        if others.is_empty() || masters.contains(&self.me) && self.retires {
+        if others.is_empty() || masters.contains(&self.me) && self.is_retiring {
             // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
             return self.finish_retiring_if_done();
         }
         let needs_rebalance = std::mem::take(&mut self.needs_rebalance);
-        if !std::mem::take(&mut self.has_votes) && !needs_rebalance && !self.retires {
+        if !std::mem::take(&mut self.has_votes) && !needs_rebalance && !self.is_retiring {
             return;
         }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
@@ -55,7 +55,7 @@ impl Lockspace {
                 self.has_votes |= entry.uses >= REBALANCE_USES;
                 continue;
             }
-            let to = if self.retires {
+            let to = if self.is_retiring {
                 choose(family, &others)
             } else if entry.uses >= REBALANCE_USES {
                 self.favourite(family)
@@ -93,13 +93,13 @@ impl Lockspace {
             self.events.push_back(LockEvent::Retired);
             return;
         }
-        self.retires = true;
+        self.is_retiring = true;
         self.say(&LockspaceBroadcast::Leave);
         self.spread(now);
     }
 
     pub(super) fn continue_retiring(&mut self, now: Mono) {
-        if self.retires {
+        if self.is_retiring {
             self.spread(now);
         }
     }
@@ -109,13 +109,13 @@ impl Lockspace {
     }
 
     fn finish_retiring_if_done(&mut self) {
-        if !self.retires {
+        if !self.is_retiring {
             return;
         }
         let has_no_shards = self.families.iter().all(|family| family.master != self.me);
-        let is_last = self.members.lasting() == self.members.synced_members() && self.leaves();
+        let is_last = self.members.eligible_masters() == self.members.synced_members() && self.leaves();
         if has_no_shards || is_last {
-            self.retires = false;
+            self.is_retiring = false;
             self.events.push_back(LockEvent::Retired);
         }
     }

@@ -58,17 +58,17 @@ impl Lockspace {
             let from = std::mem::replace(&mut entry.master, to);
             let was_complete = !entry.moved;
             (entry.since, entry.rebuilds) = (self.epoch, 0);
-            (entry.moved, entry.is_short) = (to == self.me, false);
-            let was_doubtful = std::mem::replace(&mut entry.is_doubtful, is_lost && to == self.me);
+            (entry.moved, entry.is_missing_report) = (to == self.me, false);
+            let was_doubtful = std::mem::replace(&mut entry.may_have_lost_values, is_lost && to == self.me);
             (entry.favourite, entry.votes, entry.uses) = (LOCAL_HOLDER, 0, 0);
             if to != self.me && !masters.contains(&to) {
                 masters.push(to);
             }
             if from == self.me && from != to {
-                self.gathers.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
-                self.dismiss(family, to, was_complete);
+                self.shard_rebuilds.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
+                self.stop_mastering(family, to, was_complete);
                 if was_doubtful {
-                    self.tell(to, &Message::Doubtful { family });
+                    self.send_message(to, &Message::ValuesLost { family });
                 }
             }
             if to == self.me {
@@ -79,7 +79,7 @@ impl Lockspace {
         }
         masters.sort_unstable();
         for to in masters {
-            self.tell(to, &Message::Told { epoch: self.epoch });
+            self.send_message(to, &Message::Told { epoch: self.epoch });
         }
         if gained.is_empty() {
             return;
@@ -87,11 +87,11 @@ impl Lockspace {
         gained.sort_unstable();
         gained.iter().for_each(|family| self.adopt(now, *family));
         let awaits = self.members.bits(|m| m.is_lost || m.knows) & !(1 << LOCAL_HOLDER);
-        self.gather(now, gained, awaits, Vec::new());
+        self.start_rebuild(now, gained, awaits, Vec::new());
     }
 
     /// Starts a rebuild that waits for the incarnations in `awaits` to report their locks.
-    pub(super) fn gather(
+    pub(super) fn start_rebuild(
         &mut self,
         now: Mono,
         families: Vec<u16>,
@@ -99,18 +99,18 @@ impl Lockspace {
         writers: Vec<(u8, ResourceName)>,
     ) {
         families.iter().for_each(|family| self.families[usize::from(*family)].rebuilds += 1);
-        self.gathers.push(ShardRebuild { epoch: self.epoch, families, awaits, asks: true, writers });
+        self.shard_rebuilds.push(ShardRebuild { epoch: self.epoch, families, awaits, asks: true, writers });
         self.progress(now);
     }
 
     /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_complete` means that this
     /// node knew all values.
-    fn dismiss(&mut self, family: u16, to: NodeId, is_complete: bool) {
-        for r in self.core.of_family(family) {
+    fn stop_mastering(&mut self, family: u16, to: NodeId, is_complete: bool) {
+        for r in self.core.shard_resources(family) {
             let resource = self.core.resource(r);
             let (name, value) = (resource.name, resource.value);
             if is_complete || resource.known {
-                self.tell(to, &Message::Value { name: name.as_bytes(), value });
+                self.send_message(to, &Message::Value { name: name.as_bytes(), value });
             }
             for l in self.core.locks_of(r) {
                 if self.core.lock(l).who != LOCAL_HOLDER {
@@ -127,7 +127,7 @@ impl Lockspace {
 
     /// Starts mastering a shard, beginning with this node's own locks.
     fn adopt(&mut self, now: Mono, family: u16) {
-        for r in self.core.of_family(family) {
+        for r in self.core.shard_resources(family) {
             self.core.resource_mut(r).known = false;
             for l in self.core.locks_of(r) {
                 self.core.lock_mut(l).told = None;
@@ -149,7 +149,7 @@ impl Lockspace {
             }
             self.core.rest(now, r);
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Reports all of this node's locks in a shard to its master.
@@ -157,18 +157,20 @@ impl Lockspace {
         if self.core.is_unused(family) {
             return;
         }
-        for r in self.core.of_family(family) {
+        for r in self.core.shard_resources(family) {
             self.core.locks_of(r).into_iter().for_each(|l| self.report_lock_to_master(now, l));
         }
     }
 
     /// Whether a shard is being rebuilt and is waiting for the report of holder `who`.
     pub(super) fn is_awaited(&self, family: u16, who: u8) -> bool {
-        self.gathers.iter().any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
+        self.shard_rebuilds
+            .iter()
+            .any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
     }
 
     pub(super) fn handle_locks_reported(&mut self, now: Mono, who: u8, epoch: u64) {
-        for rebuild in self.gathers.iter_mut().filter(|g| g.epoch == epoch) {
+        for rebuild in self.shard_rebuilds.iter_mut().filter(|g| g.epoch == epoch) {
             rebuild.awaits &= !(1 << who);
         }
         self.progress(now);
@@ -179,11 +181,11 @@ impl Lockspace {
     /// are known.
     pub(super) fn stop_awaiting_report(&mut self, who: u8) -> Vec<(u8, ResourceName)> {
         let mut writers = Vec::new();
-        for rebuild in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
+        for rebuild in self.shard_rebuilds.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
             rebuild.awaits &= !(1 << who);
             writers.extend(rebuild.writers.extract_if(.., |writer| writer.0 == who));
             for family in &rebuild.families {
-                self.families[usize::from(*family)].is_doubtful = true;
+                self.families[usize::from(*family)].may_have_lost_values = true;
             }
         }
         writers
@@ -192,9 +194,9 @@ impl Lockspace {
     /// Invalidates the values that an ended incarnation could write. This includes those that it had yet to report, either again
     /// to this node or to a new master that knows none of its locks.
     pub(super) fn invalidate_writer_values(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
-        for rebuild in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
+        for rebuild in self.shard_rebuilds.iter().filter(|g| g.awaits & 1 << who != 0) {
             for family in &rebuild.families {
-                self.families[usize::from(*family)].is_short = true;
+                self.families[usize::from(*family)].is_missing_report = true;
             }
         }
         writers.extend(self.stop_awaiting_report(who));
@@ -209,24 +211,24 @@ impl Lockspace {
     pub(super) fn progress(&mut self, now: Mono) {
         let present = self.members.bits(|m| !m.is_lost);
         let mut families: Vec<u16> = Vec::new();
-        for rebuild in self.gathers.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
+        for rebuild in self.shard_rebuilds.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
             rebuild.asks = false;
             families.extend(&rebuild.families);
         }
         families.retain(|family| !self.core.is_unused(*family));
         for family in families {
             self.prepare_core_for_shard(now, family);
-            if self.core.door == GrantGate::Fenced {
+            if self.core.gate == GrantGate::Fenced {
                 self.reject_noqueue_requests(now, family);
             }
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
         self.finish(now);
     }
 
     /// Refuses NOQUEUE requests, which must not wait for fencing.
     fn reject_noqueue_requests(&mut self, now: Mono, family: u16) {
-        for r in self.core.of_family(family) {
+        for r in self.core.shard_resources(family) {
             let queues = [LockQueue::Converting, LockQueue::Waiting];
             let all = queues.into_iter().flat_map(|queue| self.core.queued(r, queue));
             for l in all.filter(|l| self.core.is_refused(*l)).collect::<Vec<_>>() {
@@ -242,31 +244,31 @@ impl Lockspace {
             return;
         }
         let is_finished = |g: &mut ShardRebuild| g.awaits == 0;
-        for rebuild in self.gathers.extract_if(.., is_finished).collect::<Vec<_>>() {
+        for rebuild in self.shard_rebuilds.extract_if(.., is_finished).collect::<Vec<_>>() {
             for family in rebuild.families {
                 let entry = &mut self.families[usize::from(family)];
                 entry.rebuilds -= 1;
                 if entry.rebuilds > 0 {
                     continue;
                 }
-                let (moved, is_short) =
-                    (std::mem::take(&mut entry.moved), std::mem::take(&mut entry.is_short));
-                if entry.is_doubtful {
+                let (moved, is_missing_report) =
+                    (std::mem::take(&mut entry.moved), std::mem::take(&mut entry.is_missing_report));
+                if entry.may_have_lost_values {
                     self.in_doubt_until = now + IDLE_RESOURCE_TTL;
                 }
-                self.core.door = GrantGate::Open;
-                for r in self.core.of_family(family) {
-                    self.core.resource_mut(r).known &= !(moved && is_short);
+                self.core.gate = GrantGate::Open;
+                for r in self.core.shard_resources(family) {
+                    self.core.resource_mut(r).known &= !(moved && is_missing_report);
                     self.core.settle(now, r, moved);
                 }
             }
         }
-        self.carry_out(None);
+        self.deliver_effects(None);
     }
 
     /// Removes all locks of a member that will report them again or has been fenced. Returns the resources on which it had locks,
     /// and those whose value blocks it could write.
-    pub(super) fn strike(&mut self, who: u8) -> (Vec<u32>, Vec<(u8, ResourceName)>) {
+    pub(super) fn remove_holder_locks(&mut self, who: u8) -> (Vec<u32>, Vec<(u8, ResourceName)>) {
         let (mut touched, mut writers) = (Vec::new(), Vec::new());
         for l in 0..self.core.locks.len() as u32 {
             let lock = self.core.lock(l);

@@ -19,7 +19,7 @@ impl Lockspace {
             master: self.families[usize::from(family)].master,
             holders: Vec::new(),
             waiters: Vec::new(),
-            waits_for: self.obstacles(now, Some(family)),
+            waits_for: self.grant_blockers(now, Some(family)),
         };
         if let Some(r) = self.core.find(name) {
             for queue in [LockQueue::Converting, LockQueue::Waiting, LockQueue::Granted] {
@@ -55,7 +55,7 @@ impl Lockspace {
 
     /// What this node must wait for before it can grant locks on some of the resources that it masters.
     pub fn waits_for(&self, now: Mono) -> Vec<GrantBlocker> {
-        self.obstacles(now, None)
+        self.grant_blockers(now, None)
     }
 
     /// The resources with waiters that this node masters, longest wait first.
@@ -70,13 +70,15 @@ impl Lockspace {
         resources.filter(|resource| self.is_master(resource.family)).map(|resource| resource.name).collect()
     }
 
-    fn obstacles(&self, now: Mono, family: Option<u16>) -> Vec<GrantBlocker> {
+    fn grant_blockers(&self, now: Mono, family: Option<u16>) -> Vec<GrantBlocker> {
         let mut all = Vec::new();
         if !self.acts(now) {
             all.push(GrantBlocker::Quorum);
         }
-        let rebuilds =
-            self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
+        let rebuilds = self
+            .shard_rebuilds
+            .iter()
+            .filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
         let awaits = rebuilds.fold(0, |bits, g| bits | g.awaits);
         for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
             let (lost, node) = (member.is_lost, member.node);
@@ -90,7 +92,7 @@ impl Lockspace {
     pub fn change(&self) -> MembershipChange {
         let fencing = self.members.iter().filter(|(_, m)| m.is_lost).map(|(_, m)| m.node).collect();
         let mut change = MembershipChange { fencing, ..self.change.clone() };
-        change.sequence.1 = change.sequence.0 - u64::from(!self.gathers.is_empty());
+        change.sequence.1 = change.sequence.0 - u64::from(!self.shard_rebuilds.is_empty());
         change
     }
 

@@ -27,12 +27,12 @@ impl Nodes {
     fn new(count: usize, tail: u8) -> Nodes {
         let (now, heard) = (Mono::from_nanos(1_000_000_000), Vec::new());
         let mut nodes = Nodes { all: Vec::new(), now, place: 0, frames: 0, heard };
-        (0..count).for_each(|_| nodes.come(tail));
+        (0..count).for_each(|_| nodes.begin_join(tail));
         nodes.wait(2);
         nodes
     }
 
-    fn come(&mut self, tail: u8) {
+    fn begin_join(&mut self, tail: u8) {
         let node = self.all.len();
         self.all.push(Some(Lockspace::new(LockspaceConfig { me: life(node).node, id: 1, tail })));
         self.members(vec![life(node)], &[]);
@@ -146,7 +146,7 @@ fn masters_are_distributed_and_agreed_by_all_nodes() {
     }
     (0..3).for_each(|n| drop(nodes.name_of(n)));
     // A node that joins later also knows the masters, and locks the resources that it masters without sending messages.
-    nodes.come(0);
+    nodes.begin_join(0);
     nodes.wait(2);
     let name = nodes.name_of(3);
     let frames = nodes.frames;

@@ -117,7 +117,7 @@ impl CodeEmitter<'_> {
             .and(R1, word::SHARED | word::ADOPTED | word::PROLONGED)
             .set(R2, flow.now())
             .shr(R2, SYNC_TIME_SHIFT);
-        a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.tell_at())], |a| {
+        a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.next_sync_at())], |a| {
             Self::exchange(a.xor(entry.word(), word::PROLONGED), retry);
             self.tell(stamp(a, flow, ENTRY), flow)
         });

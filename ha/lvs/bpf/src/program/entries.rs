@@ -28,14 +28,14 @@ pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
 /// margin for a late sweep.
 pub(super) fn stamp(a: &mut Asm, flow: MemOperand<Flow>, to: MemOperand<Entry>) -> &mut Asm {
     a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_AT).mul(R1, 3);
-    a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.tell_at(), R1)
+    a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + SYNC_TIME_SHIFT).set(to.next_sync_at(), R1)
 }
 
 /// Updates the overload flag in the same way as `lvs_table::is_overloaded`.
-fn weigh(a: &mut Asm, server: MemOperand<ServerRow>) -> &mut Asm {
+fn update_overload(a: &mut Asm, server: MemOperand<ServerRow>) -> &mut Asm {
     a.set(R3, server.upper()).when(R3.not(0), |a| {
         a.set(R1, server.load()).set(R2, R1).shr(R2, 32).add32(R1, R2);
-        a.when(server.is_overloaded().not(0), |a| a.set(R3, server.relief()));
+        a.when(server.is_overloaded().not(0), |a| a.set(R3, server.overload_clear_threshold()));
         a.either(R1.ge(R3), |a| a.set(server.is_overloaded(), 1), |a| a.set(server.is_overloaded(), 0))
     })
 }
@@ -44,11 +44,19 @@ impl CodeEmitter<'_> {
     /// Queues `flow` as a change, if it is synchronised to other directors.
     pub(super) fn tell(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
         a.set(R2, flow.entry().word()).and(R2, word::SHARED | word::ADOPTED);
-        self.board(a, R1, GLOBAL_STATE.is_watched()).all(&[R2.is(word::SHARED), R1.u64(0).not(0)], |a| {
-            a.map(R1, &self.maps.news).point(R2, flow).set(R3, size_of::<Flow>()).set(R4, BPF_RB_NO_WAKEUP);
-            a.call(BpfHelper::RingOutput);
-            a.when(R0.not(0), |a| self.board(a, R1, GLOBAL_STATE.has_overflowed()).set(R1.u64(0), 1))
-        })
+        self.global_state(a, R1, GLOBAL_STATE.is_change_tracking_on()).all(
+            &[R2.is(word::SHARED), R1.u64(0).not(0)],
+            |a| {
+                a.map(R1, &self.maps.change_ring)
+                    .point(R2, flow)
+                    .set(R3, size_of::<Flow>())
+                    .set(R4, BPF_RB_NO_WAKEUP);
+                a.call(BpfHelper::RingOutput);
+                a.when(R0.not(0), |a| {
+                    self.global_state(a, R1, GLOBAL_STATE.has_overflowed()).set(R1.u64(0), 1)
+                })
+            },
+        )
     }
 
     /// Ends `flow` before it expires, here and on the other directors.
@@ -153,7 +161,7 @@ impl CodeEmitter<'_> {
             |a| a.atomic_add(server.templates(), sign),
             |a| share(a, R1, FLOW.entry().word()).mul(R1, sign).atomic_add(server.load(), R1),
         );
-        self.board(a, R1, GLOBAL_STATE.entries()).atomic_add(R1.u64(0), sign)
+        self.global_state(a, R1, GLOBAL_STATE.entries()).atomic_add(R1.u64(0), sign)
     }
 
     /// For a connection, drops its template reference. For a template, deletes its reference count.
@@ -209,20 +217,20 @@ impl CodeEmitter<'_> {
             self.account(a, server, 1);
             a.block(|a, undo| {
                 a.when(FLOW.key().kind().has(kind::TEMPLATE), |a| {
-                    self.board(a, R1, GLOBAL_STATE.serials()).set(R2, 2).fetch_add(R1.u64(0), R2);
+                    self.global_state(a, R1, GLOBAL_STATE.serials()).set(R2, 2).fetch_add(R1.u64(0), R2);
                     a.or(R2, 1).set(FLOW.entry().serial(), R2).clear(VALUE);
                     self.build_refcount_key(a, KEY, FLOW.entry().serial());
                     self.store(a, BPF_ANY).jump_if(R0.not(0), undo)
                 });
                 self.copy_key(a, KEY, FLOW.key());
                 self.copy_entry(a, VALUE, FLOW.entry());
-                self.store(a, BPF_NOEXIST).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
+                self.store(a, BPF_NOEXIST).when(R0.is(0), |a| update_overload(a, server).exit(verdict::DONE))
             });
             // `release_binding` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
             self.release_binding(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
-            self.board(a, R1, GLOBAL_STATE.dropped_full()).atomic_add(R1.u64(0), 1)
+            self.global_state(a, R1, GLOBAL_STATE.dropped_full()).atomic_add(R1.u64(0), 1)
         })
         .exit(verdict::DROP)
     }
@@ -272,7 +280,7 @@ impl CodeEmitter<'_> {
             a.all(&translates, |a| self.unlink(a, |a| self.delete(a)));
             self.release_binding(a);
             self.delete(self.copy_key(a, KEY, FLOW.key()));
-            weigh(self.account(a, server, -1), server).exit(verdict::DONE)
+            update_overload(self.account(a, server, -1), server).exit(verdict::DONE)
         })
         .exit(verdict::AGAIN)
     }

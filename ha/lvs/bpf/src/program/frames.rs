@@ -11,7 +11,7 @@ use super::{CodeEmitter, GLOBAL_STATE, MAIN_CONTEXT, TCP, UDP, be, row};
 use crate::asm::{
     Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg, STACK,
 };
-use crate::layout::{Board, Hop, LINK_ROWS, Link, Prefix, Readers, Route, kind, link, way};
+use crate::layout::{GlobalState, Hop, LINK_ROWS, Link, Prefix, Readers, Route, kind, link, way};
 use crate::sys::ProgramType;
 
 /// The size of the Ethernet header.
@@ -234,9 +234,12 @@ impl FrameEmitter<'_> {
     fn forward(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
         const ENTER: u64 = 1;
         const LEAVE: u64 = (1 << 32) - 1;
-        let (board, tracking): (MemOperand<Board>, _) = (R1.to(), ExitLabels::new(a));
+        let (global_state, tracking): (MemOperand<GlobalState>, _) = (R1.to(), ExitLabels::new(a));
         self.parse(a).call(BpfHelper::CoarseNow).set(R2, R0);
-        self.writer.board(a, R1, GLOBAL_STATE).div(R2, board.divisor()).add(R2, board.ahead());
+        self.writer
+            .global_state(a, R1, GLOBAL_STATE)
+            .div(R2, global_state.divisor())
+            .add(R2, global_state.ahead());
         self.increment_run_counter(a.set(MAIN_CONTEXT.flow().now(), R2), ENTER);
         FrameEmitter { exits: tracking, ..self }.track(a, scheduling);
         self.increment_run_counter(a, LEAVE);

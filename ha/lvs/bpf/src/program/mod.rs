@@ -116,8 +116,8 @@ impl CodeEmitter<'_> {
     }
 
     /// Points `to` at a field of [`GLOBAL_STATE`].
-    fn board<T>(self, a: &mut Asm, to: Reg, part: MemOperand<T>) -> &mut Asm {
-        a.inside(to, &self.maps.board.map, part.offset())
+    fn global_state<T>(self, a: &mut Asm, to: Reg, part: MemOperand<T>) -> &mut Asm {
+        a.inside(to, &self.maps.global_state.map, part.offset())
     }
 
     /// Points `to` at the entry for `key`.

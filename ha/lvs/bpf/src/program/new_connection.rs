@@ -9,7 +9,8 @@ use super::{
 };
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R7, R8, R9, STACK};
 use crate::layout::{
-    Board, Entry, Flow, Key, NO_SERVER, Name, Plan, ServerRow, Tally, Work, kind, plan, verdict, way, word,
+    Entry, Flow, GlobalState, Key, NO_SERVER, Name, Plan, ServerRow, TrafficCounters, Work, kind, plan,
+    verdict, way, word,
 };
 
 const PLAN: MemOperand<Plan> = R7.to();
@@ -49,7 +50,7 @@ impl CodeEmitter<'_> {
             a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
         };
         // The firewall runs after this program, and a mark that it sets would take precedence over any address.
-        self.board(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
+        self.global_state(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
         a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.go(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));
         a.set(R1, CONTEXT.mark()).when(R1.not(0), |a| {
@@ -67,7 +68,7 @@ impl CodeEmitter<'_> {
         self.lookup_service(a, pass);
         self.service(a, CONTEXT.service(), R8, R7, pass);
         a.when(CONTEXT.request().is(0), |a| {
-            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).jump_if(R1.u64(0).not(0), pass);
+            self.global_state(a, R1, GLOBAL_STATE.is_reclaiming()).jump_if(R1.u64(0).not(0), pass);
             // The entry of one-packet scheduling is deleted immediately, which only the daemon may do.
             if_udp(a, |a| a.jump_if(PLAN.flags().has(plan::ONE_PACKET), pass))
         });
@@ -77,10 +78,10 @@ impl CodeEmitter<'_> {
         a.jump_if(R0.is(verdict::AGAIN), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
         copy_forward_method(row(a, &self.maps.servers.map, CONTEXT.scan().best(), R8, drop), entry);
         let timeout = |state| GLOBAL_STATE.timeouts().nth(state as usize);
-        self.board(a, R2, timeout(FlowState::None)).set(R2, R2.u64(0)).set(R3, FlowState::None as u8);
+        self.global_state(a, R2, timeout(FlowState::None)).set(R2, R2.u64(0)).set(R3, FlowState::None as u8);
         if_udp(a, |a| {
             a.set(R3, FlowState::Udp as u64 | word::ONCE).when(PLAN.flags().lacks(plan::ONE_PACKET), |a| {
-                self.board(a, R2, timeout(FlowState::Udp))
+                self.global_state(a, R2, timeout(FlowState::Udp))
                     .set(R2, R2.u64(0))
                     .set(R3, FlowState::Udp as u64 | word::SHARED)
             })
@@ -91,7 +92,7 @@ impl CodeEmitter<'_> {
                 a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
                     run_with(a, self.own.claim, CONTEXT, PLAN).jump_if(R0.is(verdict::DONE), claimed)
                 });
-                self.board(a, R1, GLOBAL_STATE.sourceless())
+                self.global_state(a, R1, GLOBAL_STATE.source_exhausted_row())
                     .set(R2, CONTEXT.scan().best())
                     .add(R2, 1)
                     .set(R1.u64(0), R2)
@@ -105,7 +106,7 @@ impl CodeEmitter<'_> {
         });
         a.all(&[entry.way().is(way::NAT), entry.word().lacks(word::ONCE)], |a| run(a, self.own.link, FLOW));
         a.block(|a, counted| {
-            self.tally(a, entry.word(), counted).atomic_add(R1.to::<Tally>().connections(), 1)
+            self.tally(a, entry.word(), counted).atomic_add(R1.to::<TrafficCounters>().connections(), 1)
         });
         self.tell(a, FLOW).exit(verdict::DONE);
         a.place(pass).exit(verdict::PASS).place(drop).exit(verdict::DROP)
@@ -116,7 +117,7 @@ impl CodeEmitter<'_> {
         const TEMPLATE: MemOperand<Flow> = STACK.at(-104);
         let (key, entry, best): (MemOperand<Key>, _, _) =
             (TEMPLATE.key(), TEMPLATE.entry(), CONTEXT.scan().best());
-        let state: MemOperand<Board> = R1.to();
+        let state: MemOperand<GlobalState> = R1.to();
         // R9: the number of entries that the connection needs.
         a.clear(TEMPLATE).set(TEMPLATE.now(), FLOW.now()).set(best, NO_SERVER).set(R9, 1);
         if_udp(a, |a| a.when(PLAN.flags().has(plan::ONE_PACKET), |a| a.set(R9, 0)));
@@ -146,7 +147,7 @@ impl CodeEmitter<'_> {
             });
             self.template_key(a, key, FLOW.key(), PLAN)
         });
-        self.board(a, R1, GLOBAL_STATE).add(R9, state.entries());
+        self.global_state(a, R1, GLOBAL_STATE).add(R9, state.entries());
         a.when(R9.gt(state.room()), |a| a.atomic_add(state.dropped_full(), 1).exit(verdict::DROP));
         let retry = a.label();
         a.when(best.not(NO_SERVER), |a| {

@@ -11,7 +11,7 @@ use crate::asm::{
     Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg, STACK,
 };
 use crate::layout::{
-    HASH_BUCKETS_MAX, LBLC_EXPIRY_MS, List, NO_SERVER, Place, Plan, Scan, ServerRow, ServiceRow, Set, Work,
+    HASH_BUCKETS_MAX, LBLC_EXPIRY_MS, LblcKey, List, NO_SERVER, Plan, Scan, ServerRow, ServiceRow, Set, Work,
     kind, plan, request,
 };
 
@@ -51,7 +51,7 @@ fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, index: Reg) -> &mut Asm
 /// Records the scan's current server as the best so far, with the load in [`ACTIVE`].
 fn take(a: &mut Asm) -> &mut Asm {
     a.set(SCAN.best(), super::INDEX)
-        .set(SCAN.best_place(), R8)
+        .set(SCAN.best_index(), R8)
         .set(SCAN.load(), ACTIVE)
         .set(SCAN.weight(), WEIGHT)
 }
@@ -150,7 +150,7 @@ impl CodeEmitter<'_> {
                         .jump_if(R8.ge(LIST.count()), finished)
                         .jump_if(R8.ge(SERVERS_MAX), finished);
                     shifted(a.add(SCAN.place(), 1), R1, LIST, R8).set(R1, R1.to::<List>().slots().nth(0));
-                    row(a.jump_if(R1.is(SCAN.left_out()), next), &self.maps.servers.map, R1, R1, next);
+                    row(a.jump_if(R1.is(SCAN.skipped_server()), next), &self.maps.servers.map, R1, R1, next);
                     a.set(R2, SERVER.service()).jump_if(R2.not(CONTEXT.service()), next);
                     a.only(!takes_all, |a| a.jump_if(SERVER.is_overloaded().not(0), next));
                     a.set(WEIGHT, SERVER.weight()).jump_if(WEIGHT.is(0), next);
@@ -204,7 +204,10 @@ impl CodeEmitter<'_> {
             let mask = schedulers.iter().fold(0u32, |mask, scheduler| mask | 1 << *scheduler as u32);
             a.when(R8.has(mask), |a| body(a).exit(0));
         };
-        a.set(SCAN.best(), NO_SERVER).set(SCAN.left_out(), NO_SERVER).set(R8, 1).shl(R8, PLAN.scheduler());
+        a.set(SCAN.best(), NO_SERVER)
+            .set(SCAN.skipped_server(), NO_SERVER)
+            .set(R8, 1)
+            .shl(R8, PLAN.scheduler());
         case(a, &[Rr, Wrr], &|a| {
             a.times(R9, RACE_ATTEMPTS_MAX, |a, end| {
                 run_with(a, all.turn, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
@@ -279,7 +282,7 @@ impl CodeEmitter<'_> {
                 });
                 scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), finished)
             });
-            a.set(R1, SCAN.best_place()).add(R1, 1).shl(R1, 32).or(R1, level)
+            a.set(R1, SCAN.best_index()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
         a.jump_if(CONTEXT.request().is(request::PREDICT), finished);
         a.set(R2, OLD).set(R0, R2).compare_exchange(service.cursor(), R1).when(R0.not(R2), |a| a.exit(0));
@@ -299,13 +302,13 @@ impl CodeEmitter<'_> {
         a.set(R1, set.changed()).add(R1, LBLC_EXPIRY_MS).all(
             &[R1.lt(FLOW.now()), set.list().count().gt(1)],
             |a| {
-                scan(a, all.crowded, set.list()).set(SCAN.left_out(), SCAN.best());
+                scan(a, all.crowded, set.list()).set(SCAN.skipped_server(), SCAN.best());
                 a.all(&[SCAN.best().not(NO_SERVER), is_real], |a| {
-                    self.remove_from_server_set(a.set(SCAN.place(), SCAN.best_place()), set)
+                    self.remove_from_server_set(a.set(SCAN.place(), SCAN.best_index()), set)
                 })
             },
         );
-        scan(a, all.member, set.list()).set(SCAN.left_out(), NO_SERVER).set(chosen, SCAN.best());
+        scan(a, all.member, set.list()).set(SCAN.skipped_server(), NO_SERVER).set(chosen, SCAN.best());
         a.block(|a, shares| {
             row(a, &self.maps.servers.map, chosen, R1, shares);
             a.set(ACTIVE, SERVER.load()).shr(ACTIVE, 32).when(ACTIVE.gt(SERVER.weight()), |a| {
@@ -318,7 +321,7 @@ impl CodeEmitter<'_> {
     /// Implements lblc and lblcr. Processors that change a set concurrently may drop one of its servers, which is then chosen
     /// again.
     fn locality(self, a: &mut Asm) -> &mut Asm {
-        const PLACE: MemOperand<Place> = STACK.at(-32);
+        const PLACE: MemOperand<LblcKey> = STACK.at(-32);
         let (set, all, chosen, done): (MemOperand<Set>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
         let look_up = |a: &mut Asm, missing| {
@@ -340,7 +343,7 @@ impl CodeEmitter<'_> {
         });
         scan(a, all.wlc, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
         a.jump_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
-        self.board(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
+        self.global_state(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
         look_up(a, done);
         a.set(set.used(), FLOW.now()).set(chosen, SCAN.best());
         scan(a, all.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {

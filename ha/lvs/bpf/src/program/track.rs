@@ -8,7 +8,7 @@ use super::{
     run_with,
 };
 use crate::asm::{Asm, BpfHelper, Label, MemOperand, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, Reg};
-use crate::layout::{Entry, Reply, SERVER_ROWS, ServerRow, Tally, Work, kind, verdict, way, word};
+use crate::layout::{Entry, Reply, SERVER_ROWS, ServerRow, TrafficCounters, Work, kind, verdict, way, word};
 use crate::maps::{STRIPES_MAX, entry_bytes};
 
 /// Valid after [`CodeEmitter::find`].
@@ -107,9 +107,9 @@ impl CodeEmitter<'_> {
             |a| a.add(R2, 64),
             |a| a.when(work.flow().entry().way().le(way::FULL_NAT), |a| a.add(R2, 32)),
         );
-        self.board(a, R1, GLOBAL_STATE.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
+        self.global_state(a, R1, GLOBAL_STATE.steps()).shl(R2, 3).add(R1, R2).set(R4, R1.u64(0));
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);
-        self.board(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
+        self.global_state(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
         a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_AT).or(R3, R4);
         a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONCE).or(R3, R2).or(R3, word::PROLONGED)
     }
@@ -124,7 +124,7 @@ impl CodeEmitter<'_> {
     /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_alone` means that nothing can interrupt
     /// the program.
     pub(super) fn advance(self, a: &mut Asm, is_alone: bool) -> &mut Asm {
-        let tally: MemOperand<Tally> = R1.to();
+        let tally: MemOperand<TrafficCounters> = R1.to();
         a.block(|a, counted| {
             self.tally(a, R9, counted)
                 .when(MAIN_CONTEXT.is_outbound().not(0), |a| a.add(R1, 8))
@@ -181,7 +181,7 @@ impl CodeEmitter<'_> {
             a.set(R1, R8)
                 .xor(R1, FLOW.entry().word())
                 .when(R1.has(word::STATE), |a| self.tell(stamp(a, FLOW, ENTRY), FLOW));
-            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).all(
+            self.global_state(a, R1, GLOBAL_STATE.is_reclaiming()).all(
                 &[R1.u64(0).is(0), ENTRY.is_displaced().not(0)],
                 |a| {
                     self.store_reply_record(a, server, BPF_NOEXIST)

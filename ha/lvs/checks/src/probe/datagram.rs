@@ -11,7 +11,7 @@ use rustix::net::{SocketType, ipproto};
 use tokio::time::timeout;
 
 use super::{random, xor};
-use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use crate::failure::{ProbeFailure, ProbeResult, fail, fail_with_reply};
 use crate::socket::{self, DatagramSocket};
 use crate::stream::ProbeStream;
 
@@ -97,7 +97,7 @@ fn sip_status(line: &[u8]) -> Option<ProbeResult> {
     match line.strip_prefix(b"SIP/2.0 ")? {
         [b'1', ..] => None,
         [b'2', b'0', b'0', ..] => Some(Ok(())),
-        status => Some(said("OPTIONS", status)),
+        status => Some(fail_with_reply("OPTIONS", status)),
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeR
     let (nonce, secret) = (random::<16>()?, secret.as_bytes());
     let mut password = login.password.text.clone().into_bytes();
     if password.len() > PASSWORD_BYTES_MAX || login.user.len() > 253 {
-        return Err(ProbeFailure::Own("the user name or password is too long for RADIUS".into()));
+        return Err(ProbeFailure::DirectorSide("the user name or password is too long for RADIUS".into()));
     }
     password.resize(password.len().max(1).next_multiple_of(16), 0);
     let mut hidden = nonce.to_vec();
@@ -142,7 +142,7 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeR
     let length = query.len() as u16;
     query[2..4].copy_from_slice(&length.to_be_bytes());
     let mut mac =
-        Hmac::<Md5>::new_from_slice(secret).map_err(|error| ProbeFailure::Own(error.to_string()))?;
+        Hmac::<Md5>::new_from_slice(secret).map_err(|error| ProbeFailure::DirectorSide(error.to_string()))?;
     mac.update(&query);
     query[22..38].copy_from_slice(&mac.finalize().into_bytes());
     let validate = |response: Vec<u8>| {

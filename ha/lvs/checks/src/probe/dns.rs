@@ -6,7 +6,7 @@ use lvs_model::check::{Check, Dns};
 
 use super::datagram::exchange;
 use super::{ReplyReader, compile, random};
-use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use crate::failure::{ProbeFailure, ProbeResult, fail, fail_with_reply};
 use crate::socket::DatagramSocket;
 use crate::stream::ProbeStream;
 
@@ -21,7 +21,7 @@ pub(super) async fn ask(check: &Check, dns: &Dns) -> ProbeResult {
     let mut query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in dns.name.split('.').filter(|label| !label.is_empty()) {
         if label.len() > LABEL_BYTES_MAX {
-            return Err(ProbeFailure::Own(format!("invalid DNS name {}", dns.name)));
+            return Err(ProbeFailure::DirectorSide(format!("invalid DNS name {}", dns.name)));
         }
         query.push(label.len() as u8);
         query.extend(label.bytes());
@@ -80,7 +80,7 @@ fn judge(dns: &Dns, message: &[u8]) -> ProbeResult {
     if mismatches.is_empty() {
         fail("the response contains no address or name")
     } else {
-        said("unexpected answer", mismatches.join(" ").as_bytes())
+        fail_with_reply("unexpected answer", mismatches.join(" ").as_bytes())
     }
 }
 

@@ -5,7 +5,7 @@ use lvs_model::check::{BodyMatch, Check, Http, Tls};
 use md5::{Digest, Md5};
 
 use super::{TEXT_BYTES_MAX, find};
-use crate::failure::{ProbeResult, fail, said};
+use crate::failure::{ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -63,7 +63,7 @@ pub(super) async fn ask(check: &Check, http: &Http) -> ProbeResult {
 async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
     let first = stream.line().await?;
     if !first.starts_with(b"HTTP/") {
-        return said("not an HTTP response", &first);
+        return fail_with_reply("not an HTTP response", &first);
     }
     let mut bytes = [&first[..], b"\r\n"].concat();
     while !bytes.ends_with(b"\r\n\r\n") {
@@ -80,7 +80,7 @@ async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
         .ignore_invalid_headers_in_responses(true)
         .allow_multiple_spaces_in_response_status_delimiters(true);
     if let Err(error) = parser.parse_response(&mut response, &bytes) {
-        return said(&error.to_string(), &first);
+        return fail_with_reply(&error.to_string(), &first);
     }
     let value = |name: &str| {
         let header = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
@@ -182,7 +182,8 @@ impl HttpTarget {
     /// Follows a redirect. A check never connects to another server, whatever the redirect says.
     fn follow(&mut self, check: &Check, location: &str) -> ProbeResult {
         let location = location.split('#').next().unwrap_or_default();
-        let refuse = |reason| said(reason, location.split('?').next().unwrap_or_default().as_bytes());
+        let refuse =
+            |reason| fail_with_reply(reason, location.split('?').next().unwrap_or_default().as_bytes());
         if location.bytes().any(|byte| byte <= b' ') {
             return refuse("redirect to an invalid URL");
         }

@@ -58,7 +58,7 @@ pub(super) async fn ask(stream: &mut ProbeStream, initiator: &str, target: Optio
         let keys =
             Text::parse(std::mem::take(&mut received), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
         let keys = keys.map_err(|error| {
-            ProbeFailure::Said("invalid text in the login response".into(), error.to_string().into())
+            ProbeFailure::ServerReply("invalid text in the login response".into(), error.to_string().into())
         })?;
         if keys.get("AuthMethod") == Some("CHAP") {
             return Ok(());

@@ -3,7 +3,7 @@
 use lvs_model::check::Login;
 
 use super::{ReplyReader, find};
-use crate::failure::{ProbeResult, fail, said};
+use crate::failure::{ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 
 const SEQUENCE: u8 = 0x30;
@@ -46,7 +46,7 @@ pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, exp
                 let Some(name) = names.pop() else { return fail("the search returned no entry") };
                 return find(expect, name.clone(), 0)
                     .await?
-                    .map_or_else(|| said("unexpected entry", &name), |_| Ok(()));
+                    .map_or_else(|| fail_with_reply("unexpected entry", &name), |_| Ok(()));
             }
             _ => break,
         }
@@ -60,7 +60,7 @@ fn succeeded(operation: &str, result: &[u8]) -> ProbeResult {
     if code == [0] {
         Ok(())
     } else {
-        said(&format!("{operation} failed with result {}", code.last().unwrap_or(&0)), text)
+        fail_with_reply(&format!("{operation} failed with result {}", code.last().unwrap_or(&0)), text)
     }
 }
 

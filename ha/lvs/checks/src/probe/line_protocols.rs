@@ -3,7 +3,7 @@
 use lvs_model::check::{Check, Login};
 
 use super::{TEXT_BYTES_MAX, compile, find};
-use crate::failure::{ProbeResult, fail, said};
+use crate::failure::{ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 
 /// Maximum number of lines in one reply.
@@ -29,8 +29,8 @@ async fn command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     reply(stream).await
 }
 
-fn begins(context: &str, reply: &[u8], prefix: &str) -> ProbeResult {
-    if reply.starts_with(prefix.as_bytes()) { Ok(()) } else { said(context, reply) }
+fn expect_prefix(context: &str, reply: &[u8], prefix: &str) -> ProbeResult {
+    if reply.starts_with(prefix.as_bytes()) { Ok(()) } else { fail_with_reply(context, reply) }
 }
 
 /// Sends QUIT. The server's response does not affect the verdict.
@@ -40,25 +40,25 @@ async fn quit(stream: &mut ProbeStream) -> ProbeResult {
 }
 
 pub(super) async fn smtp(stream: &mut ProbeStream, name: &str) -> ProbeResult {
-    begins("unexpected greeting", &reply(stream).await?, "220")?;
-    begins("HELO", &command(stream, &format!("HELO {name}")).await?, "250")?;
+    expect_prefix("unexpected greeting", &reply(stream).await?, "220")?;
+    expect_prefix("HELO", &command(stream, &format!("HELO {name}")).await?, "250")?;
     quit(stream).await
 }
 
 /// RFC 3977 5.1.
 pub(super) async fn nntp(stream: &mut ProbeStream) -> ProbeResult {
-    begins("unexpected greeting", &stream.line().await?, "2")?;
+    expect_prefix("unexpected greeting", &stream.line().await?, "2")?;
     let _ = stream.send("QUIT\r\n").await;
     Ok(())
 }
 
 /// RFC 1939 7.
 pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
-    begins("unexpected greeting", &stream.line().await?, "+OK")?;
+    expect_prefix("unexpected greeting", &stream.line().await?, "+OK")?;
     if !login.user.is_empty() {
         for (verb, value) in [("USER", &login.user), ("PASS", &login.password.text)] {
             stream.send(format!("{verb} {value}\r\n")).await?;
-            begins(verb, &stream.line().await?, "+OK")?;
+            expect_prefix(verb, &stream.line().await?, "+OK")?;
         }
     }
     quit(stream).await
@@ -68,13 +68,13 @@ pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult 
 pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     let greeting = stream.line().await?;
     if !greeting.starts_with(b"* PREAUTH") {
-        begins("unexpected greeting", &greeting, "* OK")?;
+        expect_prefix("unexpected greeting", &greeting, "* OK")?;
         if !login.user.is_empty() {
             let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
             let line = format!("LOGIN \"{}\" \"{}\"", quoted(&login.user), quoted(&login.password.text));
             let response = tagged(stream, &line).await?;
             // Quote only the status, because the server may echo the password in its escaped form.
-            begins("LOGIN", response.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
+            expect_prefix("LOGIN", response.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
         }
     }
     let _ = tagged(stream, "LOGOUT").await;
@@ -98,21 +98,21 @@ pub(super) async fn ftp(
     path: Option<&str>,
     expect: &str,
 ) -> ProbeResult {
-    begins("unexpected greeting", &reply(stream).await?, "220")?;
+    expect_prefix("unexpected greeting", &reply(stream).await?, "220")?;
     let mut response = command(stream, &format!("USER {}", login.user)).await?;
     if response.starts_with(b"331") {
         response = command(stream, &format!("PASS {}", login.password.text)).await?;
     }
-    begins("login failed", &response, "2")?;
+    expect_prefix("login failed", &response, "2")?;
     let Some(path) = path else { return quit(stream).await };
-    begins("TYPE", &command(stream, "TYPE I").await?, "2")?;
+    expect_prefix("TYPE", &command(stream, "TYPE I").await?, "2")?;
     let response = command(stream, if check.address.is_ipv4() { "PASV" } else { "EPSV" }).await?;
     let Some(port) = data_port(&String::from_utf8_lossy(&response)) else {
-        return said("cannot enter passive mode", &response);
+        return fail_with_reply("cannot enter passive mode", &response);
     };
     // Connect to the real server and ignore the address in its reply, which is usually the virtual address.
     let mut data = ProbeStream::connect(check, port, None).await?;
-    begins("RETR", &command(stream, &format!("RETR {path}")).await?, "1")?;
+    expect_prefix("RETR", &command(stream, &format!("RETR {path}")).await?, "1")?;
     let mut file = Vec::new();
     loop {
         let bytes = data.some(TEXT_BYTES_MAX).await?;
@@ -122,7 +122,7 @@ pub(super) async fn ftp(
         file.extend_from_slice(&bytes[..bytes.len().min(TEXT_BYTES_MAX - file.len())]);
     }
     drop(data);
-    begins("RETR", &reply(stream).await?, "2")?;
+    expect_prefix("RETR", &reply(stream).await?, "2")?;
     quit(stream).await?;
     find(expect, file, 0)
         .await?

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lvs_model::WEIGHT_MAX;
 use lvs_model::desired::Script;
 
-use super::aside;
+use super::run_blocking;
 use crate::failure::{ProbeFailure, ProbeResult, fail, own};
 use crate::system_files::read_file_prefix;
 
@@ -18,7 +18,9 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
     // If the check is cancelled, this is dropped and the script is killed.
     let wanted = Arc::new(());
     let (script, wanted_weak) = (script.clone(), Arc::downgrade(&wanted));
-    match aside(move || Ok(crate::script::run(&script, limit, || wanted_weak.strong_count() > 0)?)).await? {
+    match run_blocking(move || Ok(crate::script::run(&script, limit, || wanted_weak.strong_count() > 0)?))
+        .await?
+    {
         0 => Ok(None),
         code @ 2.. if sets_weight => Ok(Some(code.unsigned_abs() - 2)),
         code => fail(format!("exit code {code}")),
@@ -27,9 +29,9 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
 
 pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) -> ProbeResult<Option<u32>> {
     let path = path.to_owned();
-    let number = aside(move || match read_file_prefix(&path, NUMBER_BYTES_MAX) {
+    let number = run_blocking(move || match read_file_prefix(&path, NUMBER_BYTES_MAX) {
         Ok(text) => number(&String::from_utf8_lossy(&text))
-            .ok_or(ProbeFailure::Own(format!("{path} does not contain a number"))),
+            .ok_or(ProbeFailure::DirectorSide(format!("{path} does not contain a number"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(own(&path, error)),
     });
@@ -49,7 +51,7 @@ fn number(text: &str) -> Option<i64> {
 
 pub(super) async fn maintenance(paths: &[String]) -> ProbeResult {
     let paths = paths.to_vec();
-    aside(move || match paths.iter().find(|path| Path::new(path).exists()) {
+    run_blocking(move || match paths.iter().find(|path| Path::new(path).exists()) {
         Some(path) => fail(format!("in maintenance: {} exists", base::text::shown(path))),
         None => Ok(()),
     })

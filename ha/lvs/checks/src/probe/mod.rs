@@ -28,17 +28,19 @@ const INLINE_SEARCH_BYTES_MAX: usize = 2048;
 /// Runs a check that has passed `successes` times in a row.
 pub(crate) async fn run(check: &Check, successes: u32) -> CheckOutcome {
     let probe = match &check.probe {
-        Probe::Seldom(probe, between) if successes.is_multiple_of(between.saturating_add(1)) => probe,
-        Probe::Seldom(..) => &Probe::Tcp,
+        Probe::Interleaved(probe, between) if successes.is_multiple_of(between.saturating_add(1)) => probe,
+        Probe::Interleaved(..) => &Probe::Tcp,
         probe => probe,
     };
     match ask(check, probe).await {
         Ok(weight) => CheckOutcome::Passed(weight),
         Err(ProbeFailure::Server(message)) => CheckOutcome::Failed(message),
-        Err(ProbeFailure::Said(context, text)) => {
+        Err(ProbeFailure::ServerReply(context, text)) => {
             CheckOutcome::Failed(format!("{context}: {}", quote(&text, &secrets(probe))))
         }
-        Err(ProbeFailure::Own(message)) => CheckOutcome::Untried(base::text::shown(&message).into_owned()),
+        Err(ProbeFailure::DirectorSide(message)) => {
+            CheckOutcome::NotRun(base::text::shown(&message).into_owned())
+        }
     }
 }
 
@@ -56,7 +58,7 @@ async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
         Probe::Http(http) => within(limit, http::ask(check, http)).await,
         Probe::Sip { user, over_tcp } => within(limit, datagram::sip(check, user, *over_tcp)).await,
         Probe::Radius { login, secret } => within(limit, datagram::radius(check, login, &secret.text)).await,
-        Probe::Tcp | Probe::Seldom(..) => {
+        Probe::Tcp | Probe::Interleaved(..) => {
             within(limit, socket::tcp(check, check.address.port())).await.map(drop)
         }
         Probe::Dialogue(dialogue, tls) => {
@@ -108,18 +110,18 @@ async fn within<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) 
 }
 
 /// Runs blocking or CPU-intensive work on another thread.
-pub(crate) async fn aside<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> ProbeResult<T> + Send + 'static,
 ) -> ProbeResult<T> {
     // tokio panics if the system cannot create a thread.
     let spawned =
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
-    let task = spawned.map_err(|_| ProbeFailure::Own("cannot start a thread".into()))?;
-    task.await.map_err(|error| ProbeFailure::Own(error.to_string()))?
+    let task = spawned.map_err(|_| ProbeFailure::DirectorSide("cannot start a thread".into()))?;
+    task.await.map_err(|error| ProbeFailure::DirectorSide(error.to_string()))?
 }
 
 fn compile(pattern: &str) -> ProbeResult<Regex> {
-    Regex::new(pattern).map_err(|error| ProbeFailure::Own(error.to_string()))
+    Regex::new(pattern).map_err(|error| ProbeFailure::DirectorSide(error.to_string()))
 }
 
 /// Returns the offset of the first match of `pattern` at or after byte `from`.
@@ -129,13 +131,13 @@ async fn find(pattern: &str, text: Vec<u8>, from: usize) -> ProbeResult<Option<u
         let Some(rest) = text.get(from..) else { return Ok(None) };
         Ok(pattern.find(&String::from_utf8_lossy(rest)).map(|found| from + found.start()))
     };
-    if is_short { search() } else { aside(search).await }
+    if is_short { search() } else { run_blocking(search).await }
 }
 
 fn random<const N: usize>() -> ProbeResult<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
-        .map_err(|error| ProbeFailure::Own(format!("cannot get random bytes: {error}")))?;
+        .map_err(|error| ProbeFailure::DirectorSide(format!("cannot get random bytes: {error}")))?;
     Ok(bytes)
 }
 

@@ -5,7 +5,7 @@ use sha1::{Digest, Sha1};
 use sha2::Sha256;
 
 use super::{ReplyReader, xor};
-use crate::failure::{ProbeResult, fail, said};
+use crate::failure::{ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 
 const LONG_PASSWORD: u32 = 1;
@@ -39,7 +39,7 @@ impl MysqlPacketStream<'_> {
         match &payload[..] {
             [0xff, low, high, rest @ ..] => {
                 let text = if rest.starts_with(b"#") { rest.get(6..).unwrap_or_default() } else { rest };
-                said(&format!("error {}", u16::from_le_bytes([*low, *high])), text)
+                fail_with_reply(&format!("error {}", u16::from_le_bytes([*low, *high])), text)
             }
             _ => Ok(payload),
         }
@@ -103,7 +103,7 @@ fn proof(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
             let once = Sha256::digest(password);
             Ok(xor(&once, &Sha256::digest([&Sha256::digest(once), nonce].concat())))
         }
-        _ => said("unsupported authentication method (use checktype=external)", method),
+        _ => fail_with_reply("unsupported authentication method (use checktype=external)", method),
     }
 }
 

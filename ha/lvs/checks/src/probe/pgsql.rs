@@ -7,8 +7,8 @@ use lvs_model::check::{Login, SqlQuery, Tls};
 use md5::{Digest, Md5};
 use sha2::Sha256;
 
-use super::{ReplyReader, aside, random, xor};
-use crate::failure::{ProbeFailure, ProbeResult, fail, said};
+use super::{ReplyReader, random, run_blocking, xor};
+use crate::failure::{ProbeFailure, ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
@@ -57,7 +57,7 @@ async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
     let content = stream.exactly((u32::from_be_bytes(length) as usize).saturating_sub(4)).await?;
     if kind == b'E' {
         let text = content.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(b"M"));
-        return said("error", text.unwrap_or_default());
+        return fail_with_reply("error", text.unwrap_or_default());
     }
     Ok((kind, content))
 }
@@ -91,7 +91,7 @@ async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
 
 fn hmac(key: &[u8], text: &[u8]) -> ProbeResult<Vec<u8>> {
     let mut mac =
-        Hmac::<Sha256>::new_from_slice(key).map_err(|error| ProbeFailure::Own(error.to_string()))?;
+        Hmac::<Sha256>::new_from_slice(key).map_err(|error| ProbeFailure::DirectorSide(error.to_string()))?;
     mac.update(text);
     Ok(mac.finalize().into_bytes().to_vec())
 }
@@ -120,7 +120,7 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
         return fail("the SCRAM challenge is malformed or requires too many iterations");
     };
     let password = password.to_owned();
-    let salted = aside(move || {
+    let salted = run_blocking(move || {
         let (mut last, mut all) = ([&salt[..], &[0, 0, 0, 1]].concat(), vec![0; 32]);
         for _ in 0..iterations {
             last = hmac(password.as_bytes(), &last)?;

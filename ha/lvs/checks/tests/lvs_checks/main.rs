@@ -23,7 +23,7 @@ fn verdict(check: &Check) -> String {
         CheckOutcome::Passed(None) => "up".into(),
         CheckOutcome::Passed(Some(weight)) => format!("weight {weight}"),
         CheckOutcome::Failed(why) => why,
-        CheckOutcome::Untried(why) => format!("untried: {why}"),
+        CheckOutcome::NotRun(why) => format!("untried: {why}"),
     }
 }
 

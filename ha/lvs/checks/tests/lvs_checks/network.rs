@@ -164,7 +164,7 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
 fn line_protocol_checks_validate_server_replies() {
     let plain = || talk(Dialogue::Plain { send: Secret { text: "PING\n".into() }, expect: "^.PONG$".into() });
     let smtp = || talk(Dialogue::Smtp("lb1".into()));
-    for (probe, answer, wanted, said) in [
+    for (probe, answer, wanted, fail_with_reply) in [
         (smtp(), "220-a\r\n220 b\r\n250 hi\r\n221 bye\r\n", "up", "HELO lb1\r\nQUIT\r\n"),
         (smtp(), "421 busy\r\n", "its greeting: 421 busy", ""),
         (
@@ -197,7 +197,7 @@ fn line_protocol_checks_validate_server_replies() {
         ),
     ] {
         let (found, heard) = against(&probe, answer);
-        assert!(found == wanted && heard.starts_with(said), "{found}, {heard}");
+        assert!(found == wanted && heard.starts_with(fail_with_reply), "{found}, {heard}");
         assert!(!format!("{probe:?}").contains("s3cret"));
     }
     for (file, wanted) in [("all fine", "up"), ("no", "the file lacks the text")] {

@@ -32,7 +32,7 @@ fn play(rhythm: &mut CheckSchedule, results: &str) -> String {
         let outcome = match result {
             '+' => CheckOutcome::Passed(None),
             '-' => CheckOutcome::Failed("no".into()),
-            _ => CheckOutcome::Untried("no descriptor".into()),
+            _ => CheckOutcome::NotRun("no descriptor".into()),
         };
         let (id, before) = (rhythm.take(now).unwrap().id, health(rhythm).is_up);
         assert_eq!(rhythm.done(id, outcome, now), before != health(rhythm).is_up);

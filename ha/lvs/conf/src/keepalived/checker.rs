@@ -46,7 +46,7 @@ impl CheckTiming {
 }
 
 pub(super) trait HasCheckTiming: AsMut<CheckTiming> + Sized + 'static {
-    const RHYTHM: Keywords<Self> = &[
+    const TIMING_KEYWORDS: Keywords<Self> = &[
         ("delay_loop", Set(|t, a| a.seconds(10).map(|ms| t.as_mut().interval_ms = Some(ms)))),
         ("connect_timeout", Set(|t, a| a.seconds(1).map(|ms| t.as_mut().timeout_ms = Some(ms)))),
         ("delay_before_retry", Set(|t, a| a.seconds(0).map(|ms| t.as_mut().retry_ms = Some(ms)))),
@@ -74,7 +74,7 @@ pub(super) struct CheckerDraft {
     /// The SNI name, HELO name, DNS name, iSCSI target or tracked file, depending on the checker.
     name: Option<String>,
     initiator: Option<String>,
-    question: Option<u16>,
+    query_type: Option<u16>,
     /// The `host` blocks of the old SMTP_CHECK syntax.
     hosts: Vec<CheckerDraft>,
     payload: Option<Vec<u8>>,
@@ -125,7 +125,10 @@ const SMTP: Keywords<CheckerDraft> = &[
         "host",
         Set(|d, a| {
             let mut host = CheckerDraft::default();
-            a.block(&KeywordTable { name: "host", parts: &[CONNECTION, CheckerDraft::RHYTHM] }, &mut host)?;
+            a.block(
+                &KeywordTable { name: "host", parts: &[CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
+                &mut host,
+            )?;
             d.hosts.push(host);
             Ok(())
         }),
@@ -148,7 +151,7 @@ const DNS_QUERY_TYPES: [(&str, u16); 12] = [
 ];
 
 const DNS: Keywords<CheckerDraft> = &[
-    ("type", Set(|d, a| a.choice(&DNS_QUERY_TYPES).map(|kind| d.question = Some(kind)))),
+    ("type", Set(|d, a| a.choice(&DNS_QUERY_TYPES).map(|kind| d.query_type = Some(kind)))),
     ("name", Set(|d, a| a.parse(value::domain).map(|name| d.name = Some(name)))),
 ];
 
@@ -192,36 +195,43 @@ const ISCSI: Keywords<CheckerDraft> = &[
 type ProbeBuilder = fn(&CheckerBlock, &CheckerContext<'_>, &mut Check) -> Result<Vec<Probe>>;
 
 pub(super) static CHECKER_KINDS: [(KeywordTable<CheckerDraft>, ProbeBuilder); 10] = [
-    (KeywordTable { name: "TCP_CHECK", parts: &[CONNECTION, CheckerDraft::RHYTHM] }, |_, _, _| {
+    (KeywordTable { name: "TCP_CHECK", parts: &[CONNECTION, CheckerDraft::TIMING_KEYWORDS] }, |_, _, _| {
         Ok(vec![Probe::Tcp])
     }),
-    (KeywordTable { name: "PING_CHECK", parts: &[NO_PORTS, CONNECTION, CheckerDraft::RHYTHM] }, |_, _, _| {
-        Ok(vec![Probe::Ping(1)])
-    }),
+    (
+        KeywordTable { name: "PING_CHECK", parts: &[NO_PORTS, CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
+        |_, _, _| Ok(vec![Probe::Ping(1)]),
+    ),
     (
         KeywordTable {
             name: "HTTP_GET",
-            parts: &[NO_TLS, HTTP, CONNECTION, CheckerDraft::RHYTHM, CheckerDraft::HOST],
+            parts: &[NO_TLS, HTTP, CONNECTION, CheckerDraft::TIMING_KEYWORDS, CheckerDraft::HOST],
         },
         CheckerBlock::http,
     ),
     (
         KeywordTable {
             name: "SSL_GET",
-            parts: &[HTTP, CONNECTION, CheckerDraft::RHYTHM, CheckerDraft::HOST],
+            parts: &[HTTP, CONNECTION, CheckerDraft::TIMING_KEYWORDS, CheckerDraft::HOST],
         },
         CheckerBlock::http,
     ),
     (
-        KeywordTable { name: "SMTP_CHECK", parts: &[SMTP, CONNECTION, CheckerDraft::RHYTHM] },
+        KeywordTable { name: "SMTP_CHECK", parts: &[SMTP, CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
         CheckerBlock::smtp,
     ),
-    (KeywordTable { name: "DNS_CHECK", parts: &[DNS, CONNECTION, CheckerDraft::RHYTHM] }, CheckerBlock::dns),
-    (KeywordTable { name: "UDP_CHECK", parts: &[UDP, CONNECTION, CheckerDraft::RHYTHM] }, CheckerBlock::udp),
-    (KeywordTable { name: "MISC_CHECK", parts: &[MISC, CheckerDraft::RHYTHM] }, CheckerBlock::misc),
+    (
+        KeywordTable { name: "DNS_CHECK", parts: &[DNS, CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
+        CheckerBlock::dns,
+    ),
+    (
+        KeywordTable { name: "UDP_CHECK", parts: &[UDP, CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
+        CheckerBlock::udp,
+    ),
+    (KeywordTable { name: "MISC_CHECK", parts: &[MISC, CheckerDraft::TIMING_KEYWORDS] }, CheckerBlock::misc),
     (KeywordTable { name: "FILE_CHECK", parts: &[FILE] }, CheckerBlock::file),
     (
-        KeywordTable { name: "ISCSI_CHECK", parts: &[ISCSI, CONNECTION, CheckerDraft::RHYTHM] },
+        KeywordTable { name: "ISCSI_CHECK", parts: &[ISCSI, CONNECTION, CheckerDraft::TIMING_KEYWORDS] },
         CheckerBlock::iscsi,
     ),
 ];
@@ -401,26 +411,27 @@ impl CheckerBlock {
             // Clear the port, so that services on different ports share the check.
             [Probe::Ping(_) | Probe::Script { .. } | Probe::File { .. }] => check.address.set_port(0),
             _ if address.port() == 0 => {
-                return Err(self.lacks("a connect_port, because its real_server has no port"));
+                return Err(self.missing_setting("a connect_port, because its real_server has no port"));
             }
             _ => {}
         }
         if draft.source.is_some_and(|source| source.is_ipv4() != address.is_ipv4()) {
-            return Err(
-                self.lacks(&format!("a bindto address in the same address family as {}", address.ip()))
-            );
+            return Err(self.missing_setting(&format!(
+                "a bindto address in the same address family as {}",
+                address.ip()
+            )));
         }
         Ok(probes.into_iter().map(|probe| Check { probe, ..check.clone() }).collect())
     }
 
-    fn lacks(&self, what: &str) -> crate::Error {
+    fn missing_setting(&self, what: &str) -> crate::Error {
         self.place.error(format!("{} requires {what}", self.kind.0.name))
     }
 
     fn http(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         let draft = &self.draft;
         if draft.urls.is_empty() {
-            return Err(self.lacks("a url"));
+            return Err(self.missing_setting("a url"));
         }
         check.retry_ms = 3000;
         let probe = |url: &Http| {
@@ -443,7 +454,7 @@ impl CheckerBlock {
     fn dns(&self, _: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.retry_ms) = (4, check.interval_ms);
         let name = self.draft.name.as_deref().unwrap_or(".").into();
-        Ok(vec![Probe::Dns(Dns { name, kind: self.draft.question.unwrap_or(6), ..Dns::default() })])
+        Ok(vec![Probe::Dns(Dns { name, kind: self.draft.query_type.unwrap_or(6), ..Dns::default() })])
     }
 
     fn udp(&self, _: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
@@ -451,7 +462,7 @@ impl CheckerBlock {
         let known = reply.as_ref().map_or(0, Vec::len) as u16;
         let reply_bytes = (min.unwrap_or(0), max.unwrap_or(255.max(known).max(min.unwrap_or(0))));
         if reply_bytes.0 > reply_bytes.1 {
-            return Err(self.lacks("a min_reply_length that does not exceed max_reply_length"));
+            return Err(self.missing_setting("a min_reply_length that does not exceed max_reply_length"));
         }
         let payload = payload.clone().unwrap_or_else(|| b"plinth health check\n".into());
         Ok(vec![Probe::Udp(Udp { payload, reply: reply.clone(), reply_bytes })])
@@ -459,22 +470,22 @@ impl CheckerBlock {
 
     fn misc(&self, _: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.timeout_ms) = (1, self.draft.rhythm.timeout_ms.unwrap_or(check.interval_ms));
-        let script = self.draft.script.clone().ok_or_else(|| self.lacks("a misc_path"))?;
+        let script = self.draft.script.clone().ok_or_else(|| self.missing_setting("a misc_path"))?;
         Ok(vec![Probe::Script { script, sets_weight: self.draft.sets_weight }])
     }
 
     fn file(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.interval_ms) = (1, FILE_INTERVAL_MS);
-        let name = self.draft.name.as_ref().ok_or_else(|| self.lacks("a track_file"))?;
+        let name = self.draft.name.as_ref().ok_or_else(|| self.missing_setting("a track_file"))?;
         let reference = TrackerReference {
             what: Tracked::File(name.clone()),
             weight: self.draft.weight,
             place: self.place.clone(),
         };
         let track = context.definitions.resolve(&reference)?;
-        let file = context.definitions.files.get(name).ok_or_else(|| self.lacks("a track_file"))?;
+        let file = context.definitions.files.get(name).ok_or_else(|| self.missing_setting("a track_file"))?;
         if file.initial.is_some_and(|number| number != 0) || file.overwrites {
-            return Err(self.lacks(
+            return Err(self.missing_setting(
                 "a track_file whose init_file has no value and no `overwrite`; write the file beforehand instead",
             ));
         }

@@ -243,7 +243,7 @@ pub(super) fn read(
         global.sync = Some(sync);
     }
     draft.it.tracks = draft.common.resolve(definitions, &mut args.reader.notices)?;
-    draft.settle(global);
+    draft.apply_defaults(global);
     draft.normalize_like_keepalived(args)?;
     draft.warn(args);
     Ok(draft.it)
@@ -269,7 +269,7 @@ impl TrackAndNotify {
 
 impl InstanceDraft {
     /// Fills in the settings that come from other keywords or other blocks.
-    fn settle(&mut self, global: &GlobalDefs) {
+    fn apply_defaults(&mut self, global: &GlobalDefs) {
         let (instance, defaults) = (&mut self.it, &self.defaults);
         instance.notify = std::mem::take(&mut self.common.notify);
         instance.announcements = defaults.announcements;

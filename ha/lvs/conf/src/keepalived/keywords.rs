@@ -38,7 +38,7 @@ impl<T> KeywordTable<T> {
     }
 
     /// Returns the table's name if it contains `word`.
-    pub fn home_of(&self, word: &str) -> Option<&'static str> {
+    pub fn block_of(&self, word: &str) -> Option<&'static str> {
         self.find(word).map(|_| self.name)
     }
 
@@ -80,7 +80,7 @@ impl<T> KeywordTable<T> {
     }
 
     fn unknown(&self, word: &ConfigToken, reader: &ParserState) -> Error {
-        word.place.error(match (reader.home_of)(&word.raw) {
+        word.place.error(match (reader.block_of)(&word.raw) {
             Some(valid_block) => {
                 format!(
                     "{} belongs in {valid_block}, not in {}; check the preceding braces",
@@ -104,7 +104,7 @@ pub(super) struct ParserState {
     pub script: Script,
     pub scripts: StopScriptDetector,
     /// Returns the block in which a keyword is valid.
-    pub home_of: fn(&str) -> Option<&'static str>,
+    pub block_of: fn(&str) -> Option<&'static str>,
 }
 
 /// The arguments and block that follow a keyword.

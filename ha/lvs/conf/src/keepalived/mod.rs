@@ -78,23 +78,23 @@ fn rank(line: &syntax_tree::ConfigLine) -> u8 {
     }
 }
 
-fn home_of(word: &str) -> Option<&'static str> {
+fn block_of(word: &str) -> Option<&'static str> {
     let blocks = [
-        TOP_LEVEL.home_of(word),
-        virtual_server::TABLE.home_of(word),
-        virtual_server::REAL_SERVER.home_of(word),
-        global::TABLE.home_of(word),
-        instance::TABLE.home_of(word),
-        instance::AUTHENTICATION.home_of(word),
-        instance::GROUP.home_of(word),
-        tracked::SCRIPT.home_of(word),
-        checker::URL.home_of(word),
+        TOP_LEVEL.block_of(word),
+        virtual_server::TABLE.block_of(word),
+        virtual_server::REAL_SERVER.block_of(word),
+        global::TABLE.block_of(word),
+        instance::TABLE.block_of(word),
+        instance::AUTHENTICATION.block_of(word),
+        instance::GROUP.block_of(word),
+        tracked::SCRIPT.block_of(word),
+        checker::URL.block_of(word),
     ];
     blocks
         .into_iter()
         .flatten()
         .next()
-        .or_else(|| checker::CHECKER_KINDS.iter().find_map(|(table, _)| table.home_of(word)))
+        .or_else(|| checker::CHECKER_KINDS.iter().find_map(|(table, _)| table.block_of(word)))
 }
 
 pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
@@ -104,7 +104,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     let script =
         Script { user: files.has_user(SCRIPT_USER).then(|| SCRIPT_USER.into()), ..Script::default() };
     let (mut file, mut reader) =
-        (KeepalivedFile::default(), ParserState { notices, script, scripts: Default::default(), home_of });
+        (KeepalivedFile::default(), ParserState { notices, script, scripts: Default::default(), block_of });
     TOP_LEVEL.read(&lines, &mut file, files, &mut reader)?;
     let KeepalivedFile { global, definitions, mut setup, services, .. } = file;
     for address in &mut setup.static_addresses {

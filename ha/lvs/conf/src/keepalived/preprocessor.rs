@@ -31,7 +31,7 @@ pub(super) struct Preprocessor<'a> {
     random: SeededRandom,
     /// The files that are being read, the innermost last.
     open: Vec<String>,
-    asked: usize,
+    files_requested: usize,
     work: usize,
     /// `include_check wildcard_match`
     requires_wildcard_match: bool,
@@ -58,7 +58,7 @@ impl Preprocessor<'_> {
             variables,
             random,
             open,
-            asked: 0,
+            files_requested: 0,
             work: 0,
             requires_wildcard_match: false,
             out,
@@ -80,7 +80,7 @@ impl Preprocessor<'_> {
         self.open.push(path.into());
         self.notices.warn_if_non_root_writable(path, self.files);
         let (file_location, wanted_matches) = (SourceLocation::whole(path), self.requires_wildcard_match);
-        self.spend(text.len(), &file_location)?;
+        self.charge_bytes(text.len(), &file_location)?;
         let mut lines = text.lines().zip(1..);
         while let Some((first, number)) = lines.next() {
             let location = file_location.at(number, 1);
@@ -101,7 +101,7 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn spend(&mut self, bytes: usize, location: &SourceLocation) -> Result {
+    fn charge_bytes(&mut self, bytes: usize, location: &SourceLocation) -> Result {
         self.work += bytes + LINE_COST;
         if self.work > PROCESSED_BYTES_MAX {
             return Err(location.error(format!(
@@ -120,7 +120,7 @@ impl Preprocessor<'_> {
         }
         let mut text = text.to_owned();
         for _ in 0..SUBSTITUTIONS_MAX {
-            self.spend(text.len(), &location)?;
+            self.charge_bytes(text.len(), &location)?;
             let line = text.trim_start();
             location = location.after(&text[..text.len() - line.len()]);
             let (first, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
@@ -180,8 +180,11 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn folder(&self) -> &str {
-        self.open.last().and_then(|path| path.rsplit_once('/')).map_or(".", |(folder, _)| folder)
+    fn current_directory(&self) -> &str {
+        self.open
+            .last()
+            .and_then(|path| path.rsplit_once('/'))
+            .map_or(".", |(current_directory, _)| current_directory)
     }
 
     fn include(&mut self, kind: &str, name: &str, location: &SourceLocation, depth: usize) -> Result {
@@ -197,12 +200,12 @@ impl Preprocessor<'_> {
             let path = if pattern.starts_with('/') {
                 pattern.clone()
             } else {
-                format!("{}/{relative}", self.folder())
+                format!("{}/{relative}", self.current_directory())
             };
             let paths =
                 if is_pattern { glob::find(&path, self.files).map_err(glob_failed)? } else { vec![path] };
-            self.asked += paths.len() + 1;
-            if self.asked > FILES_MAX {
+            self.files_requested += paths.len() + 1;
+            if self.files_requested > FILES_MAX {
                 return Err(refuse(format!("more than {FILES_MAX} files are included")));
             }
             let before = found;
@@ -239,7 +242,7 @@ impl Preprocessor<'_> {
                 Some(inside) => inside.split_once('}').unwrap_or(("", "")),
                 None => after.split_at(after.find(char::is_whitespace).unwrap_or(after.len())),
             };
-            self.spend(name.len(), location)?;
+            self.charge_bytes(name.len(), location)?;
             if let Some(value) = self.value(name, location)? {
                 return Ok(Some(format!("{}{value}{rest}", &line[..at])));
             }
@@ -262,7 +265,7 @@ impl Preprocessor<'_> {
             ["_RANDOM"] => random("0", "32767")?,
             ["_RANDOM", min] => random(min, "32767")?,
             ["_RANDOM", min, max] => random(min, max)?,
-            ["_PWD"] => self.folder().into(),
+            ["_PWD"] => self.current_directory().into(),
             ["_INSTANCE"] => self.host.clone(),
             ["_HASH"] => "#".into(),
             ["_BANG"] => "!".into(),
@@ -284,7 +287,7 @@ impl Preprocessor<'_> {
         let (kind, inside) = head.split_once('(').ok_or_else(syntax_error)?;
         let mut inside = inside.to_owned();
         while let Some(replaced) = self.replace_one(&inside, location)? {
-            self.spend(replaced.len(), location)?;
+            self.charge_bytes(replaced.len(), location)?;
             inside = replaced;
         }
         let rows = match kind {
@@ -299,7 +302,7 @@ impl Preprocessor<'_> {
             rows.first().filter(|names| names.iter().all(|name| is_name(name))).ok_or_else(syntax_error)?;
         let before: Vec<_> = names.iter().map(|name| self.variables.remove(name)).collect();
         for row in &rows[1..] {
-            self.spend(names.len() * LINE_COST, location)?;
+            self.charge_bytes(names.len() * LINE_COST, location)?;
             for (at, name) in names.iter().enumerate() {
                 self.variables.insert(name.clone(), row.get(at).cloned().unwrap_or_default());
             }

@@ -19,20 +19,21 @@ impl StopScriptDetector {
     /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
     pub fn stops_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
         let mut paths = script.words.iter().take(2).filter(|word| word.starts_with('/'));
-        is_ending(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))
+        is_stop_command(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))
     }
 
     fn of_file(&mut self, path: &str, files: &mut dyn HostAccess) -> bool {
         if !self.0.contains_key(path) && self.0.len() < FILES_MAX {
             let bytes = files.read(path).ok().flatten().unwrap_or_default();
             let is_text = bytes.len() <= TEXT_BYTES_MAX && !bytes.contains(&0);
-            self.0.insert(path.into(), is_text && String::from_utf8_lossy(&bytes).lines().any(is_ending));
+            self.0
+                .insert(path.into(), is_text && String::from_utf8_lossy(&bytes).lines().any(is_stop_command));
         }
         self.0.get(path) == Some(&true)
     }
 }
 
-fn is_ending(line: &str) -> bool {
+fn is_stop_command(line: &str) -> bool {
     let code = line.split('#').next().unwrap_or_default();
     let words = code.split(|c: char| c.is_whitespace() || ";|&`()'\"".contains(c));
     let has =

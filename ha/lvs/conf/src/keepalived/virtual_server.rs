@@ -187,7 +187,12 @@ impl HasCheckTiming for RealServerDraft {}
 
 pub(super) const TABLE: KeywordTable<VirtualServerDraft> = KeywordTable {
     name: "virtual_server",
-    parts: &[KEYWORDS, VirtualServerDraft::INHERITED, VirtualServerDraft::RHYTHM, VirtualServerDraft::HOST],
+    parts: &[
+        KEYWORDS,
+        VirtualServerDraft::INHERITED,
+        VirtualServerDraft::TIMING_KEYWORDS,
+        VirtualServerDraft::HOST,
+    ],
 };
 
 const KEYWORDS: Keywords<VirtualServerDraft> = &[
@@ -255,7 +260,7 @@ pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
             ("BFD_CHECK", Refuse(BFD_HINT)),
         ],
         RealServerDraft::INHERITED,
-        RealServerDraft::RHYTHM,
+        RealServerDraft::TIMING_KEYWORDS,
         RealServerDraft::HOST,
     ],
 };

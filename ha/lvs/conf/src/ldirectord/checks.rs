@@ -150,7 +150,7 @@ impl<'a> CheckBuilder<'a> {
                 check.timeout_ms = timeouts.unwrap_or(30_000);
                 match (self.negotiation(&self.pair(pair), &mut check.address, resolver)?, kind) {
                     (probe, CheckType::Combined(between @ 1..)) if !self.is_udp() => {
-                        Probe::Seldom(Box::new(probe), between)
+                        Probe::Interleaved(Box::new(probe), between)
                     }
                     (probe, _) => probe,
                 }

@@ -36,7 +36,7 @@ struct LdirectordFile {
     sections: Vec<VirtualSection>,
     is_in_section: bool,
     /// The line on which each keyword was set, at the top level or in the section with the given number.
-    said: BTreeMap<(Option<usize>, String), usize>,
+    seen: BTreeMap<(Option<usize>, String), usize>,
     notices: Notices,
 }
 
@@ -169,7 +169,7 @@ impl LdirectordFile {
             }
         }
         if let Some(line) = self
-            .said
+            .seen
             .insert((scope, word.into()), location.line)
             .filter(|_| !REPEATABLE_KEYWORDS.contains(&word))
         {

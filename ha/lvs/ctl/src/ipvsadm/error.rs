@@ -6,19 +6,19 @@ pub enum CommandLineError {
     /// The line does not start with a command. Exits with status 255.
     NoCommand,
     /// The line is invalid. Exits with status 2.
-    Wrong(String),
+    InvalidUsage(String),
     /// The line has an unknown option or requests something unavailable. The status is 255, but a restore continues.
     Refused(String),
 }
 
 impl From<String> for CommandLineError {
     fn from(text: String) -> CommandLineError {
-        CommandLineError::Wrong(text)
+        CommandLineError::InvalidUsage(text)
     }
 }
 
 impl From<&str> for CommandLineError {
     fn from(text: &str) -> CommandLineError {
-        CommandLineError::Wrong(text.to_owned())
+        CommandLineError::InvalidUsage(text.to_owned())
     }
 }

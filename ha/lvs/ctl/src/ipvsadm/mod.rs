@@ -146,7 +146,7 @@ impl CommandBatch<'_, '_> {
                     "Try `ipvsadm -h' or 'ipvsadm --help' for more information.",
                 ));
             }
-            Err(CommandLineError::Wrong(text)) => return Err(ExitError::new(EXIT_USAGE, text)),
+            Err(CommandLineError::InvalidUsage(text)) => return Err(ExitError::new(EXIT_USAGE, text)),
             Err(CommandLineError::Refused(text)) => self.refused(&text),
         }
         Ok(())
@@ -187,7 +187,7 @@ impl CommandBatch<'_, '_> {
             return Ok(());
         }
         let results = tool::request::<op::Change>(&self.t.root, &changes, LONG_REQUEST_TIMEOUT)
-            .map_err(|e| unanswered(&e))?;
+            .map_err(|e| call_exit_error(&e))?;
         if results.len() != changes.len() {
             let text = format!(
                 "the node daemon returned results for {} of {} changes",
@@ -224,7 +224,7 @@ fn ipvsadm_error_text<'a>(change: &TableChange, refusal: &'a TableChangeError) -
     }
 }
 
-fn unanswered(e: &CallError) -> ExitError {
+fn call_exit_error(e: &CallError) -> ExitError {
     match e {
         CallError::NoDaemon { .. } => ExitError::new(EXIT_USAGE, format!("Can't initialize ipvs: {e}")),
         _ => ExitError::new(EXIT_REJECTED, e.to_string()),

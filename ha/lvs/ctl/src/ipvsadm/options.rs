@@ -52,7 +52,7 @@ struct AllowedOptions(
     &'static [OptionKind],
 );
 
-fn company(command: IpvsadmCommand) -> AllowedOptions {
+fn allowed_options(command: IpvsadmCommand) -> AllowedOptions {
     use OptionKind::*;
     match command {
         IpvsadmCommand::AddService | IpvsadmCommand::EditService => {
@@ -165,8 +165,8 @@ impl<'a> IpvsadmOptions<'a> {
                 Ok(())
             }
             (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
-            (TokenKind::Topic(kind), _) if self.given.insert(kind) => self.value(kind, token, names),
-            (TokenKind::Topic(kind), _) => {
+            (TokenKind::NamedOption(kind), _) if self.given.insert(kind) => self.value(kind, token, names),
+            (TokenKind::NamedOption(kind), _) => {
                 Err(format!("multiple '{}' options specified", kind.name()).into())
             }
         }
@@ -271,18 +271,18 @@ impl<'a> IpvsadmOptions<'a> {
 
     /// Checks that the options are valid with `command`.
     pub(super) fn check(&self, command: IpvsadmCommand) -> Result<(), CommandLineError> {
-        company(command).check(&self.given, &format!("'{}' command", command.name()))
+        allowed_options(command).check(&self.given, &format!("'{}' command", command.name()))
     }
 
     /// Checks that the tunnel options are valid with the tunnel type.
     pub(super) fn check_tunnel(&self) -> Result<(), CommandLineError> {
         use OptionKind::{Checksum, NoChecksum, RemoteChecksum, TunnelPort};
-        let company = match self.tunnel {
+        let allowed_options = match self.tunnel {
             "gue" => AllowedOptions(&[TunnelPort], &[], &[NoChecksum, Checksum, RemoteChecksum]),
             "gre" => AllowedOptions(&[], &[], &[NoChecksum, Checksum]),
             _ => AllowedOptions(&[], &[], &[]),
         };
         let given = self.given.range(TunnelPort..=RemoteChecksum).copied().collect();
-        company.check(&given, &format!("'{}' tunnel type", self.tunnel))
+        allowed_options.check(&given, &format!("'{}' tunnel type", self.tunnel))
     }
 }

@@ -10,11 +10,11 @@ use lvs_model::{Connection, Server, ServiceKey};
 use serde_json::json;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
 
+use super::call_exit_error;
 use super::command_line::ListingKind;
 use super::listing::{self, ListingOptions};
 use super::resolver::NameResolver;
 use super::save::rules;
-use super::unanswered;
 
 /// Prints `subject`.
 pub(super) fn show(
@@ -57,7 +57,7 @@ pub(super) fn show(
 
 fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, ExitError> {
     crate::chunked_reply::gather::<op::Table, _>(&t.root, &only, |table| &mut table.services)
-        .map_err(|e| unanswered(&e))
+        .map_err(|e| call_exit_error(&e))
 }
 
 fn services(
@@ -85,12 +85,14 @@ fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Re
             parse_result = Err(format!("cannot parse the connection list from the node daemon: {e}").into())
         }
     };
-    client.request_with::<op::Connections>(&(), LONG_REQUEST_TIMEOUT, take).map_err(|e| unanswered(&e))?;
+    client
+        .request_with::<op::Connections>(&(), LONG_REQUEST_TIMEOUT, take)
+        .map_err(|e| call_exit_error(&e))?;
     parse_result
 }
 
 fn connections(layout: ListingOptions, names: &NameResolver, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let mut client = ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?;
+    let mut client = ControlClient::connect_read_only(&t.root).map_err(|e| call_exit_error(&e))?;
     if !layout.is_json {
         t.print(&listing::connections_title(layout.columns));
         let rows =
@@ -114,7 +116,7 @@ fn local_addresses(
 ) -> Result<(), ExitError> {
     let mut counts = BTreeMap::<(ServiceKey, IpAddr), u64>::new();
     if services.iter().any(|view| !view.service.local_addresses.is_empty()) {
-        walk(&mut ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?, |chunk| {
+        walk(&mut ControlClient::connect_read_only(&t.root).map_err(|e| call_exit_error(&e))?, |chunk| {
             for key in chunk.iter().filter_map(|c| Some((c.service, c.local?.ip()))) {
                 *counts.entry(key).or_default() += 1;
             }

@@ -76,7 +76,7 @@ pub(super) enum OptionKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenKind {
     Command(IpvsadmCommand),
-    Topic(OptionKind),
+    NamedOption(OptionKind),
     Ipv6,
     Sort,
 }
@@ -113,7 +113,7 @@ const fn option(
     takes: ArgumentRule,
     kind: OptionKind,
 ) -> OptionSpec {
-    OptionSpec { name, letters, takes, meaning: TokenKind::Topic(kind) }
+    OptionSpec { name, letters, takes, meaning: TokenKind::NamedOption(kind) }
 }
 
 static OPTION_SPECS: &[OptionSpec] = &[
@@ -199,7 +199,7 @@ impl OptionKind {
         match self {
             OptionKind::Service => "service-address",
             OptionKind::Forward => "forwarding-method",
-            _ => name_of(TokenKind::Topic(self)),
+            _ => name_of(TokenKind::NamedOption(self)),
         }
     }
 }

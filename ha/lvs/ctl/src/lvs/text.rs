@@ -167,7 +167,7 @@ fn router(router: &vrrp::VrrpInstanceView) -> String {
 fn service(report: &ServiceReport) -> String {
     let service = &report.service;
     let persistent = service.persistence.map(|p| format!(" persistent {}", p.timeout_s)).unwrap_or_default();
-    let owner = match (&report.place, report.is_by_hand) {
+    let owner = match (&report.place, report.is_manual) {
         (Some(location), true) => Some(format!("from {location}, changed manually")),
         (Some(location), false) => Some(format!("from {location}")),
         (None, is_manual) => is_manual.then(|| "added manually".to_owned()),
@@ -185,7 +185,7 @@ fn service(report: &ServiceReport) -> String {
             server.standing.word()
         }
         .to_owned();
-        if server.is_by_hand && report.place.is_some() {
+        if server.is_manual && report.place.is_some() {
             state += " (manual)";
         }
         table.row([

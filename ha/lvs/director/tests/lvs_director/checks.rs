@@ -103,9 +103,9 @@ fn drain_requests_logout_once_and_only_for_iscsi() {
         .director
         .take_effects()
         .into_iter()
-        .filter(|e| matches!(e, DirectorEffect::AskAway(..)))
+        .filter(|e| matches!(e, DirectorEffect::RequestLogout(..)))
         .collect();
-    assert_eq!(asked, [DirectorEffect::AskAway(iscsi, at(1))]);
+    assert_eq!(asked, [DirectorEffect::RequestLogout(iscsi, at(1))]);
     assert_eq!((rig.packet(iscsi, port, TcpFlags::ACK), rig.connect(iscsi).1), (Some(at(1)), None));
 }
 

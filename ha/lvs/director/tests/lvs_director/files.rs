@@ -48,7 +48,7 @@ fn manually_restored_server_is_managed_by_the_config_file_again() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     rig.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     rig.change(&TableChange::AddServer(web(), server(1, 1))).unwrap();
-    assert!(!rig.director.report()[0].is_by_hand);
+    assert!(!rig.director.report()[0].is_manual);
     rig.verdict(1, false);
     assert_eq!(rig.listed(web()).unwrap(), []);
 }

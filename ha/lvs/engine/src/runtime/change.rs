@@ -68,12 +68,12 @@ impl DirectorRuntime {
         };
         let refusals: Vec<Option<TableChangeError>> =
             changes.iter().map(|change| apply_one(change).err()).collect();
-        self.carry_out();
+        self.apply_effects();
         let committed = match &keys {
             Some(keys) => self.commit_services(keys),
             None => self.commit_table(changes),
         };
-        self.judge();
+        self.update_readiness();
         let Err(error) = committed else { return refusals };
         let adds = |change: &TableChange| {
             !matches!(

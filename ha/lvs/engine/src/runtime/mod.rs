@@ -47,7 +47,7 @@ pub const TOPIC_FILE_EDITED: &str = "edited";
 pub struct DirectorRuntime {
     root: Root,
     node: Arc<dyn DirectorHost>,
-    signs: Arc<SharedFlags>,
+    shared_flags: Arc<SharedFlags>,
     settings: PersistedSettings,
     /// The state as last written to its file.
     left: RestartState,
@@ -95,7 +95,7 @@ impl DirectorRuntime {
         let mut running = DirectorRuntime {
             root: root.clone(),
             node,
-            signs: flags,
+            shared_flags: flags,
             settings,
             left: restart_state,
             journal_entries,
@@ -117,13 +117,13 @@ impl DirectorRuntime {
             complaints: BTreeMap::new(),
             has_ended: false,
         };
-        running.complain("settings", settings_error);
-        running.complain("left", journal_error);
+        running.set_error("settings", settings_error);
+        running.set_error("left", journal_error);
         running
     }
 
     /// Records an error under `topic` and logs it once. `None` clears the error.
-    pub fn complain(&mut self, topic: &'static str, text: Option<String>) {
+    pub fn set_error(&mut self, topic: &'static str, text: Option<String>) {
         match text {
             Some(text) if self.complaints.get(topic) == Some(&text) => {}
             Some(text) => {
@@ -134,7 +134,7 @@ impl DirectorRuntime {
         }
     }
 
-    pub fn is_at_work(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         let has_files = !self.loaded.files.is_empty() || self.complaints.contains_key("files");
         !self.has_ended && (self.path.is_some() || self.needs_path() || has_files)
     }
@@ -166,7 +166,7 @@ impl DirectorRuntime {
                 .complaints
                 .insert("files", format!("the table does not match the configuration files: {error}")),
         };
-        self.judge();
+        self.update_readiness();
         let loaded = loaded?;
         let fault = self.complaints.get(TOPIC_DATA_PATH).or(self.director.faults().next());
         fault.map_or(Ok(loaded), |fault| Err(LoadError::NotApplied(fault.clone())))
@@ -177,12 +177,12 @@ impl DirectorRuntime {
             return Err(LoadError::ShuttingDown);
         }
         if self.checker.is_none() && read.loaded.checks > 0 {
-            let flags = Arc::clone(&self.signs);
+            let flags = Arc::clone(&self.shared_flags);
             let checker = Checker::start(Box::new(move || flags.notify_check_result()));
             self.checker = Some(checker.map_err(LoadError::StartChecker)?);
         }
         if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
-            let flags = Arc::clone(&self.signs);
+            let flags = Arc::clone(&self.shared_flags);
             let routers = Routers::start(Arc::new(move || flags.is_ready.load(Ordering::Acquire)));
             self.routers = Some(routers.map_err(LoadError::StartVrrp)?);
         }
@@ -247,17 +247,17 @@ impl DirectorRuntime {
     fn store(&mut self, settings: PersistedSettings) -> io::Result<()> {
         state::write(&self.root.join(SETTINGS_PATH), &settings, STATE_FILE_MODE)?;
         self.settings = settings;
-        self.complain("settings", None);
+        self.set_error("settings", None);
         Ok(())
     }
 
     /// Performs one housekeeping step. Returns whether more will follow.
     pub fn tend(&mut self) -> bool {
-        if !self.is_at_work() {
+        if !self.has_work() {
             return false;
         }
         let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).tend(now()));
-        self.complain("tend", tended.err().map(|fault| fault.0));
+        self.set_error("tend", tended.err().map(|fault| fault.0));
         if self.last_reconciled_at.elapsed() >= RECONCILE_INTERVAL
             || self.path.as_ref().is_some_and(DataPath::is_flushed)
         {
@@ -266,14 +266,15 @@ impl DirectorRuntime {
             self.last_reconciled_at = Instant::now();
         }
         let (elapsed, took) = (self.last_round.0.elapsed(), self.last_round.1);
-        let is_urgent =
-            || self.initial_sync_since.is_some() || self.signs.has_verdict.swap(false, Ordering::AcqRel);
+        let is_urgent = || {
+            self.initial_sync_since.is_some() || self.shared_flags.has_verdict.swap(false, Ordering::AcqRel)
+        };
         if elapsed >= RECONCILE_INTERVAL.max(took * RECONCILE_TIME_DIVISOR)
             || (elapsed >= took && is_urgent())
         {
             self.round();
         }
-        self.judge();
+        self.update_readiness();
         true
     }
 
@@ -282,24 +283,24 @@ impl DirectorRuntime {
         if self.needs_path() || self.path.is_some() {
             forwards = self.open().and_then(|()| self.direct());
             let shared = self.share();
-            self.complain(
+            self.set_error(
                 "sync",
                 shared.err().map(|error| format!("cannot sync connections with other directors: {error}")),
             );
             forwards = forwards.and_then(|()| self.catch());
-            self.carry_out();
+            self.apply_effects();
             self.close_if_empty();
         }
-        self.complain(
+        self.set_error(
             TOPIC_DATA_PATH,
             forwards.err().map(|error| format!("packets are not forwarded: {error}")),
         );
         let saved = self.save();
-        self.complain(
+        self.set_error(
             "save",
             saved.err().map(|error| format!("cannot save the table for the next daemon: {error}")),
         );
-        self.judge();
+        self.update_readiness();
         self.last_round = (Instant::now(), began.elapsed());
     }
 
@@ -361,11 +362,11 @@ impl DirectorRuntime {
         Ok(())
     }
 
-    fn judge(&mut self) {
+    fn update_readiness(&mut self) {
         let is_ready =
             !self.has_ended && !self.complaints.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
-        *lock(&self.signs.unfit) = self.unfit();
-        self.signs.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
+        *lock(&self.shared_flags.unfit) = self.unfit();
+        self.shared_flags.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
     }
 
     fn save(&mut self) -> io::Result<()> {
@@ -382,7 +383,7 @@ impl DirectorRuntime {
             if let Err(e) = journal::remove(&self.root) {
                 tracing::warn!(error = %e, "lvs: cannot remove the obsolete journal");
             }
-            self.complain("left", None);
+            self.set_error("left", None);
         }
         Ok(())
     }
@@ -400,20 +401,20 @@ impl DirectorRuntime {
                 || lock(&path.plane).path().entries == 0)
         {
             let closed = self.close(false);
-            self.complain(
+            self.set_error(
                 "close",
                 closed.err().map(|error| format!("cannot fully remove the data path: {error}")),
             );
         }
     }
 
-    fn carry_out(&mut self) {
+    fn apply_effects(&mut self) {
         for effect in self.director.take_effects() {
             match effect {
                 DirectorEffect::Note(text) => tracing::info!("lvs: {text}"),
                 DirectorEffect::Warning(text) => tracing::warn!("lvs: {text}"),
                 DirectorEffect::Run(script) => self.scripts.run(script),
-                DirectorEffect::AskAway(service, server) => {
+                DirectorEffect::RequestLogout(service, server) => {
                     let (Some(plane), node) = (self.plane(), Arc::clone(&self.node)) else { continue };
                     self.scripts.later("iSCSI logout request", move || {
                         if let Err(error) = ask_away(&plane, node.as_ref(), service, server) {
@@ -439,7 +440,7 @@ impl DirectorRuntime {
     pub fn stop(&mut self, limit: Duration) {
         self.hand_over();
         self.has_ended = true;
-        self.judge();
+        self.update_readiness();
         self.checker = None;
         // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
         // is saved.
@@ -447,7 +448,7 @@ impl DirectorRuntime {
         self.conn_sync = ConnectionSync::default();
         if self.path.is_some() {
             self.director.end();
-            self.carry_out();
+            self.apply_effects();
             self.close_if_empty();
             if let Err(error) = self.save().map_err(DataPathError::Io).and(self.save_connections()) {
                 tracing::error!(%error, "lvs: cannot save the state for the next daemon");

@@ -29,7 +29,7 @@ impl DirectorRuntime {
         };
         let capacity = self.settings.path.connections;
         let advice = format!("run `plinth lvs path --connections N` to raise its capacity above {capacity}");
-        self.complain("room", state.map(|state| format!("the connection table is {state}: {advice}")));
+        self.set_error("room", state.map(|state| format!("the connection table is {state}: {advice}")));
     }
 
     pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
@@ -62,7 +62,7 @@ impl DirectorRuntime {
         let mut status = DirectorStatus {
             settings: self.settings.path.clone(),
             path: self.path.as_ref().map(DataPath::status),
-            is_ready: self.signs.is_ready.load(Ordering::Acquire),
+            is_ready: self.shared_flags.is_ready.load(Ordering::Acquire),
             loaded: self.loaded.clone(),
             services: self.director.report(),
             total: self.director.total(),
@@ -95,7 +95,7 @@ impl DirectorRuntime {
                 .problems
                 .extend(router.problems.iter().map(|problem| format!("{}: {problem}", router.name)));
         }
-        status.problems.extend(status.services.iter().filter_map(trouble));
+        status.problems.extend(status.services.iter().filter_map(service_problem));
         status
     }
 
@@ -132,7 +132,7 @@ impl DirectorRuntime {
 }
 
 /// Describes the problem of a service whose checks fail, or that does not match its file.
-fn trouble(report: &ServiceReport) -> Option<String> {
+fn service_problem(report: &ServiceReport) -> Option<String> {
     let key = report.service.key;
     if let Some(remark) = report.remark.as_ref().filter(|_| report.place.is_some()) {
         return Some(format!("{key}: {remark}"));

@@ -70,7 +70,7 @@ impl SyncStateMachine {
 
     /// Lists the current problems. The text of a problem stays the same for as long as it lasts.
     pub(super) fn problems(&self, now: Mono) -> Vec<String> {
-        let mut problems: Vec<String> = self.report.mishaps(now).collect();
+        let mut problems: Vec<String> = self.report.incidents(now).collect();
         for peer in self.present() {
             let ip = peer.address.ip();
             if !peer.is_alive(now) {

@@ -41,9 +41,9 @@ const IPVS_QUEUE_MAX: usize = 65_536;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RunPhase {
-    Runs,
+    Running,
     /// Leaving, with the deadline for doing so.
-    Leaves(Mono),
+    Leaving(Mono),
     Left,
 }
 
@@ -55,7 +55,7 @@ pub struct SyncStateMachine {
     own: u64,
     counter: u64,
     entries: u64,
-    life: RunPhase,
+    phase: RunPhase,
     peers: BTreeMap<u64, Peer>,
     hellos: VecDeque<(SocketAddr, Vec<u8>)>,
     started_at: Mono,
@@ -75,7 +75,7 @@ pub struct SyncStateMachine {
     /// The cursor of the walk that extends adopted entries.
     extend_walk_cursor: Option<u64>,
     services: ServiceCache,
-    stock: Vec<ipvs_protocol::IpvsSyncEntry>,
+    ipvs_queue: Vec<ipvs_protocol::IpvsSyncEntry>,
     last_ipvs_peer: Option<(SocketAddr, Mono)>,
     report: SyncReport,
 }
@@ -91,7 +91,7 @@ impl SyncStateMachine {
             random,
             counter: 0,
             entries: 0,
-            life: RunPhase::Runs,
+            phase: RunPhase::Running,
             peers: BTreeMap::new(),
             hellos: VecDeque::new(),
             started_at: now,
@@ -105,7 +105,7 @@ impl SyncStateMachine {
             backoff_until: now,
             extend_walk_cursor: None,
             services: ServiceCache::default(),
-            stock: Vec::new(),
+            ipvs_queue: Vec::new(),
             last_ipvs_peer: None,
             report: SyncReport::default(),
         }
@@ -118,14 +118,14 @@ impl SyncStateMachine {
 
     /// Starts leaving: sends the remaining changes to the peers, and then a goodbye.
     pub fn leave(&mut self, now: Mono) {
-        if self.life == RunPhase::Runs {
-            (self.life, self.next_change_poll_at) = (RunPhase::Leaves(now + LEAVE_TIMEOUT), now);
+        if self.phase == RunPhase::Running {
+            (self.phase, self.next_change_poll_at) = (RunPhase::Leaving(now + LEAVE_TIMEOUT), now);
         }
     }
 
     /// Whether the only thing left to do is to [`Self::transmit`] the goodbye.
     pub fn has_left(&self) -> bool {
-        self.life == RunPhase::Left
+        self.phase == RunPhase::Left
     }
 
     /// Takes the next line for the log.
@@ -164,7 +164,7 @@ impl SyncStateMachine {
                         "rejecting datagrams from {}: the sender is not a configured peer",
                         from.ip()
                     );
-                    return self.report.happened(IncidentKind::Refused, text, now);
+                    return self.report.record_incident(IncidentKind::Refused, text, now);
                 };
                 *other
             }
@@ -185,7 +185,7 @@ impl SyncStateMachine {
             Some((id, _)) if ![0, id].contains(&self.settings.id) => {}
             Some(_) if self.wire.is_keyed() => self.report.refuse(from, DatagramError::Unkeyed, now),
             Some((_, entries)) => {
-                self.stock.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.stock.len()));
+                self.ipvs_queue.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.ipvs_queue.len()));
                 let is_other = self
                     .last_ipvs_peer
                     .is_some_and(|(old, at)| old != from && now.since(at) < 10 * DISCOVERY_TIME);
@@ -197,9 +197,9 @@ impl SyncStateMachine {
     }
 
     fn status(&mut self, from: SocketAddr, ends: DatagramEndpoints, status: &Status, now: Mono) {
-        if !self.peers.contains_key(&ends.sender) && !self.make_room(now) {
+        if !self.peers.contains_key(&ends.sender) && !self.reserve_peer_slot(now) {
             let text = format!("too many directors (the limit is {PEERS_MAX}); ignoring additional ones");
-            return self.report.happened(IncidentKind::Crowd, text, now);
+            return self.report.record_incident(IncidentKind::TooManyPeers, text, now);
         }
         let new = || Peer::new(from, self.random.next_u64().max(1), now);
         let peer = self.peers.entry(ends.sender).or_insert_with(new);
@@ -221,7 +221,8 @@ impl SyncStateMachine {
             return;
         }
         if ends.token != peer.session.echo {
-            (peer.session, peer.is_owed) = (PeerSession { echo: ends.token, ..PeerSession::default() }, true);
+            (peer.session, peer.is_status_due) =
+                (PeerSession { echo: ends.token, ..PeerSession::default() }, true);
         }
         if ends.echo == peer.token {
             peer.session.outbound.acknowledged(status.next, status.held, now);
@@ -240,7 +241,7 @@ impl SyncStateMachine {
             self.report.refused += 1;
             return;
         };
-        peer.is_owed = true;
+        peer.is_status_due = true;
         if peer.session.inbound.put(data, now) {
             peer.stream_progress_at = now;
             self.proven(ends.sender, now);
@@ -251,7 +252,7 @@ impl SyncStateMachine {
     fn proven(&mut self, sender: u64, now: Mono) {
         let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_proven) else { return };
         peer.session.walk = Some(TableWalk { from: 0, is_first: true, is_stale: false });
-        (peer.session.is_proven, peer.is_owed, peer.peer_handshake_at, peer.stream_progress_at) =
+        (peer.session.is_proven, peer.is_status_due, peer.peer_handshake_at, peer.stream_progress_at) =
             (true, true, now, now);
         self.next_change_poll_at = now;
         self.report.say(
@@ -264,7 +265,7 @@ impl SyncStateMachine {
         }
     }
 
-    fn make_room(&mut self, now: Mono) -> bool {
+    fn reserve_peer_slot(&mut self, now: Mono) -> bool {
         if self.peers.len() >= PEERS_MAX {
             let spare = self.peers.iter().filter(|(_, peer)| !peer.session.is_proven || !peer.is_alive(now));
             if let Some((&id, _)) =
@@ -293,7 +294,7 @@ impl SyncStateMachine {
         };
         let times = if self.has_left() { GOODBYES } else { 1 };
         self.hellos = all.iter().cycle().take(times * all.len()).map(|to| (*to, hello.clone())).collect();
-        self.peers.values_mut().for_each(|peer| peer.is_owed = true);
+        self.peers.values_mut().for_each(|peer| peer.is_status_due = true);
         self.next_hello_at = now
             + if now.since(self.started_at) < DISCOVERY_TIME {
                 INITIAL_HELLO_INTERVAL
@@ -321,7 +322,7 @@ impl SyncStateMachine {
             } else {
                 peer.address
             };
-            if std::mem::take(&mut peer.is_owed) {
+            if std::mem::take(&mut peer.is_status_due) {
                 let (next, held) = (peer.session.inbound.next, peer.session.inbound.held());
                 let lags = peer.session.walk.is_some() || peer.session.outbound.lags(now);
                 let status =

@@ -30,7 +30,7 @@ fn adopt(
 ) -> Result<(), PlaneError> {
     if !connections.is_empty() && plane.adopt(connections, now)? > 0 {
         let text = "the table is too full to hold all of the other directors' connections; the missing ones would break in a failover";
-        report.happened(IncidentKind::Full, text.to_owned(), now);
+        report.record_incident(IncidentKind::Full, text.to_owned(), now);
     }
     Ok(())
 }
@@ -44,7 +44,11 @@ impl SyncStateMachine {
         if now >= self.backoff_until
             && let Err(error) = self.exchange(plane, now)
         {
-            self.report.happened(IncidentKind::Plane, format!("cannot sync connections: {error}"), now);
+            self.report.record_incident(
+                IncidentKind::Plane,
+                format!("cannot sync connections: {error}"),
+                now,
+            );
             self.backoff_until = now + PLANE_RETRY_DELAY;
         }
         for peer in self.peers.values_mut().filter(|peer| !peer.is_alive(now)) {
@@ -54,10 +58,10 @@ impl SyncStateMachine {
         }
         self.peers.retain(|_, peer| now.since(peer.last_received_at) < PEER_EXPIRY || peer.has_forwarded);
         self.join(now);
-        if let RunPhase::Leaves(until) = self.life {
+        if let RunPhase::Leaving(until) = self.phase {
             let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
             if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
-                (self.life, self.next_hello_at) = (RunPhase::Left, now);
+                (self.phase, self.next_hello_at) = (RunPhase::Left, now);
                 if let Err(error) = plane.watch(false) {
                     self.report.say(true, format!("cannot stop tracking connection changes: {error}"));
                 }
@@ -82,10 +86,10 @@ impl SyncStateMachine {
             self.send_changes(plane, now)?;
         }
         self.adopt_streams(plane, now)?;
-        if !self.stock.is_empty() {
+        if !self.ipvs_queue.is_empty() {
             self.services.refresh(plane, now)?;
             let connections: Vec<_> =
-                self.stock.drain(..).filter_map(|entry| entry.connection(&self.services)).collect();
+                self.ipvs_queue.drain(..).filter_map(|entry| entry.connection(&self.services)).collect();
             self.report.received += connections.len() as u64;
             adopt(plane, &connections, &mut self.report, now)?;
         }
@@ -105,7 +109,7 @@ impl SyncStateMachine {
             .map_or(Vec::new(), |changes| pack(&changes.connections, self.record_bytes_max()));
         let mut is_queued = false;
         for peer in self.peers.values_mut().filter(|peer| peer.accepts_sync_data()) {
-            let fits = peer.session.outbound.has_room(pieces.len());
+            let fits = peer.session.outbound.has_backlog_space(pieces.len());
             if fits {
                 pieces
                     .iter()
@@ -141,7 +145,7 @@ impl SyncStateMachine {
                 peer.has_forwarded |= connections.iter().any(|c| !c.is_adopted);
                 count += received_count.max(1);
                 let Some(data) = peer.session.inbound.used(number) else { continue };
-                peer.is_owed = true;
+                peer.is_status_due = true;
                 peer.session.received += received_count as u64;
                 self.report.received += received_count as u64;
                 if data.is_end_of_table && !std::mem::replace(&mut peer.session.is_complete, true) {

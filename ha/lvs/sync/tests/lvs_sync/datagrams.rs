@@ -157,7 +157,7 @@ fn bit_flips_and_truncation_are_rejected() {
 
 /// The datagram that ip_vs in Linux 6.1 sent with sync ID 7 for four connections: NAT, UDP, persistent, and persistent by
 /// firewall mark.
-fn stock() -> Vec<u8> {
+fn ipvs_queue() -> Vec<u8> {
     let digits: String = include_str!("ip_vs.hex").split_whitespace().collect();
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
@@ -170,7 +170,7 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
     let gre = ForwardMethod::Tunnel(Tunnel::Gre { checksum: true });
     site.at(0).table.set_service(&Service { persistence, ..Service::new(marked, Scheduler::Rr) }).unwrap();
     site.at(0).table.set_server(&marked, &Server::new(at("[fd03::1]:0"), gre, 1)).unwrap();
-    let (from, datagram) = (at("10.0.0.9:40000"), stock());
+    let (from, datagram) = (at("10.0.0.9:40000"), ipvs_queue());
     site.deliver(from, 0, &[&[0, 8], &datagram[2..]].concat());
     (0..datagram.len()).for_each(|length| site.deliver(from, 0, &datagram[..length]));
     assert_eq!(site.entries(0), 0);
@@ -192,7 +192,7 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
 fn unsupported_entries_in_stock_datagram_are_skipped() {
     // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
     for (place, byte) in [(9, 132), (14, 6), (17, 11)] {
-        let (mut site, mut datagram) = (SimulatedSite::pair(None), stock());
+        let (mut site, mut datagram) = (SimulatedSite::pair(None), ipvs_queue());
         datagram[place] = byte;
         site.deliver(at("10.0.0.9:40000"), 0, &datagram);
         assert_eq!((site.entries(0), site.send(0, tuple(80, 1, 1), ACK)), (5, None));

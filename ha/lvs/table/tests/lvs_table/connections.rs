@@ -98,7 +98,7 @@ fn a_template_lives_as_long_as_its_connections() {
 fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
     let mut rig = persistent(10_800);
     assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
-    rig.weigh(2, 0);
+    rig.update_overload(2, 0);
     assert_eq!([SYN, ACK, FIN].map(|flags| rig.to(rig.tuple(1, 2), flags)), [2, 2, 2]);
     rig.to(rig.tuple(1, 1), FIN);
     assert_eq!((rig.to(rig.tuple(1, 3), SYN), rig.figures(2).templates), (1, 0));
@@ -111,13 +111,13 @@ fn removed_server_keeps_tcp_entries_and_udp_is_rescheduled() {
     assert_eq!([SYN, ACK].map(|flags| rig.to(tuple, flags)), [2, 2]);
     rig.remove(2);
     assert_eq!(rig.packet(tuple, ACK), PacketVerdict::Drop);
-    rig.weigh(2, 0);
+    rig.update_overload(2, 0);
     assert_eq!((rig.to(tuple, ACK), rig.figures(2).active), (2, 1));
 
     let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
     let tuple = rig.tuple(1, 1);
     assert_eq!(rig.to(tuple, 0), 3);
-    rig.weigh(3, 0);
+    rig.update_overload(3, 0);
     assert_eq!(rig.to(tuple, 0), 3);
     rig.table.end(&rig.service.key, server(3), ExpireScope::Unbound).unwrap();
     assert_eq!(rig.to(tuple, 0), 2);

@@ -57,7 +57,7 @@ impl TableFixture {
     fn of(service: Service, room: u32, forward: ForwardMethod, weights: &[u32]) -> TableFixture {
         let mut rig = TableFixture { table: Table::new(room, 1), service, forward, ms: 1 << 33, clients: 0 };
         rig.change(|_| {});
-        (1..).zip(weights).for_each(|(n, weight)| rig.weigh(n, *weight));
+        (1..).zip(weights).for_each(|(n, weight)| rig.update_overload(n, *weight));
         rig
     }
 
@@ -74,7 +74,7 @@ impl TableFixture {
         self.table.set_service(&self.service).unwrap();
     }
 
-    fn weigh(&mut self, n: u8, weight: u32) {
+    fn update_overload(&mut self, n: u8, weight: u32) {
         self.table.set_server(&self.service.key, &Server::new(server(n), self.forward, weight)).unwrap();
     }
 

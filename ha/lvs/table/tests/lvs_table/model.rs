@@ -206,7 +206,7 @@ fn act(rig: &mut TableFixture, model: &mut Model, random: &mut SeededRandom) {
     match random.below(100) {
         0..6 => {
             let new = Server::new(server(n), rig.forward, random.pick(&[0, 0, 1, 2, 3, 4, 6, 12]));
-            rig.weigh(n, new.weight);
+            rig.update_overload(n, new.weight);
             match place {
                 Some(place) => model.list[place] = new,
                 None => model.list.insert(0, new),

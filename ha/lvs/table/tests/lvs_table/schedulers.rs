@@ -9,10 +9,10 @@ use crate::{SYN, TableFixture, address, server};
 fn rr_continues_after_the_last_selected_server() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
     assert_eq!(rig.next(5), [3, 2, 1, 3, 2]);
-    rig.weigh(4, 1);
+    rig.update_overload(4, 1);
     assert_eq!(rig.next(3), [1, 4, 3]);
     rig.remove(3);
-    rig.weigh(1, 0);
+    rig.update_overload(1, 0);
     assert_eq!(rig.next(3), [2, 4, 2]);
 }
 
@@ -86,7 +86,7 @@ fn quiescing_a_hashed_server_affects_only_its_own_clients() {
         let before: Vec<u8> = all(&mut rig, 1);
         assert_eq!(before, all(&mut rig, 2));
         assert!((1..=3).all(|n| before.iter().filter(|to| **to == n).count() > 60));
-        rig.weigh(2, 0);
+        rig.update_overload(2, 0);
         assert!(
             before.iter().zip(all(&mut rig, 3)).all(|(old, new)| new == if *old == 2 { 0 } else { *old })
         );

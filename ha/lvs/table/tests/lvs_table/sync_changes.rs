@@ -17,12 +17,12 @@ impl TableFixture {
         self.table.changes(self.now()).unwrap().connections
     }
 
-    fn told(&mut self) -> Vec<(FlowState, u32)> {
+    fn mark_announced(&mut self) -> Vec<(FlowState, u32)> {
         self.news().iter().map(|c| (c.state, c.expires_ms.div_ceil(1000))).collect()
     }
 
-    fn adopt(&mut self, told: &[Connection]) {
-        assert_eq!(self.table.adopt(told, self.now()), Ok(0));
+    fn adopt(&mut self, mark_announced: &[Connection]) {
+        assert_eq!(self.table.adopt(mark_announced, self.now()), Ok(0));
     }
 }
 
@@ -31,22 +31,22 @@ fn tcp_is_synced_once_established_and_refreshed_before_half_timeout() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]).watched();
     let tuple = rig.tuple(1, 1);
     rig.to(tuple, SYN);
-    assert_eq!(rig.told(), []);
+    assert_eq!(rig.mark_announced(), []);
     rig.to(tuple, ACK);
-    assert_eq!(rig.told(), [(FlowState::Established, 900)]);
+    assert_eq!(rig.mark_announced(), [(FlowState::Established, 900)]);
     rig.pass(100);
     rig.to(tuple, ACK);
-    assert_eq!(rig.told(), []);
+    assert_eq!(rig.mark_announced(), []);
     rig.pass(349);
-    assert_eq!(rig.told(), [(FlowState::Established, 551)]);
+    assert_eq!(rig.mark_announced(), [(FlowState::Established, 551)]);
     rig.pass(500);
-    assert_eq!(rig.told(), []);
+    assert_eq!(rig.mark_announced(), []);
     rig.to(tuple, ACK);
-    assert_eq!(rig.told(), [(FlowState::Established, 900)]);
+    assert_eq!(rig.mark_announced(), [(FlowState::Established, 900)]);
     rig.to(tuple, FIN);
-    assert_eq!(rig.told(), [(FlowState::CloseWait, 60)]);
+    assert_eq!(rig.mark_announced(), [(FlowState::CloseWait, 60)]);
     rig.table.end(&rig.service.key, server(1), ExpireScope::All).unwrap();
-    assert_eq!(rig.told(), [(FlowState::CloseWait, 0)]);
+    assert_eq!(rig.mark_announced(), [(FlowState::CloseWait, 0)]);
 }
 
 #[test]
@@ -66,9 +66,9 @@ fn adopted_entry_is_not_echoed_and_counts_once_its_server_is_added() {
     assert_eq!([SYN, ACK].map(|flags| first.to(tuple, flags)), [2, 2]);
     second.adopt(&first.news());
     second.pass(600);
-    second.weigh(2, 1);
-    assert_eq!((second.figures(2).active, second.told()), (1, vec![]));
-    assert_eq!((second.to(tuple, ACK), second.told()), (2, vec![(FlowState::Established, 900)]));
+    second.update_overload(2, 1);
+    assert_eq!((second.figures(2).active, second.mark_announced()), (1, vec![]));
+    assert_eq!((second.to(tuple, ACK), second.mark_announced()), (2, vec![(FlowState::Established, 900)]));
 }
 
 #[test]
@@ -76,13 +76,13 @@ fn local_entry_is_not_replaced_by_conflicting_or_relayed_update() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
     let own = rig.all()[0];
-    for told in [
+    for mark_announced in [
         Connection { server: server(1), ..own },
         Connection { server: server(1), expires_ms: 0, ..own },
         Connection { state: FlowState::Close, is_adopted: true, ..own },
         Connection { expires_ms: 5000, ..own },
     ] {
-        rig.adopt(&[told]);
+        rig.adopt(&[mark_announced]);
         assert_eq!(rig.all(), [own]);
     }
     rig.adopt(&[Connection { state: FlowState::FinWait, ..own }]);
@@ -99,10 +99,10 @@ fn most_recent_packet_wins_a_conflict_between_directors() {
     let own = rig.all()[0];
     let other = |expires_ms| Connection { server: server(1), expires_ms, ..own };
     // Older entries, and one of unknown age.
-    for told in
+    for mark_announced in
         [Connection { state: FlowState::FinWait, expires_ms: 100_000, ..own }, other(880_000), other(901_000)]
     {
-        rig.adopt(&[told]);
+        rig.adopt(&[mark_announced]);
         assert_eq!(rig.all(), [own]);
     }
     rig.adopt(&[other(895_000)]);

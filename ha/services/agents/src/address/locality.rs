@@ -11,9 +11,9 @@ pub enum AddressLocality {
     /// An interface has the address.
     Own,
     /// The address is in the subnet of an interface.
-    Near,
+    OnLink,
     /// The address is in no interface's subnet.
-    Far,
+    OffLink,
 }
 
 impl AddressLocality {
@@ -23,9 +23,9 @@ impl AddressLocality {
         Ok(if ip.is_loopback() || all.iter().any(|own| own.ip == ip) {
             AddressLocality::Own
         } else if all.iter().any(|own| own.covers(ip)) {
-            AddressLocality::Near
+            AddressLocality::OnLink
         } else {
-            AddressLocality::Far
+            AddressLocality::OffLink
         })
     }
 }

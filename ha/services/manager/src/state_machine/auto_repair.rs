@@ -47,7 +47,7 @@ impl Manager {
             self.automatic.retries.remove(&key.resource);
         }
         let (Operation::Promote, JoinState::In(agreed), Some(promoted)) =
-            (succeeded, &self.seat, self.catalog.resource(&key.resource))
+            (succeeded, &self.join_state, self.catalog.resource(&key.resource))
         else {
             return;
         };
@@ -74,13 +74,13 @@ impl Manager {
             );
             self.line(Level::Info, line);
             let change = AdminChange::Cleanup { resources: Some(resources), node: Some(self.me) };
-            self.out.say(ManagerMessage::Wish { ticket: NO_TICKET, change });
+            self.out.say(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
         }
     }
 
     /// Releases the detached nodes that fencing has powered off. They run nothing, so their services can be taken over.
     pub(super) fn release_powered_off(&mut self) {
-        let JoinState::In(agreed) = &self.seat else { return };
+        let JoinState::In(agreed) = &self.join_state else { return };
         let detached =
             agreed.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
         let off: BTreeSet<NodeId> =
@@ -92,7 +92,8 @@ impl Manager {
                 Level::Info,
                 format!("releasing the services of detached node {name}: fencing has powered it off"),
             );
-            self.out.say(ManagerMessage::Wish { ticket: NO_TICKET, change: AdminChange::Release(node) });
+            self.out
+                .say(ManagerMessage::AdminCommand { ticket: NO_TICKET, change: AdminChange::Release(node) });
         }
     }
 }

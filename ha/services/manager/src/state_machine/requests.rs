@@ -48,7 +48,7 @@ impl Manager {
             .iter_mut()
             .for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
         manager.see(now, signs);
-        (manager.seat, manager.probed) = (JoinState::In(Box::new(agreed)), Some((version, 0)));
+        (manager.join_state, manager.probed) = (JoinState::In(Box::new(agreed)), Some((version, 0)));
         manager.inactive = (!is_quorate).then_some(now.mono);
         manager
     }
@@ -66,8 +66,8 @@ impl Manager {
 
     fn agreed(&self) -> Result<&ReplicatedState, RefusedRequest> {
         let refuse = |refusal, words: &str| Err(RefusedRequest { refusal, words: words.to_owned() });
-        match &self.seat {
-            _ if matches!(self.way, ShutdownState::Ends | ShutdownState::Gone) => {
+        match &self.join_state {
+            _ if matches!(self.way, ShutdownState::ShuttingDown | ShutdownState::Gone) => {
                 refuse(AdminRefusal::Pending, "this node is leaving the cluster")
             }
             JoinState::Evicted => refuse(
@@ -87,8 +87,8 @@ impl Manager {
 
     /// Whether this node or another member has just joined, so that queries will have better answers shortly.
     pub fn has_joining_member(&self) -> bool {
-        match &self.seat {
-            JoinState::Out | JoinState::New(_) => self.way == ShutdownState::Stays,
+        match &self.join_state {
+            JoinState::Out | JoinState::New(_) => self.way == ShutdownState::Serving,
             JoinState::In(agreed) => {
                 self.inactive.is_some() || agreed.members.iter().any(|member| !member.has_reported)
             }
@@ -99,20 +99,20 @@ impl Manager {
     fn is_settled_by(
         &self,
         agreed: &ReplicatedState,
-        outlook: &PlanSnapshot,
+        snapshot: &PlanSnapshot,
         constraint_group: Option<usize>,
     ) -> bool {
         let is_in_group = |service| {
             constraint_group.is_none_or(|constraint_group| self.catalog.family(service) == constraint_group)
         };
         self.probed.is_some()
-            && outlook.is_settled(constraint_group)
+            && snapshot.is_settled(constraint_group)
             && !moving_services(agreed, &self.catalog).any(is_in_group)
     }
 
     /// Returns the status, with every field set except `configured_unix`.
     pub fn status(&self, now: TimeAndLease) -> ManagerStatus {
-        let (at, catalog) = (self.moment(now), &self.catalog);
+        let (at, catalog) = (self.clock_readings(now), &self.catalog);
         let known = self.agreed();
         let alone;
         let agreed = match known {
@@ -122,13 +122,13 @@ impl Manager {
                 &alone
             }
         };
-        let mut outlook = PlanSnapshot::of(agreed, catalog, &self.signs, at);
+        let mut snapshot = PlanSnapshot::of(agreed, catalog, &self.signs, at);
         if known.is_err() {
-            outlook.plan.steps.clear();
+            snapshot.plan.steps.clear();
         }
-        let mut status = StatusBuilder { agreed, catalog, outlook: &outlook, at }.status();
+        let mut status = StatusBuilder { agreed, catalog, snapshot: &snapshot, at }.status();
         status.quorate = self.inactive.is_none();
-        status.settled = known.is_ok() && self.is_settled_by(agreed, &outlook, None);
+        status.settled = known.is_ok() && self.is_settled_by(agreed, &snapshot, None);
         if let Err(refused) = known {
             status.coordinator = None;
             status.problems.clear();
@@ -141,7 +141,7 @@ impl Manager {
                 };
             }
         }
-        status.notices.splice(0..0, self.mistake());
+        status.notices.splice(0..0, self.config_error());
         status
     }
 
@@ -170,18 +170,22 @@ impl Manager {
             // That node may have the latest version of the persisted administrative settings.
             return pending("a node has not reported its running resources yet");
         }
-        let (change, service) =
-            RequestValidator { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }
-                .change(request)?;
+        let (change, service) = RequestValidator {
+            agreed,
+            catalog: &self.catalog,
+            signs: &self.signs,
+            at: self.clock_readings(now),
+        }
+        .change(request)?;
         self.last_request_ticket = self.last_request_ticket.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
         self.wishes.insert(Ticket(self.last_request_ticket), (service, false));
-        self.out.say(ManagerMessage::Wish { ticket: self.last_request_ticket, change });
+        self.out.say(ManagerMessage::AdminCommand { ticket: self.last_request_ticket, change });
         Ok(Ticket(self.last_request_ticket))
     }
 
     /// Whether all actions that result from a request have finished, or are waiting for a fence, which may never happen.
-    pub fn is_granted(&self, now: TimeAndLease, ticket: Ticket) -> Result<bool, RefusedRequest> {
+    pub fn is_request_complete(&self, now: TimeAndLease, ticket: Ticket) -> Result<bool, RefusedRequest> {
         if self.inactive.is_some_and(|until| now.mono < until) {
             return Ok(false);
         }
@@ -203,11 +207,11 @@ impl Manager {
         if !is_delivered || agreed.under_way.keys().any(is_busy) {
             return Ok(false);
         }
-        let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
-        let steps = || outlook.plan.steps.iter().map(|step| &step.action);
+        let snapshot = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
+        let steps = || snapshot.plan.steps.iter().map(|step| &step.action);
         let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
-            && !outlook.has_ready_step(&self.catalog, constraint_group);
-        Ok(is_stuck || self.is_settled_by(agreed, &outlook, constraint_group))
+            && !snapshot.has_ready_step(&self.catalog, constraint_group);
+        Ok(is_stuck || self.is_settled_by(agreed, &snapshot, constraint_group))
     }
 
     /// Stops tracking a request that no caller waits for any more.
@@ -224,7 +228,7 @@ impl Manager {
         let service = self.catalog.service_named(&request.service)?;
         let agreed = self.agreed()?;
         let PlannerInput { rm, mut state, .. } =
-            PlannerInput::of(agreed, &self.catalog, &self.signs, self.moment(now));
+            PlannerInput::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
         for name in &request.without {
             state
                 .nodes
@@ -273,7 +277,7 @@ impl Manager {
         request: Option<&AdminRequest>,
     ) -> Result<Vec<Vec<String>>, RefusedRequest> {
         let (mut agreed, catalog, at) =
-            (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
+            (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.clock_readings(now));
         // Assume that probes find nothing new.
         agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
         if let Some(request) = request {

@@ -23,15 +23,15 @@ impl Manager {
         self.out.tell(ManagerEvent::Line(level, line));
     }
 
-    pub(super) fn mistake(&self) -> Option<String> {
-        let mistake = self.catalog.mistake.as_ref()?;
+    pub(super) fn config_error(&self) -> Option<String> {
+        let config_error = self.catalog.config_error.as_ref()?;
         Some(format!(
-            "no services are started, stopped or monitored because cluster.conf has an error (see `rg_test test`): {mistake}"
+            "no services are started, stopped or monitored because cluster.conf has an error (see `rg_test test`): {config_error}"
         ))
     }
 
     pub(super) fn log_config_error(&mut self) {
-        self.mistake().into_iter().for_each(|line| self.line(Level::Error, line));
+        self.config_error().into_iter().for_each(|line| self.line(Level::Error, line));
     }
 
     /// Returns the rgmanager service that `key` belongs to, and whether `key` is its root.
@@ -45,10 +45,11 @@ impl Manager {
         for (key, operation) in std::mem::take(&mut self.worker.begun) {
             let Some((service, is_root)) = self.tree(&key) else { continue };
             let name = service.name.clone();
-            let line = match (operation, &self.seat) {
+            let line = match (operation, &self.join_state) {
                 (Operation::Start, JoinState::In(agreed)) if is_root => {
                     let resources = &self.catalog.rm.resources[service.resources.clone()];
-                    match agreed.pasts.get(&key.resource).and_then(|transition| transition.before) {
+                    match agreed.last_transitions.get(&key.resource).and_then(|transition| transition.before)
+                    {
                         Some((node, StopCause::Fenced)) => {
                             format!(
                                 "Taking over service {name} from down member {}",
@@ -59,7 +60,7 @@ impl Manager {
                         _ => format!("Starting stopped service {name}"),
                     }
                 }
-                (Operation::Stop, _) if self.telling.stopping.insert(name.clone()) => {
+                (Operation::Stop, _) if self.service_log.stopping.insert(name.clone()) => {
                     format!("Stopping service {name}")
                 }
                 _ => continue,
@@ -79,12 +80,12 @@ impl Manager {
             Operation::Stop if is_root => format!("Service {name} is stopped"),
             _ => return,
         };
-        self.telling.stopping.remove(&name);
+        self.service_log.stopping.remove(&name);
         self.line(Level::Info, line);
     }
 
     pub(super) fn log_if_multiple_active(&mut self, key: &InstanceKey) {
-        let JoinState::In(agreed) = &self.seat else { return };
+        let JoinState::In(agreed) = &self.join_state else { return };
         let has = |node: &NodeId| {
             agreed.state.running.get(&key.on(*node)).is_some_and(|run| run.flaw != Some(StopReason::LeftOver))
         };
@@ -102,7 +103,7 @@ impl Manager {
             self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
-        if self.way == ShutdownState::Detaches {
+        if self.way == ShutdownState::Detaching {
             return self
                 .line(Level::Info, format!("detaching this node; these services keep running: {services}"));
         }

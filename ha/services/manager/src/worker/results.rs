@@ -41,7 +41,7 @@ fn role_of(code: OcfCode) -> Option<Role> {
     }
 }
 
-fn trouble(run: &RunningAgent, outcome: &AgentOutcome, now: Mono) -> AgentFailure {
+fn agent_failure(run: &RunningAgent, outcome: &AgentOutcome, now: Mono) -> AgentFailure {
     AgentFailure {
         operation: run.order.map_or(Operation::Monitor, |order| order.operation),
         code: outcome.code,
@@ -68,8 +68,8 @@ impl Worker {
         }
         match run.order {
             Some(_) => self.changed(&key, &run, outcome, context, out),
-            None if run.is_void => {}
-            None if self.is_patient(&key, &run, outcome, is_strained, context, out) => {}
+            None if run.is_superseded => {}
+            None if self.should_retry_timeout(&key, &run, outcome, is_strained, context, out) => {}
             None if run.interval_ms == 0 => self.probed(&key, &run, outcome, context, out),
             None => self.handle_monitor_result(&key, &run, outcome, context, out),
         }
@@ -105,11 +105,13 @@ impl Worker {
         context: &WorkerContext,
         out: &mut ManagerOutbox,
     ) {
-        let (result, digest) = (trouble(run, outcome, context.now), run.job.digest);
+        let (result, digest) = (agent_failure(run, outcome, context.now), run.job.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
         // A mistake in a parameter is no reason to fence one node after another.
-        let never_ran =
-            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let never_ran = slot
+            .agent_failure
+            .as_ref()
+            .is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
         let is_success = match (order.operation, outcome.code) {
             (_, OcfCode::Ok) => true,
             (Operation::Stop, code) => code == OcfCode::NotRunning || never_ran && is_refusal(code),
@@ -119,21 +121,21 @@ impl Worker {
         self.is_changed = true;
         self.ended.push((key.clone(), order, is_success));
         if !is_success {
-            slot.trouble = Some(result.clone());
+            slot.agent_failure = Some(result.clone());
             self.tell(key, &result, OcfCode::Ok, context, out);
-            return out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: result });
+            return out.say(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result });
         }
         match (order.operation, &mut slot.entry) {
             (Operation::Stop, _) => {
-                (slot.entry, slot.trouble) = (None, None);
+                (slot.entry, slot.agent_failure) = (None, None);
                 if context.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
                     // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
                     slot.known = None;
                     out.say(ManagerMessage::Probing);
                 }
             }
-            (Operation::Demote, Some(entry)) => (entry.role, entry.is_torn) = (Role::Started, false),
-            (_, Some(entry)) => (entry.is_torn, slot.trouble) = (false, None),
+            (Operation::Demote, Some(entry)) => (entry.role, entry.is_incomplete) = (Role::Started, false),
+            (_, Some(entry)) => (entry.is_incomplete, slot.agent_failure) = (false, None),
             (_, None) => {}
         }
         self.tell(key, &result, outcome.code, context, out);
@@ -146,7 +148,7 @@ impl Worker {
     }
 
     /// Whether a probe or monitor that timed out is retried instead of counting as a failure.
-    fn is_patient(
+    fn should_retry_timeout(
         &mut self,
         key: &InstanceKey,
         run: &RunningAgent,
@@ -157,7 +159,7 @@ impl Worker {
     ) -> bool {
         let Some(slot) = self.slots.get_mut(key) else { return false };
         let (since, count) = slot.late.take().unwrap_or((run.since, 0));
-        if outcome.code != OcfCode::Late || slot.trouble.is_some() {
+        if outcome.code != OcfCode::Late || slot.agent_failure.is_some() {
             return false;
         }
         let grace = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
@@ -187,15 +189,17 @@ impl Worker {
         let serial =
             self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let Some(slot) = self.slots.get_mut(key) else { return };
-        let (result, catalog) = (trouble(run, outcome, context.now), context.catalog);
-        let never_ran =
-            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let (result, catalog) = (agent_failure(run, outcome, context.now), context.catalog);
+        let never_ran = slot
+            .agent_failure
+            .as_ref()
+            .is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
         let is_absent = outcome.code == OcfCode::NotRunning
             || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
         let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
         slot.known = (!(is_absent && is_outdated))
             .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
-        (slot.trouble, slot.due) = (None, Mono::ZERO);
+        (slot.agent_failure, slot.due) = (None, Mono::ZERO);
         if is_absent {
             if slot.entry.take().is_some() {
                 self.is_changed = true;
@@ -205,8 +209,13 @@ impl Worker {
             return;
         }
         let healthy_role = role_of(outcome.code);
-        let new =
-            LedgerEntry { job: run.job.clone(), role: Role::Started, is_ours: false, is_torn: false, serial };
+        let new = LedgerEntry {
+            job: run.job.clone(),
+            role: Role::Started,
+            is_ours: false,
+            is_incomplete: false,
+            serial,
+        };
         let is_new = slot.entry.is_none();
         let entry = slot.entry.get_or_insert(new);
         entry.role = healthy_role.unwrap_or(if outcome.code == OcfCode::PromotedFailed {
@@ -214,7 +223,7 @@ impl Worker {
         } else {
             entry.role
         });
-        entry.is_torn = false;
+        entry.is_incomplete = false;
         slot.due = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
         self.is_changed = true;
         out.say(found(key, Some(entry)));
@@ -242,13 +251,13 @@ impl Worker {
     ) {
         let Some(slot) = self.slots.get_mut(key) else { return };
         let Some(entry) = &mut slot.entry else { return };
-        let (result, role) = (trouble(run, outcome, context.now), role_of(outcome.code));
+        let (result, role) = (agent_failure(run, outcome, context.now), role_of(outcome.code));
         let expected = if entry.role == Role::Promoted { OcfCode::Promoted } else { OcfCode::Ok };
         slot.due = after(context.now, run.interval_ms);
-        match (role == Some(entry.role), slot.trouble.is_some()) {
+        match (role == Some(entry.role), slot.agent_failure.is_some()) {
             (true, true) => {
-                slot.trouble = None;
-                out.say(ManagerMessage::Well(key.clone()));
+                slot.agent_failure = None;
+                out.say(ManagerMessage::Recovered(key.clone()));
                 self.tell(key, &result, outcome.code, context, out);
             }
             (false, false) => {
@@ -266,7 +275,7 @@ impl Worker {
 }
 
 fn fail(slot: &mut InstanceSlot, key: &InstanceKey, result: &AgentFailure, out: &mut ManagerOutbox) {
-    slot.trouble = Some(result.clone());
+    slot.agent_failure = Some(result.clone());
     let digest = slot.entry.as_ref().map_or(0, |entry| entry.job.digest);
-    out.say(ManagerMessage::Failed { key: key.clone(), digest, trouble: result.clone() });
+    out.say(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result.clone() });
 }

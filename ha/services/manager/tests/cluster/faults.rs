@@ -103,7 +103,8 @@ impl World {
         loop {
             self.pass(ms(100));
             let now = self.now(node);
-            if self.manager(node).is_none_or(|manager| manager.is_granted(now, ticket) != Ok(false)) {
+            if self.manager(node).is_none_or(|manager| manager.is_request_complete(now, ticket) != Ok(false))
+            {
                 return Ok(());
             }
             assert!(now.mono < until, "I14: {wish:?} has no end");

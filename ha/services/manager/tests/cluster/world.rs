@@ -264,7 +264,7 @@ impl World {
             ManagerAction::Fence(victim) if lie != Some(Mutation::NobodyFences) => {
                 self.expel(victim.0 as usize - 1);
             }
-            ManagerAction::Tell(event) => self.note(node, event),
+            ManagerAction::LogEvent(event) => self.note(node, event),
             ManagerAction::Part => self.part(node),
             ManagerAction::Note(_) | ManagerAction::Announce | ManagerAction::Fence(_) => {}
         }

@@ -167,7 +167,7 @@ impl ReplicaAgent<'_> {
         {
             in_process::PromotionScore::Is(points) => Some(Score::new(points.into())),
             in_process::PromotionScore::None => Some(Score::NEVER),
-            in_process::PromotionScore::AsBefore => None,
+            in_process::PromotionScore::Unchanged => None,
         }
     }
 

@@ -41,9 +41,11 @@ pub enum StepAction {
     /// Runs a command with the given standard input.
     Run { words: Vec<String>, input: String },
     /// Waits until the daemon runs these engines.
-    Engines(Vec<String>),
+    #[serde(rename = "Engines")]
+    WaitForEngines(Vec<String>),
     /// Waits until the named service runs.
-    Runs(String),
+    #[serde(rename = "Runs")]
+    WaitForService(String),
 }
 
 impl StepAction {
@@ -63,7 +65,7 @@ impl StepAction {
             }
             StepAction::Run { words, input } if input.is_empty() => Some(words.join(" ")),
             StepAction::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
-            StepAction::Engines(_) | StepAction::Runs(_) => None,
+            StepAction::WaitForEngines(_) | StepAction::WaitForService(_) => None,
         }
     }
 }
@@ -71,7 +73,8 @@ impl StepAction {
 #[derive(Serialize, Deserialize)]
 enum StepRequest {
     Look(FactsRequest),
-    Do(StepAction),
+    #[serde(rename = "Do")]
+    Execute(StepAction),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,7 +104,7 @@ impl StepHost<'_> {
     }
 
     pub fn execute(&self, action: StepAction) -> anyhow::Result<()> {
-        self.ask(StepRequest::Do(action)).map(drop)
+        self.ask(StepRequest::Execute(action)).map(drop)
     }
 
     fn ask(&self, request: StepRequest) -> anyhow::Result<Option<HostFacts>> {
@@ -149,7 +152,7 @@ fn perform(
 ) -> anyhow::Result<Option<HostFacts>> {
     let action = match request {
         StepRequest::Look(facts_request) => return facts::gather(root, daemon, &facts_request).map(Some),
-        StepRequest::Do(action) => action,
+        StepRequest::Execute(action) => action,
     };
     match action {
         StepAction::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
@@ -157,8 +160,8 @@ fn perform(
         StepAction::Run { words, input } => {
             run_step_command(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
         }
-        StepAction::Engines(wanted) => until(|| engines(root, daemon, &wanted)),
-        StepAction::Runs(service) => until(|| runs(root, daemon, &service)),
+        StepAction::WaitForEngines(wanted) => until(|| engines(root, daemon, &wanted)),
+        StepAction::WaitForService(service) => until(|| runs(root, daemon, &service)),
     }
     .map(|()| None)
 }

@@ -35,7 +35,8 @@ pub struct FactsRequest {
     pub disk: Option<String>,
     pub quorum_disk: Option<String>,
     /// The peer to which the host must have a route.
-    pub toward: Option<String>,
+    #[serde(rename = "toward")]
+    pub route_to: Option<String>,
     /// Host names to resolve.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
@@ -53,9 +54,11 @@ pub struct HostFacts {
     /// The local and remote addresses of the route to the peer.
     pub ends: Option<(IpAddr, IpAddr)>,
     /// The service addresses that the host already has.
-    pub has_addresses: Vec<IpAddr>,
+    #[serde(rename = "has_addresses")]
+    pub assigned_addresses: Vec<IpAddr>,
     /// The service addresses that are in none of the host's subnets.
-    pub far_addresses: Vec<IpAddr>,
+    #[serde(rename = "far_addresses")]
+    pub off_subnet_addresses: Vec<IpAddr>,
     /// The contents of the configuration files, by path.
     pub files: BTreeMap<String, String>,
     /// A node's own cluster key, or the fingerprints of the keys that a witness serves, by path.
@@ -77,7 +80,8 @@ pub struct HostFacts {
     pub replica_bytes: u64,
     pub disk: DiskFacts,
     /// The block device of the quorum disk, if the daemon provides that disk.
-    pub quorum_disk_at: Option<String>,
+    #[serde(rename = "quorum_disk_at")]
+    pub quorum_disk_device: Option<String>,
     /// Whether the quorum disk contains anything other than the label from an earlier init.
     pub quorum_disk_is_used: bool,
 }
@@ -93,7 +97,8 @@ pub struct DiskFacts {
     /// Whether the start or end of the disk has non-zero data.
     pub has_data: bool,
     /// Whether the start of the disk has non-zero data.
-    pub begin_is_used: bool,
+    #[serde(rename = "begin_is_used")]
+    pub start_is_used: bool,
     /// Whether the future metadata area has non-zero data, or lies within a file system or partition.
     pub end_is_used: bool,
 }
@@ -145,7 +150,7 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
     network(&mut facts, request).map_err(|e| anyhow!("cannot list the network interfaces: {e}"))?;
-    if let Some(peer) = &request.toward {
+    if let Some(peer) = &request.route_to {
         facts.ends = Some(ends(peer).map_err(|e| anyhow!("cannot find a route to {peer}: {e}"))?);
     }
     if let Some(path) = &request.disk {
@@ -161,8 +166,8 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
         })?;
     }
     if let Some(name) = request.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
-        facts.quorum_disk_at = attached(root, daemon, name)?;
-        let path = facts.quorum_disk_at.as_ref().unwrap_or(name);
+        facts.quorum_disk_device = attached(root, daemon, name)?;
+        let path = facts.quorum_disk_device.as_ref().unwrap_or(name);
         facts.quorum_disk_is_used = is_used(root, path, &request.name).map_err(|e| anyhow!("{name}: {e}"))?;
     }
     Ok(facts)
@@ -171,9 +176,9 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
 fn network(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
     for &ip in &request.addresses {
         match AddressLocality::of(ip)? {
-            AddressLocality::Own => facts.has_addresses.push(ip),
-            AddressLocality::Near => {}
-            AddressLocality::Far => facts.far_addresses.push(ip),
+            AddressLocality::Own => facts.assigned_addresses.push(ip),
+            AddressLocality::OnLink => {}
+            AddressLocality::OffLink => facts.off_subnet_addresses.push(ip),
         }
     }
     for name in &request.names {
@@ -258,8 +263,8 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
     let mut begin = vec![0; contents::PROBE_BYTES as usize];
     file.read_exact_at(&mut begin, 0)?;
     let end_is_used = reach(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
-    let begin_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
-    let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
+    let start_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
+    let has_data = end_is_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
     drop(file);
     let of_metadata = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
     let is_inconsistent = match up {
@@ -268,7 +273,7 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
         None => of_metadata().map(|output| output.starts_with("Inconsistent")),
     };
     let (has_metadata, is_consistent) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
-    Ok(DiskFacts { bytes, has_metadata, is_consistent, has_data, begin_is_used, end_is_used })
+    Ok(DiskFacts { bytes, has_metadata, is_consistent, has_data, start_is_used, end_is_used })
 }
 
 fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Result<Option<String>> {

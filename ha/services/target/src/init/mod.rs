@@ -143,13 +143,13 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
             StepHost::There { ssh: &options.ssh, host: options.witness.as_deref().unwrap_or_default() }
         }
     };
-    let gather = |role, disk: Option<&String>, toward: Option<&String>, host: Option<&String>| {
+    let gather = |role, disk: Option<&String>, route_to: Option<&String>, host: Option<&String>| {
         let names = [Some(&options.peer), options.witness.as_ref(), host].into_iter().flatten();
         let request = facts::FactsRequest {
             name: options.name.clone(),
             disk: disk.cloned(),
             quorum_disk: options.quorum_disk.clone().filter(|_| role != HostRole::Witness),
-            toward: toward.cloned(),
+            route_to: route_to.cloned(),
             names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
             addresses: options.address.iter().map(|address| address.ip).collect(),
         };

@@ -8,7 +8,7 @@ use super::InitOptions;
 use super::facts::HostFacts;
 
 /// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
-pub fn own_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
+pub fn local_node_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
     let is_found = peer.resolved.get(&here.host).is_some_and(|all| all.contains(&address));
     if is_found && here.own_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
 }
@@ -44,13 +44,13 @@ pub fn check_addresses(
     witness: Option<(&str, &HostFacts)>,
 ) -> anyhow::Result<()> {
     for (name, facts) in nodes.into_iter().chain(witness) {
-        if let Some(ip) = facts.has_addresses.first() {
+        if let Some(ip) = facts.assigned_addresses.first() {
             bail!(
                 "{name} already has the address {ip}; the service needs a dedicated address that fails over with it"
             );
         }
     }
-    match nodes.iter().find_map(|(name, facts)| Some((name, facts.far_addresses.first()?))) {
+    match nodes.iter().find_map(|(name, facts)| Some((name, facts.off_subnet_addresses.first()?))) {
         Some((name, ip)) => Err(anyhow!("no interface of {name} is in the subnet of {ip}")),
         None => Ok(()),
     }

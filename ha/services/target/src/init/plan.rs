@@ -114,7 +114,7 @@ pub fn plan(
         .ends
         .filter(|(own, remote)| own != remote)
         .ok_or_else(|| anyhow!("the peer {} is this host", options.peer))?;
-    let own = network::own_name(here, peer, ends.0);
+    let own = network::local_node_name(here, peer, ends.0);
     network::check_names(options, [(&own, here), (&options.peer, peer)])?;
     let names = [own, options.peer.clone(), options.witness.clone().unwrap_or_default()];
     let mut plan = InitPlan {
@@ -147,7 +147,7 @@ pub fn plan(
     }
     nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
     plan.service(options, (&nodes, witness), (&text, &conf), minor, ends)?;
-    plan.remark(options, &conf);
+    plan.add_closing_remarks(options, &conf);
     Ok(plan)
 }
 
@@ -356,7 +356,7 @@ impl InitPlan {
         if here.quorum_disk_is_used && !options.overwrite {
             bail!("{path} contains data; use --overwrite to discard it");
         }
-        let path = here.quorum_disk_at.as_ref().unwrap_or(path);
+        let path = here.quorum_disk_device.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
         self.add(HostRole::Here, StepAction::Run { words, input: "y\n".into() });
         Ok(())
@@ -397,7 +397,7 @@ impl InitPlan {
             None if facts.has_systemd => self.run(at, "systemctl enable --now plinthd"),
             None => self.run(at, "plinthd"),
         }
-        self.add(at, StepAction::Engines(engines.iter().map(|&engine| engine.to_owned()).collect()));
+        self.add(at, StepAction::WaitForEngines(engines.iter().map(|&engine| engine.to_owned()).collect()));
     }
 
     /// Plans the initial sync, and then the service.
@@ -437,7 +437,7 @@ impl InitPlan {
         self.run(HostRole::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
         if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_consistent) {
             let peer = nodes[1].1;
-            if is_ours(name, peer) && peer.disk.begin_is_used && !options.overwrite {
+            if is_ours(name, peer) && peer.disk.start_is_used && !options.overwrite {
                 bail!(
                     "the disk of {} contains data that was never replicated; run this command on that host, or use --overwrite to \
                      discard the data",
@@ -458,7 +458,7 @@ impl InitPlan {
         );
         self.run(HostRole::Here, &format!("ccs_tool update {PENDING_CLUSTER_CONF}"));
         self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
-        self.add(HostRole::Here, StepAction::Runs(name.clone()));
+        self.add(HostRole::Here, StepAction::WaitForService(name.clone()));
         Ok(())
     }
 
@@ -494,11 +494,11 @@ impl InitPlan {
         if here.files.contains_key(PENDING_CLUSTER_CONF) {
             self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
         }
-        self.add(HostRole::Here, StepAction::Runs(name.clone()));
+        self.add(HostRole::Here, StepAction::WaitForService(name.clone()));
         Ok(())
     }
 
-    fn remark(&mut self, options: &InitOptions, conf: &ClusterConf) {
+    fn add_closing_remarks(&mut self, options: &InitOptions, conf: &ClusterConf) {
         let first = options.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
         let access =
             if self.is_guarded { "Allowed initiators can log in" } else { "Any initiator can log in" };

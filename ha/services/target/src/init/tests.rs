@@ -10,10 +10,10 @@ const EMPTY: DiskFacts = DiskFacts {
     has_metadata: false,
     is_consistent: false,
     has_data: false,
-    begin_is_used: false,
+    start_is_used: false,
     end_is_used: false,
 };
-const USED: DiskFacts = DiskFacts { has_data: true, begin_is_used: true, ..EMPTY };
+const USED: DiskFacts = DiskFacts { has_data: true, start_is_used: true, ..EMPTY };
 /// A disk that belongs to a replicated resource.
 const REPLICATED: DiskFacts =
     DiskFacts { has_metadata: true, is_consistent: true, end_is_used: true, ..USED };
@@ -58,7 +58,7 @@ impl SimulatedHosts {
                     .keys
                     .insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != HostRole::Witness));
             }
-            StepAction::Engines(engines) => {
+            StepAction::WaitForEngines(engines) => {
                 (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]);
             }
             StepAction::Run { words, .. } => match words.join(" ").as_str() {
@@ -78,7 +78,7 @@ impl SimulatedHosts {
                 }
                 _ => {}
             },
-            StepAction::Runs(_) => {}
+            StepAction::WaitForService(_) => {}
         }
     }
 
@@ -234,8 +234,11 @@ fn names_and_addresses_are_validated_on_each_host() {
             "san3 is 10.0.0.2: the witness has to be a third",
         ),
         (error_after(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this machine"),
-        (error_after(2, &|f| f.has_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
-        (error_after(1, &|f| f.far_addresses = ip("10.0.0.5")), "no interface of 10.0.0.2 is in the subnet"),
+        (error_after(2, &|f| f.assigned_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
+        (
+            error_after(1, &|f| f.off_subnet_addresses = ip("10.0.0.5")),
+            "no interface of 10.0.0.2 is in the subnet",
+        ),
     ] {
         assert!(why.contains(words), "{why}");
     }
@@ -274,7 +277,7 @@ fn used_size_is_read_from_superblock_or_partition_table() {
 fn invalid_setup_is_rejected_before_any_step() {
     let fresh = SimulatedHosts::with([EMPTY; 2]);
     let mut own = SimulatedHosts::with([EMPTY; 2]);
-    own.0[1].has_addresses = vec!["10.0.0.5".parse().unwrap()];
+    own.0[1].assigned_addresses = vec!["10.0.0.5".parse().unwrap()];
     let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
     let made = SimulatedHosts::after([EMPTY; 2], "");

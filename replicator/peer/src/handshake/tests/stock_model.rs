@@ -23,7 +23,7 @@ enum StockPhase {
     Checking(Mono, bool),
     Accepting(Mono),
     FirstPacket(SocketId, Mono, Vec<u8>),
-    Talking(Box<Handshake>),
+    Negotiating(Box<Handshake>),
 }
 
 /// The modeled stock node.
@@ -53,7 +53,7 @@ impl StockNodeModel {
 
     pub(super) fn poll_action(&mut self) -> Option<HandshakeAction> {
         let action = self.actions.pop_front();
-        let StockPhase::Talking(talk) = &mut self.phase else { return action };
+        let StockPhase::Negotiating(talk) = &mut self.phase else { return action };
         match action.or_else(|| talk.poll_action()) {
             Some(HandshakeAction::Done(HandshakeOutcome::Failed {
                 reason,
@@ -72,14 +72,14 @@ impl StockNodeModel {
             StockPhase::Checking(at, _) | StockPhase::Accepting(at) | StockPhase::FirstPacket(_, at, _) => {
                 *at
             }
-            StockPhase::Talking(talk) => talk.next_deadline(),
+            StockPhase::Negotiating(talk) => talk.next_deadline(),
         }
     }
 
     pub(super) fn room(&self, conn: SocketId) -> usize {
         match &self.phase {
             StockPhase::FirstPacket(first, _, bytes) if *first == conn => HELLO_HEADER - bytes.len(),
-            StockPhase::Talking(talk) => talk.room(conn),
+            StockPhase::Negotiating(talk) => talk.room(conn),
             _ => 0,
         }
     }
@@ -108,7 +108,7 @@ impl StockNodeModel {
 
     pub(super) fn handle_accepted(&mut self, now: Mono, conn: SocketId) {
         match &self.phase {
-            StockPhase::Talking(_) => self.actions.push_back(HandshakeAction::Close(conn)),
+            StockPhase::Negotiating(_) => self.actions.push_back(HandshakeAction::Close(conn)),
             StockPhase::Accepting(_) => self.phase = self.first_packet(now, conn),
             _ => self.backlog.push_back(conn),
         }
@@ -122,7 +122,7 @@ impl StockNodeModel {
         more: &[u8],
     ) {
         match &mut self.phase {
-            StockPhase::Talking(talk) => talk.handle_received(now, entropy, conn, more),
+            StockPhase::Negotiating(talk) => talk.handle_received(now, entropy, conn, more),
             StockPhase::FirstPacket(_, _, bytes) => {
                 bytes.extend_from_slice(more);
                 if bytes.len() == HELLO_HEADER {
@@ -136,7 +136,7 @@ impl StockNodeModel {
 
     pub(super) fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.phase {
-            StockPhase::Talking(talk) => talk.handle_closed(now, entropy, conn),
+            StockPhase::Negotiating(talk) => talk.handle_closed(now, entropy, conn),
             StockPhase::FirstPacket(first, ..) if *first == conn => self.introduced(now, entropy, conn, None),
             _ => drop(self.ended.insert(conn)),
         }
@@ -145,7 +145,7 @@ impl StockNodeModel {
     pub(super) fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.phase {
             StockPhase::Connecting => {}
-            StockPhase::Talking(talk) => talk.handle_deadline(now, entropy),
+            StockPhase::Negotiating(talk) => talk.handle_deadline(now, entropy),
             StockPhase::Accepting(_) => self.check(now, entropy, true),
             &mut StockPhase::FirstPacket(conn, ..) => self.introduced(now, entropy, conn, None),
             &mut StockPhase::Checking(_, connect) => {
@@ -213,9 +213,9 @@ impl StockNodeModel {
         self.actions.extend(self.backlog.drain(..).map(HandshakeAction::Close));
         self.actions.push_back(HandshakeAction::Send(pair.data, Hello::Features(self.config.offer).encode()));
         let until = now + self.config.ping_timeout * 4;
-        let stage = HandshakeStage::Talking { pair, talk: Negotiation::new(), until, broken: false };
+        let stage = HandshakeStage::Negotiating { pair, talk: Negotiation::new(), until, broken: false };
         let config = self.config.clone();
         let talk = Handshake { config, integrity: None, stage, actions: VecDeque::new() };
-        self.phase = StockPhase::Talking(Box::new(talk));
+        self.phase = StockPhase::Negotiating(Box::new(talk));
     }
 }

@@ -79,7 +79,7 @@ impl BitmapMarks {
             if self.pinned.is_none() && !skips_page {
                 match bitmap.hold(page) {
                     Ok(PinResult::Ready | PinResult::Loading) => self.pinned = Some(page),
-                    Err(BitmapError::NoRoom) => break,
+                    Err(BitmapError::CacheFull) => break,
                     Err(_) => {
                         progress.has_failed = true;
                         break;

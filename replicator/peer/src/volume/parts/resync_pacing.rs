@@ -54,7 +54,7 @@ pub struct ResyncWindow {
     /// The next reply measures the base latency.
     is_probing: bool,
     /// The current window during application I/O: its start time and the bytes not yet requested.
-    turn: Option<(Mono, u64)>,
+    current_phase: Option<(Mono, u64)>,
     /// The end of the pause in which only applications do I/O.
     pause_end: Option<Mono>,
     /// When to poll again if no reply arrives first.
@@ -73,14 +73,14 @@ pub enum CompetingIo {
 
 impl Default for ResyncWindow {
     fn default() -> Self {
-        let (base_latency, turn, pause_end, due) = (None, None, None, None);
+        let (base_latency, current_phase, pause_end, due) = (None, None, None, None);
         ResyncWindow {
             bytes: WINDOW_INITIAL,
             base_latency,
             flush: Duration::ZERO,
             probed: Mono::ZERO,
             is_probing: false,
-            turn,
+            current_phase,
             pause_end,
             due,
         }
@@ -104,7 +104,7 @@ impl ResyncWindow {
         let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, most).ilog2();
         match competing {
             CompetingIo::Nobody => {
-                (self.turn, self.pause_end, self.due) = (None, None, None);
+                (self.current_phase, self.pause_end, self.due) = (None, None, None);
                 let is_due = self.base_latency.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
                 if open == 0 {
                     self.is_probing = is_due;
@@ -119,14 +119,14 @@ impl ResyncWindow {
     }
 
     fn next_quota_under_load(&mut self, now: Mono, least: u64, open: u64, part: u64) -> Option<u64> {
-        if let Some((_, left)) = self.turn.as_mut().filter(|(_, left)| *left >= part) {
+        if let Some((_, left)) = self.current_phase.as_mut().filter(|(_, left)| *left >= part) {
             *left -= part;
             return Some(part);
         }
         if open > 0 {
             return None;
         }
-        if let Some((began, _)) = self.turn.take() {
+        if let Some((began, _)) = self.current_phase.take() {
             let took = now.since(began);
             let most = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / least.max(1));
             self.pause_end = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
@@ -137,7 +137,7 @@ impl ResyncWindow {
         }
         self.pause_end = None;
         self.is_probing = true;
-        self.turn = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
+        self.current_phase = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
         Some(WINDOW_MIN)
     }
 

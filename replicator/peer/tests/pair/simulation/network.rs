@@ -207,7 +207,7 @@ pub fn agreement(decides: bool, plan: SimPlan) -> ConnectionParameters {
     let rules = if plan.drbd {
         ComparisonRules::Drbd
     } else {
-        ComparisonRules::Plinth { survivor_has_all: true, knows_why: true }
+        ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true }
     };
     ConnectionParameters {
         dialect: dialect(plan),

@@ -57,7 +57,7 @@ impl PairSimulation {
             }
             Told::Detached => self.take_disk(node),
             Told::Met(decision) => self.check_met(node, &decision),
-            Told::VerifyEnds { differing } => {
+            Told::VerifyFinished { differing } => {
                 Invariant::Verified.demand(differing == self.planted, || {
                     format!("{:?}: {differing} blocks, and {} differ", self.plan, self.planted)
                 });

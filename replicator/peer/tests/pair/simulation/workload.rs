@@ -95,9 +95,10 @@ impl PairSimulation {
                 continue;
             }
             // The peer's users may have overwritten this write, so it can neither be retried nor reported as successful.
-            let is_past = name <= self.past[node]
+            let acked_before_peer_loss = name <= self.past[node]
                 && matches!(self.asked.get(&name), Some((_, UserRequest::Write { .. })));
-            Invariant::NoError.demand(may_fail || is_past, || format!("{:?}: {request:?}", self.plan));
+            Invariant::NoError
+                .demand(may_fail || acked_before_peer_loss, || format!("{:?}: {request:?}", self.plan));
             // It is unknown whether the data was written.
             self.asked.remove(&name);
         }

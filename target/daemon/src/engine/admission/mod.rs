@@ -60,13 +60,13 @@ pub(crate) struct FenceProgress {
 /// keeps none of its resources open.
 #[derive(Clone)]
 pub struct Admission {
-    book: Arc<AdmissionStore>,
+    admission_store: Arc<AdmissionStore>,
     shared: Weak<EngineShared>,
 }
 
 impl Admission {
     pub(crate) fn new(shared: &Arc<EngineShared>) -> Self {
-        Admission { book: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
+        Admission { admission_store: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
     }
 
     /// Fences a node: all of its incarnations up to `last`, and the named initiators if they name no incarnation.
@@ -89,14 +89,14 @@ impl Admission {
     ) -> Result<(), FenceError> {
         let began = Instant::now();
         let mut fence = FenceParams::new(last, initiators)?;
-        let table_write = self.book.close(&mut fence)?;
+        let table_write = self.admission_store.close(&mut fence)?;
         let ledger = self.keeper();
         let broadcast =
             ledger.as_ref().map(|ledger| ledger.broadcast_fence(FenceChange::Close(fence.entry())));
         let fence = Arc::new(fence);
         let progress = self.drain(&fence, began + limit)?;
         table_write.wait(began + limit)?;
-        self.book.wait_for_predecessor(began + limit)?;
+        self.admission_store.wait_for_predecessor(began + limit)?;
         if let Some((ledger, confirmation)) = ledger.zip(broadcast.transpose()?.flatten()) {
             ledger.await_fence(&confirmation, began + limit)?;
         }
@@ -114,7 +114,7 @@ impl Admission {
     /// Unfences a node that has rejoined the cluster as `rejoined`: initiators that were refused by name are admitted again. Its
     /// fenced incarnations stay refused.
     pub fn open(&self, rejoined: &NodeIncarnation) -> Result<(), FenceError> {
-        self.book.unfence_node(rejoined)?;
+        self.admission_store.unfence_node(rejoined)?;
         if let Some(ledger) = self.keeper()
             && let Some(confirmation) = ledger.broadcast_fence(FenceChange::Open(rejoined.clone()))?
             && ledger.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
@@ -131,12 +131,12 @@ impl Admission {
     /// if the target has shut down.
     pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
-        let Some(stored) = self.book.add(entries) else { return Ok(()) };
+        let Some(stored) = self.admission_store.add(entries) else { return Ok(()) };
         for fence in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
             self.drain(&Arc::new(fence), until)?;
         }
         stored.wait(until)?;
-        self.book.wait_for_predecessor(until)
+        self.admission_store.wait_for_predecessor(until)
     }
 
     fn keeper(&self) -> Option<Arc<LedgerStore>> {
@@ -145,7 +145,7 @@ impl Admission {
 
     /// Why logins of this incarnation are refused. `None` if they are not.
     pub fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String> {
-        let last = self.book.refuses(incarnation)?;
+        let last = self.admission_store.refuses(incarnation)?;
         let until = if last.incarnation.0 == u64::MAX {
             String::new()
         } else {
@@ -159,12 +159,12 @@ impl Admission {
 
     /// All nodes that are or were fenced.
     pub fn closed(&self) -> Vec<FencedNode> {
-        self.book.closed()
+        self.admission_store.closed()
     }
 
     /// The number of logins refused since startup.
     pub fn refused(&self) -> u64 {
-        self.book.refused()
+        self.admission_store.refused()
     }
 
     /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
@@ -188,10 +188,10 @@ impl Admission {
     /// Sends the fence to every thread once, and collects their progress.
     fn sweep(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let shared = self.shared.upgrade().ok_or(FenceError::ShutDown)?;
-        let mailboxes = shared.posts();
+        let mailboxes = shared.mailboxes();
         let (reply, replies): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
             sync_channel(mailboxes.len().max(1));
-        let broadcast_guard = shared.to_all();
+        let broadcast_guard = shared.broadcast_lock();
         for (index, mailbox) in mailboxes.iter().enumerate() {
             let mut message =
                 WorkerMessage::Fence { closing: Arc::clone(fence), index, answer: reply.clone() };
@@ -200,7 +200,10 @@ impl Admission {
                     return Err(FenceError::ShutDown);
                 }
                 if Instant::now() >= until {
-                    return Err(FenceError::CommandsInFlight(fence.last.clone(), shared.held_by(&[index])));
+                    return Err(FenceError::CommandsInFlight(
+                        fence.last.clone(),
+                        shared.luns_blocking_workers(&[index]),
+                    ));
                 }
                 message = full.0;
                 std::thread::sleep(Duration::from_millis(1));
@@ -222,7 +225,7 @@ impl Admission {
                     all.units.extend(part.units);
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    all.units.extend(shared.held_by(&pending_workers));
+                    all.units.extend(shared.luns_blocking_workers(&pending_workers));
                     return Err(FenceError::CommandsInFlight(fence.last.clone(), all.units));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),

@@ -68,7 +68,7 @@ fn is_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
         }
         for folder in ["tagged", "owned"] {
             ensure!(
-                pair.seen_by(node, folder)?.join("lost+found").exists() == (node == id),
+                pair.resolved_for_host(node, folder)?.join("lost+found").exists() == (node == id),
                 "{folder} on web{node}"
             );
         }
@@ -105,7 +105,7 @@ fn is_mounted_again(pair: &AgentCluster<'_>) -> Result<()> {
         Ok(pair.status()?.failures.into_iter().find(|failure| failure.resource == "owned-fs"))
     })?;
     pair.has("owned-fs", Started, &["web2"])?;
-    Ok(fs::File::create(pair.seen_by(2, "owned")?.join("new"))?.sync_all()?)
+    Ok(fs::File::create(pair.resolved_for_host(2, "owned")?.join("new"))?.sync_all()?)
 }
 
 /// Runs all checks of the built-in agents.
@@ -116,14 +116,17 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     is_on(&pair, 1)?;
     pair.has("shared-fs", Started, &["web1", "web2"])?;
     for folder in ["tagged", "owned", "shared"] {
-        fs::write(pair.seen_by(1, folder)?.join("note"), folder)?;
+        fs::write(pair.resolved_for_host(1, folder)?.join("note"), folder)?;
     }
     pair.cluster.show(1, "clusvcadm -r files -m web2")?;
     is_on(&pair, 2)?;
     for folder in ["tagged", "owned", "shared"] {
-        ensure!(fs::read_to_string(pair.seen_by(2, folder)?.join("note"))? == folder);
+        ensure!(fs::read_to_string(pair.resolved_for_host(2, folder)?.join("note"))? == folder);
     }
-    ensure!(pair.seen_by(1, "shared")?.join("note").exists(), "the stop of a clusterfs has unmounted it");
+    ensure!(
+        pair.resolved_for_host(1, "shared")?.join("note").exists(),
+        "the stop of a clusterfs has unmounted it"
+    );
     pair.nothing_has_failed()?;
     lacks_a_disk(&pair).context("a missing disk")?;
     is_mounted_again(&pair).context("a disk that was detached by force")?;

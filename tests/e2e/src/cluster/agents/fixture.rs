@@ -106,7 +106,7 @@ impl<'a> AgentCluster<'a> {
     }
 
     /// Returns `path` as seen in the mount namespace of a node's daemon.
-    pub fn seen_by(&self, id: u8, path: &str) -> Result<PathBuf> {
+    pub fn resolved_for_host(&self, id: u8, path: &str) -> Result<PathBuf> {
         Ok(format!("/proc/{}/root{}", self.on(id).node.pid()?, self.dir.join(path).display()).into())
     }
 }

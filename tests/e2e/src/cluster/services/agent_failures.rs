@@ -17,7 +17,9 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     site.step("a service that has failed is recovered", |site| recovered(site))?;
     site.step("a monitor that is late once is no failure", |site| late(site))?;
     site.step("a cleanup says what has come of it", |site| cleanup(site))?;
-    site.step("failures are forgotten in time, with nothing else going on", |site| forgotten(site))?;
+    site.step("failures are forgotten in time, with nothing else going on", |site| {
+        max_dropped_sequence(site)
+    })?;
     site.step("a unit that systemd has started, too", enabled_twice)?;
     failed_stops::all(&mut site)
 }
@@ -77,7 +79,7 @@ fn cleanup(site: &ServiceFixture) -> Result<()> {
     Ok(())
 }
 
-fn forgotten(site: &ServiceFixture) -> Result<()> {
+fn max_dropped_sequence(site: &ServiceFixture) -> Result<()> {
     site.begin(
         &(primitive("app", "migration-threshold=\"1\" failure-timeout=\"2s\"", MONITOR_OP)
             + &prefers("app", &[1, 2])),

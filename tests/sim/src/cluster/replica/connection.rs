@@ -55,7 +55,7 @@ fn agreement(decides: bool) -> ConnectionParameters {
         protocol: Protocol::C,
         two_primaries: true,
         policies: SplitBrainPolicies {
-            rules: ComparisonRules::Plinth { survivor_has_all: true, knows_why: true },
+            rules: ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true },
             ..SplitBrainPolicies::default()
         },
         discard_my_data: false,

@@ -140,7 +140,7 @@ impl ReplicaSim {
         live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
         // The node's state from its previous run may be stale.
         live.machine.call(local, ReplicatedResource::give_up);
-        let acts = live.referee.know(local, NAME, NODES[1 - node]);
+        let acts = live.referee.register_resource(local, NAME, NODES[1 - node]);
         own.live = Some(live);
         self.carry_out(cluster, node, acts);
         let after = self.random.time(us(100), us(5000));
@@ -194,7 +194,7 @@ impl ReplicaSim {
         live.looked = now;
         if cluster.may_act(node) {
             let held = live.guard.take_held_replies();
-            let returns = live.guard.returning(&[(0, state)]);
+            let returns = live.guard.promotable_volumes(&[(0, state)]);
             for (request, result) in held {
                 self.finish(cluster, node, request, result);
             }
@@ -288,7 +288,7 @@ impl ReplicaSim {
     fn carry_out(&mut self, cluster: &mut ClusterSim, node: usize, acts: Vec<ArbiterAction>) {
         for act in acts {
             match act {
-                ArbiterAction::Tell(_, word) => self.heed(cluster, node, word),
+                ArbiterAction::DeliverVerdict(_, word) => self.apply_verdict(cluster, node, word),
                 // A message that is not accepted is sent again later.
                 ArbiterAction::Say(bytes) => {
                     cluster.with(NODES[node], |n, cx| n.send(cx, GROUP, &bytes).is_ok());
@@ -301,7 +301,7 @@ impl ReplicaSim {
     }
 
     /// Applies a verdict as the engine does before it replies to the listener thread.
-    fn heed(&mut self, cluster: &mut ClusterSim, node: usize, word: ClusterVerdict) {
+    fn apply_verdict(&mut self, cluster: &mut ClusterSim, node: usize, word: ClusterVerdict) {
         let now = cluster.time.now();
         let word = match (word, cluster.mutation) {
             (ClusterVerdict::Harmless, Some(Mutation::LoseWord)) => return,
@@ -312,13 +312,13 @@ impl ReplicaSim {
         };
         cluster.trace.say(now, format_args!("replica {node}: is told {word:?}"));
         if let Some(live) = &mut self.nodes[node].live {
-            live.guard.heed(word, true);
+            live.guard.apply_verdict(word, true);
         }
         loop {
             let state = self.nodes[node].state();
             let step = self.nodes[node].live.as_mut().and_then(|live| live.guard.step(&[(0, state)]));
             match step {
-                Some(GuardStep::Separate(_)) => self.close_peer_link(cluster, node),
+                Some(GuardStep::Disconnect(_)) => self.close_peer_link(cluster, node),
                 Some(GuardStep::GoOn) => self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced),
                 Some(GuardStep::GiveUp(_)) => {
                     let held = self.nodes[node].live.as_mut().map(|live| live.guard.take_held_replies());

@@ -194,7 +194,7 @@ impl VolumeSim {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         match act {
             BroadcastAction::Send(bytes) => live.words.push_back((NodeThread::Volumes, bytes)),
-            BroadcastAction::Do(asker, task) => {
+            BroadcastAction::RunTask(asker, task) => {
                 live.engine.tasks.push_back((asker, task));
                 self.work(cluster, node);
             }

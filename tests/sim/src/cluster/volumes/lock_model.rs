@@ -69,7 +69,7 @@ struct ValueBlockHistory {
     /// When a lock was last granted or released.
     used: Mono,
     /// The number of values that may have been forgotten, because the resource was unused for a long time.
-    forgotten: usize,
+    max_dropped_sequence: usize,
     /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
     granted: u64,
     late: Option<u64>,
@@ -93,14 +93,14 @@ impl LockModel {
     fn uses(&mut self, now: Mono, name: &str) {
         let values = self.values.entry(name.to_owned()).or_default();
         if now.since(values.used) >= RESOURCE_RETENTION {
-            values.forgotten = values.all.len();
+            values.max_dropped_sequence = values.all.len();
         }
         values.used = now;
     }
 
     /// Marks all values as forgotten, because no node is left that could know them.
     pub fn forget_values(&mut self) {
-        self.values.values_mut().for_each(|values| values.forgotten = values.all.len());
+        self.values.values_mut().for_each(|values| values.max_dropped_sequence = values.all.len());
     }
 
     /// Marks all of a node's locks as lost. Its pending requests must have completed before.
@@ -327,7 +327,7 @@ impl VolumeSim {
             }
             least -= 1;
         }
-        if read == 0 && least <= values.forgotten {
+        if read == 0 && least <= values.max_dropped_sequence {
             return Ok(None);
         }
         let last = values.all.last().map_or(0, |last| last.0);

@@ -87,7 +87,7 @@ fn several_connections_carry_one_session() {
     assert!(r.done.contains_key(&token));
     assert_eq!(r.ups(), 2);
     assert_eq!(r.s.info().connections.len(), 3);
-    r.greet();
+    r.start_volume_handshake();
     r.finish();
 }
 
@@ -171,7 +171,7 @@ fn silent_target_times_out_and_session_recovers() {
     r.stalled = false;
     r.wait(Duration::from_secs(21));
     assert_eq!((r.ups(), r.s.info().stats.recoveries), (2, 1));
-    r.greet();
+    r.start_volume_handshake();
     r.finish();
 }
 
@@ -211,7 +211,7 @@ fn initiator_logs_in_again_after_target_closes_session() {
             assert_eq!(r.s.info().stats.logout_rsp_pdus, 1);
         }
         assert!(r.done.contains_key(&waits));
-        r.greet();
+        r.start_volume_handshake();
         // The session must not keep retrying if the target was removed after it closed the session.
         let id = r.far.m.sessions().next().unwrap().id;
         far!(r.far, r.now, close_session, id, how);

@@ -365,7 +365,7 @@ impl PairFixture {
     }
 
     /// Clears the unit attention of a new nexus.
-    pub fn greet(&mut self) {
+    pub fn start_volume_handshake(&mut self) {
         for lun in 0..2 {
             let token = self.submit(lun, [0; 16], CommandData::None);
             let outcome = &self.outcome(token).outcome;
@@ -383,7 +383,7 @@ impl PairFixture {
     pub fn up(&mut self) {
         self.turn();
         assert_eq!(self.ups(), 1, "{:?} {:?}", self.ended, self.actions);
-        self.greet();
+        self.start_volume_handshake();
     }
 
     /// Logs out, and asserts that no connection or command is left.

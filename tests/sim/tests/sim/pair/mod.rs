@@ -45,7 +45,7 @@ fn session_recovers_after_connection_loss() {
     r.cut_off_all();
     r.wait(Duration::from_secs(1));
     assert_eq!(r.ups(), 2);
-    r.greet();
+    r.start_volume_handshake();
     r.finish();
 }
 

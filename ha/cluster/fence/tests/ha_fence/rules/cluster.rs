@@ -63,7 +63,7 @@ pub struct DeviceRun {
 pub struct Cluster {
     pub conf: ClusterConf,
     pub nodes: BTreeMap<NodeId, Fence>,
-    pub lives: BTreeMap<NodeId, u64>,
+    pub incarnations: BTreeMap<NodeId, u64>,
     pub now: u64,
     pub epoch: u64,
     pub words: VecDeque<(NodeId, Vec<u8>)>,
@@ -85,7 +85,7 @@ impl Cluster {
         let mut cluster = Cluster {
             conf,
             nodes: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             now: 1_000_000_000,
             epoch: 0,
             words: VecDeque::new(),
@@ -121,7 +121,7 @@ impl Cluster {
 
     pub fn start(&mut self, id: u32) {
         let cx = self.cx();
-        *self.lives.entry(NodeId(id)).or_default() += 1;
+        *self.incarnations.entry(NodeId(id)).or_default() += 1;
         self.nodes.insert(NodeId(id), Fence::new(cx, NodeId(id), &self.conf));
     }
 
@@ -137,7 +137,7 @@ impl Cluster {
         self.epoch += 1;
         let member = |&(id, standing): &(u32, MemberStanding)| Member {
             id: NodeId(id),
-            incarnation: Incarnation(self.lives[&NodeId(id)]),
+            incarnation: Incarnation(self.incarnations[&NodeId(id)]),
             standing,
         };
         let view = View {

@@ -280,7 +280,7 @@ fn slow_starting_nodes_get_longer_join_delay() {
         c.at(1).expect(NodeId(4), why);
         c
     };
-    for (why, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::Boots, 20)] {
+    for (why, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::HostReachable, 20)] {
         let mut c = start(why);
         c.pass(6);
         c.pass(seconds - 1);
@@ -367,7 +367,7 @@ fn member_can_be_fenced_on_request() {
     c.view(true, &[(1, CONTINUING)]);
     c.runs.clear();
     let refused = c.at(1).request(cx, NodeId(1));
-    assert_eq!(refused, Err(FenceRefusal::NobodyLeft("web1".into())));
+    assert_eq!(refused, Err(FenceRefusal::NoExecutor("web1".into())));
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn drill_checks_every_device_without_fencing() {
     let mut c = Cluster::whole(conf);
     let cx = c.cx();
     c.at(2).drill(cx).unwrap();
-    assert_eq!(c.at(2).drill(cx), Err(FenceRefusal::Drilling));
+    assert_eq!(c.at(2).drill(cx), Err(FenceRefusal::DrillRunning));
     c.settle();
     let runs = std::mem::take(&mut c.runs);
     assert_eq!(runs.len(), 3);
@@ -402,7 +402,7 @@ fn drill_checks_every_device_without_fencing() {
     c.answer(&runs[0], Ok(()));
     c.answer(&runs[1], Err("login refused"));
     c.pass(20);
-    let Some((2, FenceOutput::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
+    let Some((2, FenceOutput::DrillFinished(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
     let found = |c: &DrillCheck| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
     let found: Vec<_> = checks.iter().map(found).collect();
     let expected = [

@@ -23,11 +23,11 @@ fn alone(c: &mut Cluster) {
     }
 }
 
-/// Starts a fence race: node 1 has lost contact with incarnation `life` of node 2.
-fn race(c: &mut Cluster, life: u64) {
+/// Starts a fence race: node 1 has lost contact with incarnation `member_incarnation` of node 2.
+fn race(c: &mut Cluster, member_incarnation: u64) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: CONTINUING };
-    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(life))]);
+    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(member_incarnation))]);
     let view = View {
         id: ViewId { epoch, proposer: 1 },
         quorate: true,
@@ -124,7 +124,7 @@ fn paused_node_lets_peer_fence_first() {
         conf.cman.two_node = true;
         let mut c = Cluster::whole(conf);
         let cx = c.cx();
-        c.at(me).stood_still(cx);
+        c.at(me).resumed_from_stall(cx);
         c.pass(since_then);
         c.view(true, &[(me, CONTINUING)]);
         (0..20).find(|_| {
@@ -139,7 +139,7 @@ fn paused_node_lets_peer_fence_first() {
 }
 
 /// Tells node 1 that it has not seen node 2 since startup.
-fn see_nobody(c: &mut Cluster, patience: Option<u64>) {
+fn see_nobody(c: &mut Cluster, max_wait: Option<u64>) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: FRESH };
     let (epoch, members) = (Epoch(c.epoch), vec![member]);
@@ -151,19 +151,19 @@ fn see_nobody(c: &mut Cluster, patience: Option<u64>) {
         left_cleanly: Vec::new(),
     };
     let cx = c.cx();
-    c.at(1).race(cx, view, Some(LoneStartPolicy { patience: patience.map(Duration::from_secs) }));
+    c.at(1).race(cx, view, Some(LoneStartPolicy { max_wait: max_wait.map(Duration::from_secs) }));
     c.settle();
 }
 
-fn start_alone(methods: &[&[&str]], patience: Option<u64>) -> Cluster {
-    start_alone_by(conf(2, methods), patience)
+fn start_alone(methods: &[&[&str]], max_wait: Option<u64>) -> Cluster {
+    start_alone_by(conf(2, methods), max_wait)
 }
 
-fn start_alone_by(conf: ClusterConf, patience: Option<u64>) -> Cluster {
+fn start_alone_by(conf: ClusterConf, max_wait: Option<u64>) -> Cluster {
     let mut c = Cluster::new(conf, &[]);
     c.start(1);
     c.alone = true;
-    see_nobody(&mut c, patience);
+    see_nobody(&mut c, max_wait);
     c
 }
 
@@ -197,11 +197,11 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
         (Some(0), &["san"], "no method that turns it off"),
         (Some(0), &["apc2"], "no method that turns it off"),
     ];
-    for (patience, method, why) in cases {
+    for (max_wait, method, why) in cases {
         let mut conf = conf(2, &[method]);
         // This device is a network switch port, which unfences the node again.
         conf.nodes[1].unfence = vec![device("apc2")];
-        let mut c = start_alone_by(conf, patience);
+        let mut c = start_alone_by(conf, max_wait);
         c.pass(600);
         assert!(c.runs.is_empty());
         assert!(

@@ -70,7 +70,7 @@ impl World {
         epoch: Epoch,
         limit: Duration,
     ) {
-        let life = self.nodes[&by].life;
+        let member_incarnation = self.nodes[&by].member_incarnation;
         let refused = device == "san" && {
             let came = self.nodes[&by].dangerous.or(self.nodes[&by].held).map_or(0, |e| e.0);
             self.refused.get(&by).is_some_and(|&r| came <= r)
@@ -79,7 +79,7 @@ impl World {
             DeviceAction::Off => false,
             DeviceAction::On => true,
             DeviceAction::Status => {
-                self.time.after(MS, SimEvent::Answer { to: by, life, id, result: Ok(()) });
+                self.time.after(MS, SimEvent::Answer { to: by, member_incarnation, id, result: Ok(()) });
                 return;
             }
             DeviceAction::Reboot => panic!("no device has to reboot"),
@@ -90,7 +90,7 @@ impl World {
         let answer = effect + self.random.time(Duration::ZERO, quick);
         let lies = self.fault == Mutation::TimeoutIsSuccess;
         let mut say = |after, result| {
-            self.time.after(after, SimEvent::Answer { to: by, life, id, result });
+            self.time.after(after, SimEvent::Answer { to: by, member_incarnation, id, result });
         };
         match mood {
             _ if refused => say(answer, Err("it is refused itself".to_owned())),
@@ -111,7 +111,7 @@ impl World {
             if !on {
                 self.is_deserved(by, node, device);
                 if device != "san" {
-                    self.off.entry(node).or_default().push((by, life));
+                    self.off.entry(node).or_default().push((by, member_incarnation));
                 }
             }
             self.time.after(effect, SimEvent::Effect { device: device.to_owned(), node, on, epoch: epoch.0 });
@@ -129,10 +129,10 @@ impl World {
         let back = view
             .is_some_and(|v| v.members.iter().any(|m| m.id == node && m.standing == MemberStanding::Fresh));
         let told = self.time.now() > self.formed + S && self.nodes[&by].inbox.is_empty();
-        let asked = self.asked.contains(&node);
-        assert!(asked || !(back && told && device == "ipmi"), "{by} shoots {node}, which is back");
+        let outstanding = self.outstanding.contains(&node);
+        assert!(outstanding || !(back && told && device == "ipmi"), "{by} shoots {node}, which is back");
         let knows = !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, InboxEntry::View(_)));
-        assert!(!(well && knows) || asked || device == "san", "{by} shoots {node}, which is well");
+        assert!(!(well && knows) || outstanding || device == "san", "{by} shoots {node}, which is well");
     }
 
     pub fn effect(&mut self, device: &str, node: NodeId, on: bool, epoch: u64) {
@@ -152,7 +152,7 @@ impl World {
             let after = self.random.time(S, 11 * S);
             self.time.after(after, SimEvent::Boot(node));
         } else if !self.nodes[&node].is_powered() && self.nodes[&node].machine.is_some() {
-            self.proven.insert((node, self.nodes[&node].life));
+            self.proven.insert((node, self.nodes[&node].member_incarnation));
             self.crash(node);
         }
     }

@@ -56,7 +56,7 @@ impl World {
             _ => Ok(()),
         };
         if choice == 3 {
-            self.asked.insert(node);
+            self.outstanding.insert(node);
         }
         if choice == 0 && off {
             self.stuck.insert(node);

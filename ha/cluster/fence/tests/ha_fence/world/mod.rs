@@ -61,7 +61,7 @@ enum SimEvent {
     /// A device replies.
     Answer {
         to: NodeId,
-        life: u64,
+        member_incarnation: u64,
         id: u64,
         result: Result<(), String>,
     },
@@ -72,7 +72,7 @@ enum SimEvent {
 
 struct Node {
     machine: Option<Fence>,
-    life: u64,
+    member_incarnation: u64,
     /// Whether each of the two power supplies is on.
     power: [bool; 2],
     /// The power state set by the management controller.
@@ -122,7 +122,7 @@ struct World {
     /// When the current view was installed.
     formed: Mono,
     /// The nodes that an operator has asked to fence.
-    asked: BTreeSet<NodeId>,
+    outstanding: BTreeSet<NodeId>,
     shots: u32,
     fenced: u32,
     /// The nodes that a switch turned off, each with the incarnations that requested it.
@@ -136,7 +136,7 @@ impl World {
         let node = |id| {
             let node = Node {
                 machine: None,
-                life: 0,
+                member_incarnation: 0,
                 power: [true; 2],
                 chassis: true,
                 held: None,
@@ -167,7 +167,7 @@ impl World {
             ended: BTreeSet::new(),
             forgotten: Epoch(0),
             formed: Mono::ZERO,
-            asked: BTreeSet::new(),
+            outstanding: BTreeSet::new(),
             shots: 0,
             fenced: 0,
             off: BTreeMap::new(),
@@ -202,7 +202,7 @@ impl World {
         if node.machine.is_some() || !node.is_powered() {
             return;
         }
-        node.life += 1;
+        node.member_incarnation += 1;
         node.machine = Some(Fence::new(cx, id, &conf));
         node.pending.push_back(None);
         self.changed();
@@ -219,7 +219,7 @@ impl World {
     fn put(&mut self, id: NodeId, entry: InboxEntry) {
         self.node(id).inbox.push_back(entry);
         let time = if self.random.one_in(20) { 200 * MS } else { 5 * MS };
-        self.within(time, SimEvent::Handle(id, self.nodes[&id].life));
+        self.within(time, SimEvent::Handle(id, self.nodes[&id].member_incarnation));
     }
 
     fn running(&self) -> Vec<NodeId> {
@@ -292,8 +292,8 @@ impl World {
             match output {
                 FenceOutput::Broadcast(bytes) => {
                     self.node(id).pending.push_back(Some(bytes));
-                    let life = self.nodes[&id].life;
-                    self.within(3 * MS, SimEvent::Order(id, life));
+                    let member_incarnation = self.nodes[&id].member_incarnation;
+                    self.within(3 * MS, SimEvent::Order(id, member_incarnation));
                 }
                 FenceOutput::Run { id: run, device, parameters, verb, node, epoch, limit, .. } => {
                     assert!(!parameters.contains_key("delay") && !parameters.contains_key("action"));
@@ -348,23 +348,25 @@ impl World {
 
     fn happen(&mut self, what: SimEvent) {
         match what {
-            SimEvent::Handle(id, life)
-                if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life =>
+            SimEvent::Handle(id, member_incarnation)
+                if self.nodes[&id].machine.is_some()
+                    && self.nodes[&id].member_incarnation == member_incarnation =>
             {
                 self.handle(id);
             }
-            SimEvent::Order(id, life)
-                if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life =>
+            SimEvent::Order(id, member_incarnation)
+                if self.nodes[&id].machine.is_some()
+                    && self.nodes[&id].member_incarnation == member_incarnation =>
             {
                 self.place(id);
             }
             SimEvent::Handle(..) | SimEvent::Order(..) => {}
             SimEvent::Reform => self.reform(),
             SimEvent::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
-            SimEvent::Answer { to, life, id, result } => {
+            SimEvent::Answer { to, member_incarnation, id, result } => {
                 let cx = self.cx();
                 let node = self.node(to);
-                if node.life == life
+                if node.member_incarnation == member_incarnation
                     && let Some(machine) = &mut node.machine
                 {
                     machine.device_done(cx, id, result);
@@ -406,14 +408,15 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
     let running = world.running();
     if running.len() * 2 > n as usize {
         for &(node, came) in world.let_in.iter().filter(|l| l.1 > world.forgotten) {
-            let lives = world.nodes[&node].dangerous == Some(came);
+            let incarnations = world.nodes[&node].dangerous == Some(came);
             let ended = world.ended.range((node, came)..).next().is_some_and(|e| e.0 == node);
-            assert!(lives || ended, "nobody made sure of the life of {node} that came at {came}");
+            assert!(incarnations || ended, "nobody made sure of the life of {node} that came at {came}");
         }
         for (node, askers) in &world.off {
             let Node { chassis, power, .. } = world.nodes[node];
-            let knows = |&(by, life): &(NodeId, u64)| {
-                world.nodes[&by].machine.is_some() && world.nodes[&by].life == life
+            let knows = |&(by, member_incarnation): &(NodeId, u64)| {
+                world.nodes[&by].machine.is_some()
+                    && world.nodes[&by].member_incarnation == member_incarnation
             };
             let on = chassis && power == [true; 2];
             assert!(
@@ -464,8 +467,8 @@ fn two_node_fence_race_leaves_one_survivor() {
         world.run(20 * S);
         world.heal();
         world.run(60 * S);
-        let lives = world.nodes.values().map(|n| n.life).collect::<Vec<_>>();
-        assert_eq!((world.shots, lives), (1, vec![1, 2]), "seed {seed}");
+        let incarnations = world.nodes.values().map(|n| n.member_incarnation).collect::<Vec<_>>();
+        assert_eq!((world.shots, incarnations), (1, vec![1, 2]), "seed {seed}");
         assert_eq!(world.running().len(), 2, "seed {seed}");
     }
 }

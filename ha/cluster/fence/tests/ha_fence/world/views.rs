@@ -21,13 +21,14 @@ impl World {
         for side in sides {
             let here: Vec<NodeId> =
                 self.running().into_iter().filter(|id| self.nodes[id].side == side).collect();
-            let lives: Vec<_> = here.iter().map(|id| (*id, Incarnation(self.nodes[id].life))).collect();
+            let incarnations: Vec<_> =
+                here.iter().map(|id| (*id, Incarnation(self.nodes[id].member_incarnation))).collect();
             let fits = |id: &NodeId| {
                 let view = self.nodes[id].view.as_ref();
                 let clean =
                     |m: &Member| m.standing != MemberStanding::Stale || self.nodes[&m.id].held.is_some();
                 view.is_some_and(|v| {
-                    v.members.iter().map(|m| (m.id, m.incarnation)).eq(lives.iter().copied())
+                    v.members.iter().map(|m| (m.id, m.incarnation)).eq(incarnations.iter().copied())
                         && v.members.iter().all(clean)
                 })
             };
@@ -45,9 +46,9 @@ impl World {
 
     fn resend(&mut self, here: &[NodeId]) {
         for &id in here {
-            let life = self.nodes[&id].life;
+            let member_incarnation = self.nodes[&id].member_incarnation;
             for _ in 0..self.nodes[&id].pending.len() {
-                self.within(5 * MS, SimEvent::Order(id, life));
+                self.within(5 * MS, SimEvent::Order(id, member_incarnation));
             }
         }
     }
@@ -62,7 +63,7 @@ impl World {
                 held if held == latest => MemberStanding::Continuing,
                 _ => MemberStanding::Stale,
             };
-            Member { id, incarnation: Incarnation(node.life), standing }
+            Member { id, incarnation: Incarnation(node.member_incarnation), standing }
         };
         let members: Vec<Member> = here.iter().map(member).collect();
         let active: Vec<NodeId> =
@@ -114,7 +115,7 @@ impl World {
         let in_it = |m: &Member| {
             let node = &self.nodes[&m.id];
             node.machine.is_some()
-                && Incarnation(node.life) == m.incarnation
+                && Incarnation(node.member_incarnation) == m.incarnation
                 && node.side == self.nodes[&id].side
                 && node.view.as_ref().map(|v| v.id.epoch) == Some(view.id.epoch)
         };
