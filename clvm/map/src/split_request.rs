@@ -39,7 +39,7 @@ impl SplitRequest {
                     let mut buf = context.pool.get(piece.len as usize);
                     if let Some(whole) = &*join.whole.borrow() {
                         between(&whole.bufs, piece, |user_slice, piece_range| {
-                            buf[piece_range].copy_from_slice(user_slice)
+                            buf[piece_range].copy_from_slice(user_slice);
                         });
                     }
                     request.bufs = Bufs::from_iter([buf]);

@@ -93,7 +93,7 @@ impl RemapChannel {
             let mut buf = self.pool.get(piece.len as usize);
             if op != Op::Read {
                 copy(&mut one.request.bufs, skip, &mut buf, |user_buf, part_buf| {
-                    part_buf.copy_from_slice(user_buf)
+                    part_buf.copy_from_slice(user_buf);
                 });
             }
             part.bufs = Bufs::from_iter([buf]);
@@ -191,7 +191,7 @@ impl CompletionHandler for PartCompletion {
             {
                 let skip = piece.at - one.request.offset;
                 copy(&mut one.request.bufs, skip, buf, |user_buf, part_buf| {
-                    user_buf.copy_from_slice(part_buf)
+                    user_buf.copy_from_slice(part_buf);
                 });
             }
         }

@@ -46,7 +46,7 @@ impl Inner {
             BlockLookup::Unmapped if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
                 self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
-                    user_buf.copy_from_slice(part_buf)
+                    user_buf.copy_from_slice(part_buf);
                 });
                 self.part_done(part.split, Ok(()));
             }
@@ -70,7 +70,7 @@ impl Inner {
             let mut buf = self.buffers.get(part.len as usize);
             if op != Op::Read {
                 self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| {
-                    part_buf.copy_from_slice(user_buf)
+                    part_buf.copy_from_slice(user_buf);
                 });
             }
             request.bufs = Bufs::from_iter([buf]);
@@ -120,7 +120,7 @@ impl Inner {
                 Op::Write { .. } => {
                     let at = part.at - within + from;
                     self.copy(part.split, at, part_buf, |user_buf, part_buf| {
-                        part_buf.copy_from_slice(user_buf)
+                        part_buf.copy_from_slice(user_buf);
                     });
                 }
                 _ => part_buf.fill(0),
@@ -208,7 +208,7 @@ impl CompletionHandler for Inner {
                 if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
                 {
                     self.copy(part.split, part.at, buf, |user_buf, part_buf| {
-                        user_buf.copy_from_slice(part_buf)
+                        user_buf.copy_from_slice(part_buf);
                     });
                 }
                 self.part_done(part.split, with_volume_offset(request.result, part.at));

@@ -68,7 +68,7 @@ impl AttachmentRecord {
             match Self::load(&path) {
                 Ok(record) => records.push(record),
                 Err(e) => {
-                    tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record")
+                    tracing::error!(path = %path.display(), error = %e, "ignoring an invalid attachment record");
                 }
             }
         }

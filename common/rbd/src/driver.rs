@@ -112,7 +112,7 @@ impl RbdDriver {
         *self.published_health.lock().unwrap_or_else(PoisonError::into_inner) = health;
         match health.trouble(self.timeout) {
             Some(trouble) => {
-                tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy")
+                tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy");
             }
             None => tracing::info!(device = %self.served.name(), "the Ceph cluster is responding again"),
         }

@@ -18,10 +18,10 @@ impl Checker<'_> {
         match marked {
             MarkResult::New => {}
             MarkResult::Duplicate => {
-                self.fault(from, field, at, "must not point to a block that has another owner")
+                self.fault(from, field, at, "must not point to a block that has another owner");
             }
             MarkResult::Outside => {
-                self.fault(from, field, at, "must point to a block within a resource group")
+                self.fault(from, field, at, "must point to a block within a resource group");
             }
         }
         marked == MarkResult::New

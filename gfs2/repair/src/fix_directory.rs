@@ -81,7 +81,7 @@ impl RepairRun<'_> {
         for problem in std::mem::take(&mut directory.faults) {
             match directory.is_broken {
                 true => {
-                    self.offer_risky_repair(problem, "Rebuild the directory from the recoverable entries")?
+                    self.offer_risky_repair(problem, "Rebuild the directory from the recoverable entries")?;
                 }
                 false => self.offer_required_repair(problem, "Rewrite the block's directory entries")?,
             }

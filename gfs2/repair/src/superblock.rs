@@ -169,16 +169,16 @@ impl RepairRun<'_> {
         for problem in seen.check(&found, self.blocks).list() {
             match (problem.field, is_known, is_nolock) {
                 ("sb_lockproto", true, _) => {
-                    self.offer_required_repair(problem, "Restore the lock protocol when this run completes")?
+                    self.offer_required_repair(problem, "Restore the lock protocol when this run completes")?;
                 }
                 ("sb_lockproto", _, true) => {
-                    self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?
+                    self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?;
                 }
                 ("sb_lockproto", ..) => {
-                    self.offer_risky_repair(problem, "Set the lock protocol to lock_dlm")?
+                    self.offer_risky_repair(problem, "Set the lock protocol to lock_dlm")?;
                 }
                 ("sb_locktable", ..) => {
-                    self.offer_risky_repair(problem, "Truncate the lock table to its printable text")?
+                    self.offer_risky_repair(problem, "Truncate the lock table to its printable text")?;
                 }
                 _ => {}
             }

@@ -341,7 +341,7 @@ impl RepairRun<'_> {
                 "Rebuild the index from the resource group headers, inferring the locations of lost ones",
             )?,
             false => {
-                self.offer_required_repair(problem, "Rebuild the index from the resource group headers")?
+                self.offer_required_repair(problem, "Rebuild the index from the resource group headers")?;
             }
         }
         let each = self.geometry.block_bytes;

@@ -122,7 +122,7 @@ impl RepairRun<'_> {
             }
             match faults.first().filter(|_| !is_present) {
                 Some(first) => {
-                    self.offer_required_repair(first.clone(), "Rewrite this resource group block")?
+                    self.offer_required_repair(first.clone(), "Rewrite this resource group block")?;
                 }
                 None => self.offer_field_repairs(faults)?,
             }

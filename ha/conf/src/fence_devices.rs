@@ -172,7 +172,7 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
                     .warn(attribute_offset(xml, "agent"), format!("this device can never fence: {error}"));
             }
             AgentProbe::Told(metadata) => {
-                warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata)
+                warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata);
             }
             AgentProbe::Silent => {}
         }

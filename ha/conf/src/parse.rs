@@ -117,7 +117,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
                 }
             }
             ElementRule::Unused(reason) => {
-                diagnostics.note(start(child), format!("{name} has no effect: {reason}"))
+                diagnostics.note(start(child), format!("{name} has no effect: {reason}"));
             }
             _ => {}
         }

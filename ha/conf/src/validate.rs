@@ -239,7 +239,7 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
     match (&read.label, &read.device) {
         // The label wins, as in qdiskd. `ccs --setquorumd` and luci write both attributes.
         (Some(_), Some(_)) => {
-            diagnostics.note(at("device"), "device has no effect: label identifies the disk")
+            diagnostics.note(at("device"), "device has no effect: label identifies the disk");
         }
         (None, None) => {
             diagnostics

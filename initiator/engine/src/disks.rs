@@ -490,7 +490,7 @@ impl InitiatorEngine {
                     device = %name,
                     response = ?refused,
                     "the target rejected the LUN reset; writes that overlap those of a lost session are delayed for a minute"
-                )
+                );
             }
             (Some(name), None) => {
                 tracing::warn!(

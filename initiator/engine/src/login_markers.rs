@@ -94,7 +94,7 @@ impl MarkersGuard<'_> {
         }
         match std::fs::remove_file(dir.join(file_name(target))) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(path = %dir.display(), error = %e, "cannot remove the login marker")
+                tracing::warn!(path = %dir.display(), error = %e, "cannot remove the login marker");
             }
             _ => drop(marked.remove(target)),
         }

@@ -269,7 +269,7 @@ impl SessionManager {
                         device = %a.name,
                         error = %e,
                         "cannot detach the disk normally; forcing the detach"
-                    )
+                    );
                 }
             }
         }

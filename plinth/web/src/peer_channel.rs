@@ -164,7 +164,9 @@ impl PeerChannel {
             Ok((cluster, cipher, answer)) => {
                 socket.write(&answer).await.map(|()| (PeerChannel { socket, cipher }, cluster))
             }
-            Err(error) => socket.write(&error.farewell().unwrap_or_default()).await.and(Err(error.into())),
+            Err(error) => {
+                socket.write(&error.refusal_frame().unwrap_or_default()).await.and(Err(error.into()))
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!   connection lost ─▶ requests wait ─▶ ReplicaEvent::Apart ─▶ the cluster ─┬─▶ ClusterVerdict::Harmless ─▶ they resume without the peer
 //!                                                                           └─▶ ClusterVerdict::GiveUp ───▶ they fail, the I/O gate closes
-//!   the peer is a member ─▶ ClusterVerdict::Together ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
+//!   the peer is a member ─▶ ClusterVerdict::PeerIsMember ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
 //! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.

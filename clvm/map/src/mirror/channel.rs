@@ -244,7 +244,7 @@ impl FanOut {
         match end {
             WriteCompletion::Immediate(result) => self.inner.context.completions.push(whole, result),
             WriteCompletion::AfterLogWrite(version) => {
-                self.inner.awaiting_log.borrow_mut().push((version, whole))
+                self.inner.awaiting_log.borrow_mut().push((version, whole));
             }
         }
     }

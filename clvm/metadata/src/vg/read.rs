@@ -179,7 +179,7 @@ impl VolumeGroup {
                         "description" => creation_info.description = fields.text(&key, item)?,
                         "creation_host" => creation_info.host = fields.text(&key, item)?,
                         "creation_host_system_id" => {
-                            creation_info.host_system_id = Some(fields.text(&key, item)?)
+                            creation_info.host_system_id = Some(fields.text(&key, item)?);
                         }
                         "creation_time" => creation_info.time = fields.number(&key, &item)?,
                         _ => {}

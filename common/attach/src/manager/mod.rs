@@ -398,7 +398,7 @@ impl AttachmentManager {
                 tracing::info!(%old, %new, "attached device renamed");
             }
             Err(e) => {
-                tracing::error!(%old, %new, error = %e, "the device was renamed, but its attachment cannot be renamed")
+                tracing::error!(%old, %new, error = %e, "the device was renamed, but its attachment cannot be renamed");
             }
         }
     }

@@ -244,7 +244,7 @@ impl Driver {
         let node = &mut self.node;
         self.sockets.receive(|path, from, input| match input {
             SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
-            SocketInput::Refusal => node.unheard(cx, path, from),
+            SocketInput::Refusal => node.port_unreachable(cx, path, from),
         });
         let inbox = self.inbox.take();
         // Report the disks before the result of registering with them.

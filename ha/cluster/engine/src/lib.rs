@@ -72,7 +72,7 @@ const DRILL_PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const PROBLEM_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Receives every cluster event. It runs on the cluster thread and must not block. After [`NodeEvent::Evicted`], it must ensure that
-/// [`Node::gave_up`] is called, either directly or later through [`Engine::ask`].
+/// [`Node::confirm_state_discarded`] is called, either directly or later through [`Engine::ask`].
 pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send>;
 
 /// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may

@@ -321,10 +321,10 @@ impl Fence {
             match job.stage {
                 JobStage::Pause(until, _) if now < until => return,
                 JobStage::Pause(_, DelayReason::Delay | DelayReason::PoweringOn) => {
-                    job.stage = JobStage::Ready
+                    job.stage = JobStage::Ready;
                 }
                 JobStage::Pause(_, DelayReason::RequestPending) if !job.method_plans.is_empty() => {
-                    job.stage = JobStage::Ready
+                    job.stage = JobStage::Ready;
                 }
                 JobStage::Pause(_, pause @ (DelayReason::PostFail | DelayReason::PostJoin)) => {
                     job.begun = now;

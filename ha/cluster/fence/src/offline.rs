@@ -64,10 +64,10 @@ impl Fence {
                         break;
                     }
                     JobStage::RequestPending { .. } => {
-                        self.offline_step_ended(cx, node, Err("it timed out".into()))
+                        self.offline_step_ended(cx, node, Err("it timed out".into()));
                     }
                     JobStage::Pause(..) | JobStage::Ready | JobStage::Finished => {
-                        self.run_offline_step(cx, node)
+                        self.run_offline_step(cx, node);
                     }
                 }
             }

@@ -170,7 +170,7 @@ impl ClusterMember {
 
     /// Tells the cluster that this node has released everything that it held before its eviction.
     pub(crate) fn report_release(&self) {
-        if let Err(e) = self.query(|node, _, cx| node.gave_up(cx)) {
+        if let Err(e) = self.query(|node, _, cx| node.confirm_state_discarded(cx)) {
             tracing::error!(error = %e, "this node cannot rejoin its cluster");
         }
     }

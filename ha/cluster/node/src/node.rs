@@ -217,7 +217,7 @@ impl Node {
         self.links.refused(&mut link_cx(cx), path, to);
         if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to))
         {
-            self.fence.expect(*node, SlowStartReason::Boots);
+            self.fence.expect(*node, SlowStartReason::HostReachable);
         }
         self.process_outputs(cx);
     }

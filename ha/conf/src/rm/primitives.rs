@@ -77,7 +77,7 @@ fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
         }
         ("group", []) => reader.found.problem(start(node), "group requires a primitive"),
         (clone, _) => {
-            reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group"))
+            reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group"));
         }
     }
     if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {

@@ -643,7 +643,7 @@ impl Asm {
             match &mut self.code[at] {
                 insn if insn.code == CALL => insn.immediate = distance,
                 insn => {
-                    insn.offset = distance.try_into().map_err(|_| asm_error("jump offset out of range"))?
+                    insn.offset = distance.try_into().map_err(|_| asm_error("jump offset out of range"))?;
                 }
             }
         }

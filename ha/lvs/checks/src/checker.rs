@@ -121,7 +121,7 @@ async fn serve(shared: Arc<CheckerShared>) {
         probe.set_oldest(due.and_then(|due| std::time::Instant::now().checked_add(due.since(now()))));
         match due {
             Some(due) => {
-                drop(tokio::time::timeout(due.since(now()), shared.schedule_changed.notified()).await)
+                drop(tokio::time::timeout(due.since(now()), shared.schedule_changed.notified()).await);
             }
             None => shared.schedule_changed.notified().await,
         }

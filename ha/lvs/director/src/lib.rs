@@ -193,7 +193,7 @@ impl Director {
             match (&manual.over, file) {
                 (_, None) => drop(self.manual_changes.insert(key, manual)),
                 (_, Some(path)) if is_same(path) && !manual.is_deleted => {
-                    drop(self.manual_changes.insert(key, manual))
+                    drop(self.manual_changes.insert(key, manual));
                 }
                 (_, Some(path)) => {
                     self.effects.push(DirectorEffect::Note(format!(

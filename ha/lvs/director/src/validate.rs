@@ -21,7 +21,7 @@ pub fn service(service: &Service) -> Result<(), TableChangeError> {
     let family = service.key.family();
     match service.key {
         ServiceKey::Mark { mark, .. } => {
-            require(mark != 0, || "firewall mark 0 is reserved for unmarked packets".into())?
+            require(mark != 0, || "firewall mark 0 is reserved for unmarked packets".into())?;
         }
         ServiceKey::Port { address, .. } => {
             require(address.port() != 0 || service.persistence.is_some(), || {

@@ -152,7 +152,7 @@ impl Forwarder {
                         let adds_option = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
                         nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
                     }
-                })
+                });
             }
         }
     }

@@ -223,7 +223,7 @@ impl Disk {
             Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Unknown(asc) => self.unknown(cx.now, key, asc),
             Disposition::Broken(e) if command_kind == CommandKind::Sync && self.config.shared => {
-                self.fail(key, e)
+                self.fail(key, e);
             }
             Disposition::Broken(e) => {
                 if command_kind == CommandKind::Sync && holds(SafetyRule::LossByFlushError) {
@@ -379,7 +379,7 @@ impl Disk {
             }
             // The ALUA access states changed, or a transition failed.
             0x2a06 | 0x2a07 => {
-                self.paths.iter_mut().for_each(|p| p.schedule_probe(cx.now, ProbeNeeded::Access))
+                self.paths.iter_mut().for_each(|p| p.schedule_probe(cx.now, ProbeNeeded::Access));
             }
             // The mode parameters, capacity, medium, INQUIRY data or identity changed.
             0x2a01 | 0x2a09 | 0x2800..=0x28ff | 0x3f03 | 0x3f05 => {

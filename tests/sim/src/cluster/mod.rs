@@ -481,7 +481,7 @@ impl ClusterSim {
                 }
             }
             ClusterEvent::Refusal { to, path, at } => {
-                self.with(to, |node, cx| node.unheard(cx, path, at));
+                self.with(to, |node, cx| node.port_unreachable(cx, path, at));
             }
             ClusterEvent::Persisted { node, incarnation, number } if is_current(&node, incarnation) => {
                 let machine = self.machine(node);

@@ -90,7 +90,7 @@ impl ClientConnection {
             }
             Err(fault) => {
                 // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
-                self.output = fault.farewell().unwrap_or_default();
+                self.output = fault.refusal_frame().unwrap_or_default();
                 self.flush();
                 PollOutcome::Over(Some(fault))
             }

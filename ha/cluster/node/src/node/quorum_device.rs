@@ -48,7 +48,7 @@ impl Node {
         let late = cx.now.since(self.next_deadline());
         if late >= ha_fence::STALL_THRESHOLD {
             self.log(format!("this node stalled for {} ms", late.as_millis()));
-            self.fence.stood_still(fence_cx(cx));
+            self.fence.resumed_from_stall(fence_cx(cx));
         }
         self.check_lease_expiry(cx);
         if self.hold.end() <= cx.now {

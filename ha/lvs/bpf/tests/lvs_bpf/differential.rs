@@ -402,7 +402,7 @@ impl DifferentialPair {
         let forward = |flows: &mut dyn Flows| {
             let mut output = OutputPackets::default();
             Forwarder::new(0).forward(
-                &mut ForwarderContext { now, flows, next_hop_tracker: &mut MockRoutes, output: &mut output },
+                &mut ForwarderContext { now, flows, ways: &mut MockRoutes, output: &mut output },
                 &packet,
                 arrival,
             );

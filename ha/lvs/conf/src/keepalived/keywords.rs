@@ -316,7 +316,7 @@ impl<'a> KeywordArgs<'a> {
                 ));
             }
             Some(ScriptProblem::Exposed(reason)) => {
-                self.notice(format!("{program} runs as root, and {reason}"))
+                self.notice(format!("{program} runs as root, and {reason}"));
             }
             None if wants_shell => {
                 self.notice(format!(
