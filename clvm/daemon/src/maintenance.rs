@@ -20,7 +20,7 @@ impl Maintenance {
             match volumes.start_background_worker() {
                 Ok(worker) => *running = Some(worker),
                 Err(e) => {
-                    tracing::error!(error = %e, "cannot start the volume maintenance worker; volumes are not monitored and pvmove operations will not finish")
+                    tracing::error!(error = %e, "cannot start the volume maintenance worker; volumes are not monitored and pvmove operations will not finish");
                 }
             }
         }

@@ -128,7 +128,7 @@ impl VolumeEngine {
                     state.sites = conf.list("allocation/cling_tag_list");
                 }
                 Err(e) => {
-                    tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings")
+                    tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings");
                 }
             }
         }

@@ -150,7 +150,7 @@ impl VolumeEngine {
             match activate(std::slice::from_ref(&lv.name)) {
                 Ok(()) => {}
                 Err(e) if e.is_busy => {
-                    tracing::info!(error = %e, "not activating a busy volume on this node")
+                    tracing::info!(error = %e, "not activating a busy volume on this node");
                 }
                 Err(e) => {
                     let mode = ActivationMode { degraded, ..ActivationMode::default() };

@@ -194,7 +194,7 @@ impl PvDevices {
                 None => match clvm_store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
                     Err(e) => {
-                        tracing::debug!(device = %name, error = %e, "cannot open the device for scanning")
+                        tracing::debug!(device = %name, error = %e, "cannot open the device for scanning");
                     }
                 },
             }

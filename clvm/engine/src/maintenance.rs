@@ -160,7 +160,7 @@ impl VolumeEngine {
         match crate::persisted::load(&self.root) {
             Ok(groups) => *lock(&self.awaited) = groups,
             Err(e) => {
-                tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them")
+                tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them");
             }
         }
         self.devices.is_starting.store(true, Ordering::Relaxed);
@@ -240,7 +240,7 @@ impl VolumeEngine {
             match result {
                 Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
                 Err(e) => {
-                    tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it")
+                    tracing::error!(vg = %name, error = %e, "cannot use a PV that has returned; the volumes continue without it");
                 }
             }
         }
@@ -270,7 +270,7 @@ impl VolumeEngine {
         match changed {
             Ok(()) => tracing::info!(vg = %name, change = %description, "updated the volume group metadata"),
             Err(e) => {
-                tracing::warn!(vg = %name, change = %description, error = %e, "cannot update the volume group metadata now")
+                tracing::warn!(vg = %name, change = %description, error = %e, "cannot update the volume group metadata now");
             }
         }
     }

@@ -133,7 +133,7 @@ impl Dispatcher {
             (TRIM, _) if !self.can_discard => reply.error(libc::EOPNOTSUPP),
             (TRIM, _) => match input.as_chunks().0 {
                 [start, len, min_len] => {
-                    self.trim([*start, *len, *min_len].map(u64::from_ne_bytes), reply).await
+                    self.trim([*start, *len, *min_len].map(u64::from_ne_bytes), reply).await;
                 }
                 _ => reply.error(libc::EINVAL),
             },

@@ -70,7 +70,7 @@ pub fn switch(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -
         _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
         MachineAction::Kill => say!("{name} is off."),
         MachineAction::Start if machine.cut => {
-            say!("{name} is on, but its network cable is still unplugged.")
+            say!("{name} is on, but its network cable is still unplugged.");
         }
         MachineAction::Start => say!("{name} is on."),
         MachineAction::Cut => say!("{name}'s network cable is unplugged."),

@@ -32,10 +32,10 @@ fn run_watchdog_notifier(subsystems: &Weak<Subsystems>, interval: Duration) {
         match (subsystems.is_alive(interval), health::verdict().node_problem()) {
             (Ok(()), None) => notify::alive(),
             (Err(error), _) => {
-                tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding")
+                tracing::error!(%error, "not feeding the systemd watchdog: the main I/O thread is not responding");
             }
             (_, Some(problem)) => {
-                tracing::error!(%problem, "not feeding the systemd watchdog: the node is unhealthy")
+                tracing::error!(%problem, "not feeding the systemd watchdog: the node is unhealthy");
             }
         }
         drop(subsystems);

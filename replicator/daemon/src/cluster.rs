@@ -255,7 +255,7 @@ impl ClusterWorker {
         for action in actions {
             match (action, group) {
                 (ArbiterAction::DeliverVerdict(resource, verdict), _) => {
-                    self.replicator.apply_verdict(&resource, &verdict)
+                    self.replicator.apply_verdict(&resource, &verdict);
                 }
                 (ArbiterAction::Say(message), Some(group)) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {

@@ -160,14 +160,14 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
         Err(e) => {
             running.problems = vec![format!(
                 "cannot restore the replicated devices: {e}; run `drbdadm up all` to recreate them"
-            )]
+            )];
         }
     }
     running.problems.iter().for_each(|problem| {
         tracing::error!(
             error = %problem,
             "replicator configuration was not fully restored"
-        )
+        );
     });
     let weak_host = Arc::downgrade(host);
     let save = move || {

@@ -33,7 +33,7 @@ pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
                 match write(&path, &text) {
                     Ok(()) => last = text,
                     Err(e) => {
-                        tracing::error!(path = %path.display(), error = %e, "cannot update the replacement for /proc/drbd")
+                        tracing::error!(path = %path.display(), error = %e, "cannot update the replacement for /proc/drbd");
                     }
                 }
             }

@@ -181,7 +181,7 @@ impl ReplicationEngine {
         match self.terms(key) {
             None => {
                 self.drive_handshake(key, |handshake, now, entropy| {
-                    handshake.handle_connected(now, entropy, conn)
+                    handshake.handle_connected(now, entropy, conn);
                 });
             }
             Some(params) => {
@@ -355,7 +355,7 @@ impl ReplicationEngine {
                 Ok(count) => {
                     let plaintext = &plaintext[..count];
                     self.drive_handshake(key, |h, now, entropy| {
-                        h.handle_received(now, entropy, conn, plaintext)
+                        h.handle_received(now, entropy, conn, plaintext);
                     });
                 }
                 Err(error)

@@ -176,7 +176,7 @@ impl Replicator {
             backing::move_to_end(&self.registry, disk, meta_disk, old_bytes)
         });
         primaries.iter().for_each(|other_minor| {
-            self.resizing_primaries.set(*other_minor, Some(Instant::now() + RECONNECT_TIMEOUT))
+            self.resizing_primaries.set(*other_minor, Some(Instant::now() + RECONNECT_TIMEOUT));
         });
         grown
     }

@@ -292,7 +292,7 @@ impl ReplicationEngine {
                     return;
                 }
                 self.drive_handshake(resource, |h, now, entropy| {
-                    h.handle_received(now, entropy, conn, &bytes)
+                    h.handle_received(now, entropy, conn, &bytes);
                 });
                 return self.arm(conn);
             }

@@ -301,7 +301,7 @@ impl FenceReplicator {
     pub fn hear(&mut self, me: NodeId, event: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
         match event {
             GroupEvent::Active { life: incarnation, .. } => {
-                self.own_cluster = Some(incarnation.cluster.clone())
+                self.own_cluster = Some(incarnation.cluster.clone());
             }
             GroupEvent::Members(members) => {
                 if self.members.is_empty() {

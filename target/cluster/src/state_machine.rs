@@ -167,7 +167,7 @@ impl LedgerMachine {
         let ledger = self.membership.ledger.as_ref();
         match event {
             LedgerEvent::Fence(change, on_result) => {
-                self.fences.change(&change, on_result, &mut self.servers.outputs)
+                self.fences.change(&change, on_result, &mut self.servers.outputs);
             }
             LedgerEvent::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
             LedgerEvent::Enforced => {
@@ -239,9 +239,9 @@ impl LedgerMachine {
             GroupEvent::Message { .. } => {}
         }
         if self.membership.ledger.is_some() {
-            self.apply_group_event(&event)
+            self.apply_group_event(&event);
         } else {
-            self.on_event_without_ledger(event)
+            self.on_event_without_ledger(event);
         }
     }
 
@@ -256,7 +256,7 @@ impl LedgerMachine {
                     drop(membership.files.insert(*from, have));
                 }
                 Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => {
-                    membership.is_accepted = true
+                    membership.is_accepted = true;
                 }
                 Some(LedgerMessage::Offer(to)) => {
                     let transfer =

@@ -41,9 +41,10 @@ fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
 }
 
 /// Adds the locked object to an error. Only the message of a busy lock, "in use on ...", continues a sentence.
-fn lock_error(object: &str, error: VolumeError) -> VolumeError {
+fn lock_error(object: &str, mut error: VolumeError) -> VolumeError {
     let link = if error.is_busy { "is" } else { "cannot be locked:" };
-    VolumeError { words: format!("{object} {link} {}", error.words), ..error }
+    error.words = format!("{object} {link} {}", error.words);
+    error
 }
 
 /// The `PeerNodes` implementation that the volume engine receives.

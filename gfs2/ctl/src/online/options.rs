@@ -157,7 +157,7 @@ impl ParsedMountOptions {
                 }
                 Some(Ignored) => {}
                 Some(Warning(behavior)) => {
-                    options.warnings.push(format!("{option} has no effect: {behavior}"))
+                    options.warnings.push(format!("{option} has no effect: {behavior}"));
                 }
                 Some(Rejected(reason)) => bail!("{option}: {reason}"),
                 None if is_sloppy => options.warnings.push(format!("ignoring unknown option {option:?}")),

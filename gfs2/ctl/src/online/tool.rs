@@ -268,7 +268,7 @@ fn why(why: &PathLockInfo) -> String {
     let holders = cluster.holders.iter().filter(|party| party.mode.is_some_and(|mode| mode.name() != "NL"));
     holders.for_each(|party| line(format!("held {} by {party}", mode(party.mode.map(|mode| mode.name())))));
     cluster.waiters.iter().for_each(|party| {
-        line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name()))))
+        line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name()))));
     });
     cluster
         .waits_for

@@ -128,7 +128,7 @@ impl FenceMonitor {
         match task::detach("fence-check", body) {
             Ok(()) => self.is_running = true,
             Err(e) => {
-                self.finished(now, vec![format!("cannot start a thread to check the fence devices: {e}")])
+                self.finished(now, vec![format!("cannot start a thread to check the fence devices: {e}")]);
             }
         }
     }

@@ -260,7 +260,7 @@ impl QdiskWorker {
                 self.with(|disk, cx| disk.side(cx, partition));
             }
             QdiskMessage::StoreRecord(number, memory) => {
-                self.with(|disk, cx| disk.remember(cx, number, memory))
+                self.with(|disk, cx| disk.remember(cx, number, memory));
             }
             QdiskMessage::Fenced(node, identity) => self.with(|disk, cx| disk.fenced(cx, node, identity)),
             QdiskMessage::Heuristic(index, missed) => {

@@ -56,7 +56,7 @@ impl Sockets {
                     Ok(socket) => self.peers.push((path, peer, socket)),
                     // The peer's datagrams still arrive on the unconnected socket.
                     Err(e) => {
-                        tracing::warn!(%peer, error = %e, "cannot create a dedicated UDP socket for the peer")
+                        tracing::warn!(%peer, error = %e, "cannot create a dedicated UDP socket for the peer");
                     }
                 }
             }

@@ -345,7 +345,7 @@ mod tests {
         let written = PersistedMembership { epoch: Epoch(7), knowledge, views: vec![0] };
         let mark = StartupRecord {
             last: LastPeerState::Alone,
-            falls: 3,
+            unclean_shutdowns: 3,
             parted: [base::NodeId(2)].into(),
             ..StartupRecord::default()
         };

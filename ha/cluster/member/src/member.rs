@@ -82,7 +82,7 @@ fn watcher(membership: Arc<Membership>) -> EventWatcher {
     Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &NodeEvent| match event {
         NodeEvent::Evicted { why: reason } => membership.end(node.life(), reason),
         NodeEvent::Unfenced { node: unfenced, .. } if *unfenced == node.me() => {
-            membership.begin(&node.life())
+            membership.begin(&node.life());
         }
         NodeEvent::Left => membership.leave(),
         _ => {}

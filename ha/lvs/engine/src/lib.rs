@@ -100,7 +100,7 @@ impl Engine {
         match Trap::remove_stale_rules() {
             Ok(false) => {}
             Ok(true) => {
-                tracing::info!("lvs: removed stale plinth_lvs tables that were loaded from a saved ruleset")
+                tracing::info!("lvs: removed stale plinth_lvs tables that were loaded from a saved ruleset");
             }
             Err(e) => tracing::warn!(
                 error = %e,

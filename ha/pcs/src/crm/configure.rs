@@ -73,7 +73,7 @@ fn constraints_naming(attempt: &CommandAttempt, resource: &str) -> Vec<String> {
 
 fn report_retargeted(attempt: &mut CommandAttempt, old: &str, new: &str) {
     constraints_naming(attempt, old).iter().for_each(|constraint| {
-        attempt.report.add_message(format!("modified {constraint} from {old} to {new}"))
+        attempt.report.add_message(format!("modified {constraint} from {old} to {new}"));
     });
 }
 
@@ -154,7 +154,7 @@ pub fn delete(attempt: &mut CommandAttempt, args: &[String]) -> Result {
                 let removed = attempt.conf.delete(id)?;
                 let hanging = before.iter().filter(|(id, _)| removed.contains(id));
                 hanging.for_each(|(id, kind)| {
-                    attempt.report.add_message(format!("hanging {kind}:{id} deleted"))
+                    attempt.report.add_message(format!("hanging {kind}:{id} deleted"));
                 });
             }
             Some(_) => dissolve(attempt, id)?,

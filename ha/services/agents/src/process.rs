@@ -102,7 +102,7 @@ impl OutputCapture {
             match reader {
                 Ok(reader) => service::program::leave(reader),
                 Err(e) => {
-                    tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes")
+                    tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes");
                 }
             }
         }

@@ -251,7 +251,7 @@ impl ReplicatedState {
                 }
             }
             ManagerMessage::Failed { key, digest, agent_failure } => {
-                self.failed(&key.on(from), *digest, agent_failure)
+                self.failed(&key.on(from), *digest, agent_failure);
             }
             ManagerMessage::Declined(key) => drop(self.under_way.remove(&key.on(from))),
             ManagerMessage::Recovered(key) => {

@@ -313,7 +313,7 @@ impl Manager {
             }
             ManagerMessage::Done { key, .. } if is_applied => self.coordinator.done(&key.on(from)),
             ManagerMessage::Found { key, probe_result: Some(_) } if is_applied => {
-                self.log_if_multiple_active(key)
+                self.log_if_multiple_active(key);
             }
             ManagerMessage::AdminCommand { ticket, change } if is_applied => {
                 if from == self.me {

@@ -97,7 +97,7 @@ fn run(path: &Path, variables: &Variables) {
     match program.run() {
         Ok(exit) if exit.status.success() => {}
         Ok(exit) => {
-            tracing::warn!(path = %path.display(), status = %exit.status, output = %exit.last(200), "alert program failed")
+            tracing::warn!(path = %path.display(), status = %exit.status, output = %exit.last(200), "alert program failed");
         }
         Err(e) => tracing::warn!(error = %e, "alert program failed"),
     }

@@ -23,7 +23,7 @@ impl PowerSwitchCache {
             Ok(()) => drop(lock(&cache).insert(name, true)),
             Err(e) => {
                 tracing::warn!(agent = %name, error = %e, "cannot confirm that the fence agent is a power switch; if a detached node is powered off, release its services with \
-                 `plinth service release NODE`")
+                 `plinth service release NODE`");
             }
         };
         match crate::spawn("services-switch", query) {

@@ -59,7 +59,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                 let parameters = pairs.map(|(name, value)| (name.into(), value.into())).collect();
                 match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
                     true => {
-                        builder.plan.changed(format!("fence device {id} is omitted because it is disabled"))
+                        builder.plan.changed(format!("fence device {id} is omitted because it is disabled"));
                     }
                     false => {
                         stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));

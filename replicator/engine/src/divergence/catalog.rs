@@ -323,7 +323,7 @@ impl SnapshotCatalog {
             |e: &&CatalogEntry| e.about().device_uuid == disk && e.about().snapshot_uuid != uuid;
         let all = lock(&self.all).clone();
         all.iter().filter(missed_writes).for_each(|e| {
-            self.end(&e.snapshot, "its disk was written to while the snapshot was unavailable")
+            self.end(&e.snapshot, "its disk was written to while the snapshot was unavailable");
         });
     }
 

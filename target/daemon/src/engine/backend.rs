@@ -160,7 +160,7 @@ impl EngineBackend {
                 lun = spec.lun,
                 reason = %problem,
                 "ignoring a backing store option"
-            )
+            );
         });
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
@@ -265,7 +265,7 @@ impl EngineBackend {
                 lun = spec.lun,
                 error = %reason.detail,
                 "cannot open the backing store"
-            )
+            );
         })?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;

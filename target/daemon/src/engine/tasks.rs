@@ -584,7 +584,7 @@ fn open(unit: &BackedUnit, context: &ChannelContext) -> Option<Rc<dyn Channel>> 
             lun = %unit.name(),
             error = %e,
             "cannot open a channel to the LUN's device"
-        )
+        );
     };
     unit.device()?.open(context).inspect_err(log_error).ok()
 }

@@ -208,7 +208,7 @@ impl Worker {
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
             WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
             WorkerMessage::Order { unit, order: operation, completion } => {
-                self.carry_out(unit, operation, completion)
+                self.carry_out(unit, operation, completion);
             }
             WorkerMessage::Refresh { targets, answer: reply } => {
                 self.refresh_sessions(&targets);

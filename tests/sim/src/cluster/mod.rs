@@ -508,7 +508,7 @@ impl ClusterSim {
                     } else {
                         n.released(cx, GROUP);
                     }
-                    n.gave_up(cx);
+                    n.confirm_state_discarded(cx);
                     if parts {
                         // The join is refused if the node is leaving. It then joins at its next start.
                         let _ = n.join(cx, GROUP);

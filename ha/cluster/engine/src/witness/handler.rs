@@ -133,10 +133,10 @@ fn fence(
         // Nodes check their devices periodically, and report a failure themselves.
         (_, DeviceAction::Status) => {}
         (Ok(()), _) => {
-            tracing::info!(action = ?verb, node = %last, requested_by = %by, "fence request completed")
+            tracing::info!(action = ?verb, node = %last, requested_by = %by, "fence request completed");
         }
         (Err(reason), _) => {
-            tracing::error!(action = ?verb, node = %last, requested_by = %by, error = %reason, "fence request failed")
+            tracing::error!(action = ?verb, node = %last, requested_by = %by, error = %reason, "fence request failed");
         }
     }
     result.map_or_else(|error| WitnessReply::Failed(error.to_string()), |()| WitnessReply::Done)

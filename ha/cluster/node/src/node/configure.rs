@@ -76,7 +76,7 @@ impl Node {
     pub(super) fn handle_conf_output(&mut self, cx: &mut Cx<'_>, output: ConfOutput) {
         match output {
             ConfOutput::Broadcast(bytes) => {
-                self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes))
+                self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes));
             }
             ConfOutput::Send { to, bytes } => {
                 // A lost message is requested again.
@@ -93,7 +93,7 @@ impl Node {
             ConfOutput::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
             ConfOutput::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
             ConfOutput::Answer { ticket, result } => {
-                self.outputs.push_back(NodeOutput::Answer { ticket, result })
+                self.outputs.push_back(NodeOutput::Answer { ticket, result });
             }
             ConfOutput::Log(text) => self.log(format!("[CMAN] {text}")),
         }

@@ -201,7 +201,7 @@ impl Lockspace {
                 }
             }
             GroupEvent::Harmless(incarnation) => {
-                join.feared.retain(|feared| !feared.is_covered_by(incarnation))
+                join.feared.retain(|feared| !feared.is_covered_by(incarnation));
             }
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
                 Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {

@@ -82,7 +82,7 @@ fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Re
     let take = |chunk| match serde_json::from_value(chunk) {
         Ok(chunk) => each(chunk),
         Err(e) => {
-            parse_result = Err(format!("cannot parse the connection list from the node daemon: {e}").into())
+            parse_result = Err(format!("cannot parse the connection list from the node daemon: {e}").into());
         }
     };
     client

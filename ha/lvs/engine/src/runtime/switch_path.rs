@@ -132,7 +132,7 @@ impl DirectorRuntime {
             tracing::info!(
                 path = %self.settings.path.way.word(),
                 "lvs: switched the data path"
-            )
+            );
         })
     }
 

@@ -255,7 +255,7 @@ impl ConnectionTracker {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => self.sessions_changed(&message.target),
                     Err(e) => {
-                        tracing::error!(target = %message.target, error = %e, "cannot encode the connection list")
+                        tracing::error!(target = %message.target, error = %e, "cannot encode the connection list");
                     }
                 }
             }
