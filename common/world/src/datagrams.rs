@@ -64,8 +64,8 @@ pub struct DatagramNetwork {
 
 impl DatagramNetwork {
     /// Creates a network with `paths` paths between any two nodes.
-    pub fn new(paths: usize, weather: NetworkConditions) -> Self {
-        DatagramNetwork { weather, paths, cuts: BTreeMap::new(), flaps: BTreeMap::new() }
+    pub fn new(paths: usize, conditions: NetworkConditions) -> Self {
+        DatagramNetwork { weather: conditions, paths, cuts: BTreeMap::new(), flaps: BTreeMap::new() }
     }
 
     /// A node's address on a path.
@@ -97,10 +97,10 @@ impl DatagramNetwork {
     ) -> Vec<Duration> {
         let NetworkConditions { least, most, lateness, lost, late, twice } = self.weather;
         let flap = self.flaps.get(&(from.min(to), from.max(to)));
-        let away = |&(since, every): &(Mono, Duration)| {
+        let is_down = |&(since, every): &(Mono, Duration)| {
             (now.since(since).as_nanos() / every.as_nanos()).is_multiple_of(2)
         };
-        if self.cuts.contains_key(&(from, to, path)) || flap.is_some_and(away) {
+        if self.cuts.contains_key(&(from, to, path)) || flap.is_some_and(is_down) {
             return Vec::new();
         }
         let usual = random.time(least, most);

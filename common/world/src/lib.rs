@@ -25,18 +25,18 @@
 //! use base::random::SeededRandom;
 //! use plinth_world::{DatagramNetwork, Timeline, TimelineStep, NetworkConditions, each_seed};
 //!
-//! /// A machine that asks its peer each 10 ms until it has an answer.
-//! struct Asker { again: Mono, answered: bool }
+//! /// A state machine that sends a request every 10 ms until it receives a reply.
+//! struct Client { retry_at: Mono, has_reply: bool }
 //!
 //! each_seed(20, |seed| {
 //!     let (one, two) = (NodeId(1), NodeId(2));
 //!     let (mut random, mut time) = (SeededRandom::new(seed), Timeline::default());
 //!     let mut net = DatagramNetwork::new(1, NetworkConditions::noisy(300));
-//!     let mut asker = Asker { again: Mono::ZERO, answered: false };
-//!     while !asker.answered {
-//!         match time.next(asker.again, Mono::ZERO + Duration::from_secs(1)) {
+//!     let mut client = Client { retry_at: Mono::ZERO, has_reply: false };
+//!     while !client.has_reply {
+//!         match time.next(client.retry_at, Mono::ZERO + Duration::from_secs(1)) {
 //!             TimelineStep::Deadline => {
-//!                 asker.again = time.now() + Duration::from_millis(10);
+//!                 client.retry_at = time.now() + Duration::from_millis(10);
 //!                 for delay in net.carry(time.now(), one, two, 0, &mut random) {
 //!                     time.after(delay, two);
 //!                 }
@@ -46,8 +46,8 @@
 //!                     time.after(delay, one);
 //!                 }
 //!             }
-//!             TimelineStep::Event(_) => asker.answered = true,
-//!             TimelineStep::Over => panic!("no answer in a second"),
+//!             TimelineStep::Event(_) => client.has_reply = true,
+//!             TimelineStep::Over => panic!("no reply within a second"),
 //!         }
 //!     }
 //! });

@@ -21,7 +21,7 @@ struct RegisterValue {
     first_end: u64,
     last_begin: u64,
     /// The time at which the write was acknowledged.
-    answered: u64,
+    acknowledged_at: u64,
     is_seen: bool,
     /// Whether the write is durable, for example because a later flush has completed.
     is_durable: bool,
@@ -34,7 +34,7 @@ const INITIAL_VALUE: RegisterValue = RegisterValue {
     write_started_at: 0,
     first_end: 0,
     last_begin: 0,
-    answered: 0,
+    acknowledged_at: 0,
     is_seen: true,
     is_durable: true,
     is_hole: false,
@@ -54,12 +54,12 @@ impl BlockRegister {
 
     /// Records the start of a write of `value`. With `is_hole`, it is a discard, which `value` identifies but which reads as 0.
     pub fn record_write_start(&mut self, value: u64, now: u64, is_hole: bool) {
-        let (first_end, answered) = (u64::MAX, u64::MAX);
+        let (first_end, acknowledged_at) = (u64::MAX, u64::MAX);
         let value_of = RegisterValue {
             write_started_at: now,
             last_begin: now,
             first_end,
-            answered,
+            acknowledged_at,
             is_hole,
             ..INITIAL_VALUE
         };
@@ -70,7 +70,7 @@ impl BlockRegister {
     pub fn record_write_success(&mut self, value: u64, now: u64, is_durable: bool) {
         if let Some(value) = self.values.get_mut(&value) {
             value.first_end = value.first_end.min(now);
-            value.answered = value.answered.min(now);
+            value.acknowledged_at = value.acknowledged_at.min(now);
             value.is_seen = true;
             value.is_durable |= is_durable;
         }
@@ -78,7 +78,7 @@ impl BlockRegister {
 
     /// Records the success of a flush that started at `began`.
     pub fn flushed(&mut self, began: u64) {
-        self.values.values_mut().for_each(|value| value.is_durable |= value.answered < began);
+        self.values.values_mut().for_each(|value| value.is_durable |= value.acknowledged_at < began);
     }
 
     /// Returns the writes that may have produced `content`.
@@ -91,16 +91,16 @@ impl BlockRegister {
     /// Records and checks a read that ran from `begin` to `now` and returned `content`.
     pub fn read(&mut self, content: u64, begin: u64, now: u64) -> Result<(), String> {
         let later = |of: &RegisterValue| {
-            self.values.values().any(|w| of.first_end < w.write_started_at && w.answered < begin)
+            self.values.values().any(|w| of.first_end < w.write_started_at && w.acknowledged_at < begin)
         };
         let Some(from) = self.origins(content).map(|of| of.write_started_at).min() else {
-            return Err(format!("{content} was never written"));
+            return Err(format!("value {content} was never written"));
         };
         if now < from {
-            return Err(format!("{content} was read before it was written"));
+            return Err(format!("value {content} was read before it was written"));
         }
         if self.origins(content).all(later) {
-            return Err(format!("{content} was read after something newer was written"));
+            return Err(format!("value {content} was read after a newer value was written"));
         }
         if self.origins(content).count() == 1
             && let Some(of) = self.values.get_mut(&content)
@@ -121,7 +121,7 @@ impl BlockRegister {
             }
             for (other, b) in seen.iter().filter(|(other, _)| other != name) {
                 if a.first_end < b.last_begin && b.first_end < a.last_begin {
-                    return Err(format!("{name} {a:?} and {other} {b:?} cannot be in one order"));
+                    return Err(format!("values {name} {a:?} and {other} {b:?} are not linearizable"));
                 }
             }
         }
@@ -140,7 +140,10 @@ impl BlockRegister {
             self.values.values().any(|w| w.is_durable && of.first_end < w.write_started_at)
         };
         match self.origins(content).all(lost) {
-            true => Err(format!("{content} is there, and something newer was flushed: {:?}", self.values)),
+            true => Err(format!(
+                "the block contains value {content}, but a newer value was flushed: {:?}",
+                self.values
+            )),
             false => Ok(()),
         }
     }
@@ -149,7 +152,7 @@ impl BlockRegister {
     pub fn span(&self, content: u64) -> (u64, u64) {
         let newer = |of: &RegisterValue| {
             let after = self.values.values().filter(|w| of.first_end < w.write_started_at);
-            after.map(|w| w.answered).min().unwrap_or(u64::MAX)
+            after.map(|w| w.acknowledged_at).min().unwrap_or(u64::MAX)
         };
         let begin = self.origins(content).map(|of| of.write_started_at).min().unwrap_or(u64::MAX);
         (begin, self.origins(content).map(newer).max().unwrap_or(0))
@@ -170,7 +173,7 @@ mod tests {
         assert_eq!(block.check(), Ok(()));
         let mut good = block.clone();
         good.read(1, 4, 6).unwrap();
-        assert_eq!(good.check(), Ok(()), "both reads were under way at a time");
+        assert_eq!(good.check(), Ok(()), "the two reads were concurrent");
         block.read(1, 6, 7).unwrap();
         assert!(block.check().is_err());
         assert!(BlockRegister::default().read(7, 1, 2).is_err());

@@ -10,8 +10,8 @@ pub struct Schedule<A>(pub Vec<A>);
 
 impl<A: fmt::Display> fmt::Display for Schedule<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, accident) in self.0.iter().enumerate() {
-            write!(f, "{}{accident}", if n == 0 { "" } else { "," })?;
+        for (n, fault) in self.0.iter().enumerate() {
+            write!(f, "{}{fault}", if n == 0 { "" } else { "," })?;
         }
         Ok(())
     }
@@ -38,30 +38,30 @@ struct Shrinker<A, F, R> {
 
 impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
     /// Whether these faults also cause the failure. If so, they become the best schedule so far.
-    fn attempt(&mut self, accidents: Vec<A>) -> bool {
+    fn attempt(&mut self, faults: Vec<A>) -> bool {
         if self.tries == 0 {
             return false;
         }
         self.tries -= 1;
-        let schedule = Schedule(accidents);
+        let schedule = Schedule(faults);
         let Some(failure) = (self.run)(&schedule) else { return false };
         (self.best, self.failure) = (schedule.0, failure);
         true
     }
 
     /// Removes faults, first in large chunks, then in smaller ones, and finally one by one.
-    fn leave_out(&mut self) {
-        let mut many = self.best.len().div_ceil(2);
-        while many > 0 {
+    fn remove_faults(&mut self) {
+        let mut chunk_len = self.best.len().div_ceil(2);
+        while chunk_len > 0 {
             let mut from = 0;
             while from < self.best.len() {
                 let mut rest = self.best.clone();
-                rest.drain(from..(from + many).min(self.best.len()));
+                rest.drain(from..(from + chunk_len).min(self.best.len()));
                 if !self.attempt(rest) {
-                    from += many;
+                    from += chunk_len;
                 }
             }
-            many /= 2;
+            chunk_len /= 2;
         }
     }
 
@@ -97,7 +97,7 @@ impl<A: Clone> Schedule<A> {
         let mut search = Shrinker { best: self.0, failure, tries, run };
         loop {
             let left = search.best.len();
-            search.leave_out();
+            search.remove_faults();
             if search.best.len() == left {
                 break;
             }

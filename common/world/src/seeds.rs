@@ -33,9 +33,9 @@ pub fn each_seed(usual: u64, run: impl FnMut(u64)) {
 
 /// Like `each_seed`, but a default run also includes `more`: seeds that once exposed a bug.
 pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
-    let asked = seeds(usual);
-    let more = if asked == (0..usual) { more } else { &[] };
-    for seed in asked.chain(more.iter().copied()) {
+    let selected = seeds(usual);
+    let more = if selected == (0..usual) { more } else { &[] };
+    for seed in selected.chain(more.iter().copied()) {
         let _named = SeedGuard(seed);
         run(seed);
     }
@@ -49,6 +49,6 @@ pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        text.unwrap_or_else(|| "a panic without words".to_owned())
+        text.unwrap_or_else(|| "panic without a message".to_owned())
     })
 }

@@ -206,9 +206,9 @@ impl StreamNetwork {
     }
 
     /// Breaks the link. Bytes in flight are lost, and each side sees the close at its own given time.
-    pub fn cut(&mut self, link: LinkId, caller_hears: Mono, callee_hears: Mono) {
+    pub fn cut(&mut self, link: LinkId, caller_notified_at: Mono, callee_notified_at: Mono) {
         let Some(l) = self.links.get_mut(&link) else { return };
-        for (pipe, at) in l.to.iter_mut().zip([caller_hears, callee_hears]) {
+        for (pipe, at) in l.to.iter_mut().zip([caller_notified_at, callee_notified_at]) {
             pipe.pieces.clear();
             if !pipe.shut {
                 pipe.shut = true;
@@ -237,7 +237,7 @@ impl StreamNetwork {
     /// Takes everything that has arrived by `now`, in link order.
     pub fn arrivals(&mut self, now: Mono) -> Vec<(LinkId, LinkSide, Arrival)> {
         let mut out = Vec::new();
-        let mut over = Vec::new();
+        let mut visited = Vec::new();
         for (&id, link) in &mut self.links {
             for (pipe, side) in link.to.iter_mut().zip([LinkSide::Caller, LinkSide::Callee]) {
                 while !pipe.stopped && pipe.pieces.front().is_some_and(|p| p.0 <= now) {
@@ -248,9 +248,9 @@ impl StreamNetwork {
                     out.push((id, side, arrival));
                 }
             }
-            over.push(id);
+            visited.push(id);
         }
-        over.into_iter().for_each(|id| self.tidy(id));
+        visited.into_iter().for_each(|id| self.tidy(id));
         out
     }
 
@@ -325,8 +325,8 @@ mod tests {
                 net.close(Mono::ZERO, link, LinkSide::Caller);
             }
             net.go(link);
-            let came = if reset { Arrival::End } else { Arrival::Bytes(vec![1, 2, 3]) };
-            assert_eq!(net.arrivals(late), [(link, LinkSide::Callee, came)]);
+            let expected = if reset { Arrival::End } else { Arrival::Bytes(vec![1, 2, 3]) };
+            assert_eq!(net.arrivals(late), [(link, LinkSide::Callee, expected)]);
         }
     }
 

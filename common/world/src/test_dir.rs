@@ -9,7 +9,7 @@ use base::Root;
 #[derive(Debug)]
 pub struct TestDir {
     root: Root,
-    _folder: tempfile::TempDir,
+    _temp_dir: tempfile::TempDir,
 }
 
 impl Default for TestDir {
@@ -21,8 +21,8 @@ impl Default for TestDir {
 impl TestDir {
     /// Creates an empty directory.
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        TestDir { root: Root::new(folder.path()), _folder: folder }
+        let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+        TestDir { root: Root::new(dir.path()), _temp_dir: dir }
     }
 
     /// Returns the directory as a configuration root.
@@ -43,8 +43,9 @@ impl TestDir {
     /// Writes a file, creating its parent directories.
     pub fn put(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
-        let made = std::fs::create_dir_all(path.parent().unwrap_or(self.dir()));
-        made.and_then(|()| std::fs::write(&path, content))
+        let created = std::fs::create_dir_all(path.parent().unwrap_or(self.dir()));
+        created
+            .and_then(|()| std::fs::write(&path, content))
             .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         path
     }
@@ -70,14 +71,12 @@ mod tests {
 
     #[test]
     fn files_are_created_inside_directory_and_removed_on_drop() {
-        let folder = TestDir::new();
-        let path = folder.put("/etc/plinth/a.conf", "x = 1");
-        assert_eq!(path, folder.dir().join("etc/plinth/a.conf"));
-        assert_eq!(folder.text("etc/plinth/a.conf"), "x = 1");
-        assert!(
-            folder.program("agent", "exit 3").metadata().is_ok_and(|m| m.permissions().mode() & 0o111 != 0)
-        );
-        drop(folder);
+        let dir = TestDir::new();
+        let path = dir.put("/etc/plinth/a.conf", "x = 1");
+        assert_eq!(path, dir.dir().join("etc/plinth/a.conf"));
+        assert_eq!(dir.text("etc/plinth/a.conf"), "x = 1");
+        assert!(dir.program("agent", "exit 3").metadata().is_ok_and(|m| m.permissions().mode() & 0o111 != 0));
+        drop(dir);
         assert!(!path.exists());
     }
 }

@@ -110,7 +110,7 @@ impl<E> Timeline<E> {
     /// the due events.
     pub fn go(&mut self, to: Mono) {
         self.turns = if to > self.now { 0 } else { self.turns + 1 };
-        assert!(self.turns < STEPS_PER_INSTANT_MAX, "time stands still at {:?}", self.now);
+        assert!(self.turns < STEPS_PER_INSTANT_MAX, "time is not advancing at {:?}", self.now);
         self.now = self.now.max(to);
     }
 
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic = "time stands still"]
+    #[should_panic = "time is not advancing"]
     fn deadline_that_never_advances_is_detected() {
         let mut time = Timeline::<()>::default();
         while time.next(at(3), at(9)) == TimelineStep::Deadline {}

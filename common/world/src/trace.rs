@@ -28,14 +28,14 @@ impl From<bool> for TraceMode {
 pub struct Trace {
     hash: u64,
     events: u64,
-    words: TraceMode,
+    mode: TraceMode,
     lines: Vec<String>,
 }
 
 impl Trace {
     /// Creates an empty trace.
-    pub fn new(words: TraceMode) -> Self {
-        Trace { words, ..Trace::default() }
+    pub fn new(mode: TraceMode) -> Self {
+        Trace { mode, ..Trace::default() }
     }
 
     /// Creates an empty trace for a test. `TRACE=1 cargo test ...` prints its text.
@@ -55,7 +55,7 @@ impl Trace {
     /// Adds a line of text, which does not affect the hash.
     pub fn say(&mut self, now: Mono, text: fmt::Arguments<'_>) {
         let line = || format!("{:>12.6} {text}", now.as_nanos() as f64 / 1e9);
-        match self.words {
+        match self.mode {
             TraceMode::None => {}
             TraceMode::Print => println!("{}", line()),
             TraceMode::Keep => self.lines.push(line()),
@@ -89,8 +89,8 @@ mod tests {
 
     #[test]
     fn hash_depends_on_events_but_not_on_trace_mode() {
-        let run = |words, n| {
-            let mut trace = Trace::new(words);
+        let run = |mode, n| {
+            let mut trace = Trace::new(mode);
             trace.note(Mono::from_nanos(1_500_000_000), "crash", &[n, 7]);
             trace.say(Mono::from_nanos(2_000_000_000), format_args!("node {n} is gone"));
             (trace.hash(), trace.events(), trace.last(5).to_vec())

@@ -149,7 +149,7 @@ impl CommandChecker {
         self.next
     }
 
-    fn ask(
+    fn command_request(
         &mut self,
         initiator: usize,
         unit: u32,
@@ -165,14 +165,28 @@ impl CommandChecker {
     pub fn read(&mut self, initiator: usize, unit: u32, blocks: Range<u64>) -> CommandRequest {
         let token = self.oracles[unit as usize].read(blocks.clone());
         let read = ((blocks.end - blocks.start) * BLOCK) as u32;
-        self.ask(initiator, unit, CommandKind::Read(token), transfer(0x88, 0, &blocks), read, Vec::new())
+        self.command_request(
+            initiator,
+            unit,
+            CommandKind::Read(token),
+            transfer(0x88, 0, &blocks),
+            read,
+            Vec::new(),
+        )
     }
 
     /// WRITE(16), with or without FUA.
     pub fn write(&mut self, initiator: usize, unit: u32, blocks: Range<u64>, fua: bool) -> CommandRequest {
         let (token, data) = self.oracles[unit as usize].write(blocks.clone(), fua);
         let work = CommandKind::Write { token, view: self.view(initiator, unit) };
-        self.ask(initiator, unit, work, transfer(0x8a, if fua { 0x08 } else { 0 }, &blocks), 0, data)
+        self.command_request(
+            initiator,
+            unit,
+            work,
+            transfer(0x8a, if fua { 0x08 } else { 0 }, &blocks),
+            0,
+            data,
+        )
     }
 
     /// WRITE SAME(16) of a block of zeroes.
@@ -180,18 +194,25 @@ impl CommandChecker {
         let token = self.oracles[unit as usize].zero(blocks.clone());
         let work = CommandKind::Write { token, view: self.view(initiator, unit) };
         let cdb = cdb::write_same(blocks.start, (blocks.end - blocks.start) as u32, false);
-        self.ask(initiator, unit, work, cdb, 0, vec![0; BLOCK as usize])
+        self.command_request(initiator, unit, work, cdb, 0, vec![0; BLOCK as usize])
     }
 
     /// SYNCHRONIZE CACHE(10) of the whole LUN.
     pub fn flush(&mut self, initiator: usize, unit: u32) -> CommandRequest {
         let token = self.oracles[unit as usize].flush();
-        self.ask(initiator, unit, CommandKind::Flush(token), cdb::synchronize_cache(), 0, Vec::new())
+        self.command_request(
+            initiator,
+            unit,
+            CommandKind::Flush(token),
+            cdb::synchronize_cache(),
+            0,
+            Vec::new(),
+        )
     }
 
     /// TEST UNIT READY.
     pub fn ready(&mut self, initiator: usize, unit: u32) -> CommandRequest {
-        self.ask(initiator, unit, CommandKind::Ready, cdb::test_unit_ready(), 0, Vec::new())
+        self.command_request(initiator, unit, CommandKind::Ready, cdb::test_unit_ready(), 0, Vec::new())
     }
 
     fn view(&self, initiator: usize, unit: u32) -> Option<(u64, bool)> {
@@ -240,11 +261,18 @@ impl CommandChecker {
         (cdb[0], cdb[1], cdb[2], cdb[8]) = (0x5f, action, kind, 24);
         // APTPL: registrations survive a power loss (SPC-4 5.13.5).
         let data = cdb::reserve_list(own, other, action == 6).to_vec();
-        Some(self.ask(initiator, RESERVED_LUN, CommandKind::Change(change), cdb, 0, data))
+        Some(self.command_request(initiator, RESERVED_LUN, CommandKind::Change(change), cdb, 0, data))
     }
 
     fn read_keys(&mut self, initiator: usize) -> CommandRequest {
-        self.ask(initiator, RESERVED_LUN, CommandKind::ReadKeys, cdb::read_keys(512), 512, Vec::new())
+        self.command_request(
+            initiator,
+            RESERVED_LUN,
+            CommandKind::ReadKeys,
+            cdb::read_keys(512),
+            512,
+            Vec::new(),
+        )
     }
 
     /// Returns the READ RESERVATION that follows READ KEYS when the reservations are read back.
@@ -252,7 +280,7 @@ impl CommandChecker {
         if std::mem::replace(&mut self.reading, true) {
             return None;
         }
-        Some(self.ask(
+        Some(self.command_request(
             initiator,
             RESERVED_LUN,
             CommandKind::ReadReservation,
@@ -269,7 +297,7 @@ impl CommandChecker {
 
     /// Checks the result of a command.
     pub fn end(&mut self, token: u64, end: &CommandEnd) -> Result<Verdict, Failure> {
-        let Some(item) = self.items.remove(&token) else { fail!("command {token} ended twice") };
+        let Some(item) = self.items.remove(&token) else { fail!("command {token} completed twice") };
         let TrackedCommand { initiator, unit, work } = item;
         let key = match end {
             CommandEnd::Status { status: 0x02, sense, .. } => sense_key(sense),
@@ -287,7 +315,7 @@ impl CommandChecker {
             }
             CommandEnd::Status { status, sense, .. } => {
                 fail!(
-                    "initiator {initiator}, unit {unit}: status {status:#04x}, sense {sense:02x?} for {}",
+                    "initiator {initiator}, LUN {unit}: unexpected status {status:#04x}, sense {sense:02x?} for {}",
                     work.name()
                 )
             }
@@ -343,12 +371,12 @@ impl CommandChecker {
         outcome: Outcome,
         conflict: bool,
     ) -> Result<(), Failure> {
-        if let Some((_, may)) = view.filter(|v| v.0 == self.version && !self.busy) {
-            if may && conflict {
-                fail!("initiator {initiator} may write and was refused; {:?}", self.reservations);
+        if let Some((_, is_allowed)) = view.filter(|v| v.0 == self.version && !self.busy) {
+            if is_allowed && conflict {
+                fail!("initiator {initiator}: a permitted write was refused; {:?}", self.reservations);
             }
-            if !may && outcome == Outcome::Good {
-                fail!("initiator {initiator} wrote in spite of {:?}", self.reservations);
+            if !is_allowed && outcome == Outcome::Good {
+                fail!("initiator {initiator} wrote despite {:?}", self.reservations);
             }
         }
         let oracle = &mut self.oracles[unit as usize];
@@ -371,7 +399,7 @@ impl CommandChecker {
         match (outcome, end) {
             (Outcome::Good, CommandEnd::Status { data, .. }) => oracle
                 .read_done(token, data)
-                .map_err(|v| Failure(format!("initiator {initiator}, unit {unit}: {v}"))),
+                .map_err(|v| Failure(format!("initiator {initiator}, LUN {unit}: {v}"))),
             _ => {
                 oracle.read_failed(token);
                 Ok(())
@@ -391,7 +419,7 @@ impl CommandChecker {
         match outcome {
             Outcome::Good => self.reservations.apply(initiator, change),
             Outcome::Refused if conflict => {
-                fail!("initiator {initiator}: {change:?} was refused at {:?}", self.reservations);
+                fail!("initiator {initiator}: {change:?} was refused in state {:?}", self.reservations);
             }
             Outcome::Refused => {}
             Outcome::Failed | Outcome::Resolved => self.sure = false,
@@ -404,19 +432,19 @@ impl CommandChecker {
             Reservations { registered: vec![false; self.reservations.registered.len()], holder: None };
         for &k in keys {
             let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
-                fail!("a key that nobody registered: {k:#x}");
+                fail!("READ KEYS returned key {k:#x}, which no initiator registered");
             };
             found.registered[who] = true;
         }
         if data.len() >= 24 && u32::from_be_bytes([data[4], data[5], data[6], data[7]]) == 16 {
             let k = data[8..16].iter().fold(0, |k, &b| k << 8 | u64::from(b));
             let Some(who) = (0..found.registered.len()).find(|&i| key(i) == k) else {
-                fail!("the reservation's key is nobody's: {k:#x}");
+                fail!("the reservation's key {k:#x} belongs to no initiator");
             };
             found.holder = Some((who, data[21] & 0x0f));
         }
         if self.sure && found != self.reservations {
-            fail!("reservations are {found:?}, not {:?}", self.reservations);
+            fail!("reservations are {found:?}, expected {:?}", self.reservations);
         }
         self.reservations = found;
         self.sure = true;
@@ -435,7 +463,7 @@ impl CommandChecker {
         for b in 0..blocks {
             medium(b, &mut bytes);
             if let Err(v) = self.oracles[unit].check_after_crash(b, &bytes) {
-                fail!("unit {unit} after the crash: {v}");
+                fail!("LUN {unit} after the crash: {v}");
             }
         }
         self.oracles[unit].crashed();
@@ -483,10 +511,10 @@ fn key(initiator: usize) -> u64 {
 
 fn keys(data: &[u8]) -> Result<Vec<u64>, Failure> {
     let Some(len) = data.get(4..8).map(|l| l.iter().fold(0, |n, &b| n << 8 | usize::from(b))) else {
-        fail!("READ KEYS with {} bytes", data.len());
+        fail!("READ KEYS returned only {} bytes", data.len());
     };
     let Some(list) = data.get(8..8 + len) else {
-        fail!("READ KEYS with {len} bytes of keys in {}", data.len())
+        fail!("READ KEYS reports {len} bytes of keys in a response of {} bytes", data.len())
     };
     Ok(list.chunks_exact(8).map(|k| k.iter().fold(0, |n, &b| n << 8 | u64::from(b))).collect())
 }

@@ -16,31 +16,31 @@ use plinth_sim::shrink::shrink;
 
 #[derive(Parser)]
 #[command(
-    about = "Simulated hosts, targets, initiators, clusters, networks and disks, each world from one seed"
+    about = "Run deterministic simulations of hosts, targets, initiators, clusters, networks and disks, each from one seed"
 )]
 struct Arguments {
-    /// How many seeds of the scenario; where all of them run, fewer of those that take long.
+    /// Number of seeds per scenario; without --scenario, slow scenarios get fewer
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first seed; without it the time of day chooses.
+    /// First seed; by default it is derived from the current time
     #[arg(long)]
     seed: Option<u64>,
-    /// Only these scenarios, with commas between.
+    /// Run only these scenarios (comma-separated)
     #[arg(long, value_delimiter = ',')]
     scenario: Vec<String>,
-    /// Worlds at a time; without it one for each processor.
+    /// Number of concurrent simulations; by default one per processor
     #[arg(long)]
     jobs: Option<usize>,
-    /// Make a part do one thing wrong, as the `Mutation`s name it: a failure is then what is expected.
+    /// Inject a deliberate bug, named as in the `Mutation` enums; the run is then expected to fail
     #[arg(long)]
     mutation: Option<String>,
-    /// These accidents in place of the seed's, as a failing seed of a cluster prints them.
+    /// Use this fault schedule instead of the seed's, in the form that a failing cluster seed prints
     #[arg(long)]
     schedule: Option<Schedule>,
-    /// Print every event.
+    /// Print every event
     #[arg(long)]
     trace: bool,
-    /// List the scenarios.
+    /// List the scenarios
     #[arg(long)]
     list: bool,
 }
@@ -50,7 +50,7 @@ struct Soak {
     /// The scenarios, with the number of seeds for each.
     plans: Vec<(AnyScenario, u64)>,
     start: u64,
-    wrong: Option<AnyMutation>,
+    mutation: Option<AnyMutation>,
     schedule: Option<Schedule>,
     trace: bool,
 }
@@ -81,7 +81,7 @@ impl Soak {
                 return;
             }
             bar.set_message(plan.name());
-            match run::scheduled(plan, seed, self.wrong, self.schedule.clone(), self.trace) {
+            match run::scheduled(plan, seed, self.mutation, self.schedule.clone(), self.trace) {
                 Ok(summary) => lock(&total).add(&summary),
                 Err(failed) => {
                     let mut first = lock(&first);
@@ -108,18 +108,18 @@ impl Soak {
         let (name, seed) = (plan.name(), failed.seed);
         println!("{name}: seed {seed} failed: {}", failed.failure);
         println!("trace {:016x}, {} events", failed.summary.hash, failed.summary.events);
-        let wrong = self.wrong.iter().map(|m| format!(" --mutation {}", m.name())).collect::<String>();
+        let mutation = self.mutation.iter().map(|m| format!(" --mutation {}", m.name())).collect::<String>();
         let command = format!(
-            "cargo run --release -p plinth-sim -- --scenario {name} --seeds 1 --seed {seed}{wrong} --trace"
+            "cargo run --release -p plinth-sim -- --scenario {name} --seeds 1 --seed {seed}{mutation} --trace"
         );
         println!("replay: {command}");
         if self.schedule.is_some() {
             return;
         }
-        if let Some(small) = shrink(plan, self.wrong, failed) {
+        if let Some(small) = shrink(plan, self.mutation, failed) {
             let left = small.schedule.0.len();
-            println!("{left} of its {} accidents are enough: {}", small.before, small.failure);
-            small.schedule.0.iter().for_each(|accident| println!("  {}", accident.words()));
+            println!("{left} of its {} faults are enough to reproduce it: {}", small.before, small.failure);
+            small.schedule.0.iter().for_each(|fault| println!("  {}", fault.words()));
             println!("replay: {command} --schedule '{}'", small.schedule);
         }
     }
@@ -128,16 +128,17 @@ impl Soak {
 fn plans(names: &[String]) -> Result<Vec<AnyScenario>> {
     let known = || AnyScenario::all().map(AnyScenario::name).collect::<Vec<_>>().join(", ");
     let find = |name: &String| {
-        AnyScenario::by_name(name).with_context(|| format!("no scenario {name:?}; there are {}", known()))
+        AnyScenario::by_name(name)
+            .with_context(|| format!("unknown scenario {name:?}; expected one of {}", known()))
     };
     if names.is_empty() { Ok(AnyScenario::all().collect()) } else { names.iter().map(find).collect() }
 }
 
 fn mutation(name: &str) -> Result<AnyMutation> {
     match AnyMutation::all().find(|m| m.name() == name) {
-        Some(wrong) => Ok(wrong),
+        Some(mutation) => Ok(mutation),
         None => bail!(
-            "no mutation {name:?}; there are {}",
+            "unknown mutation {name:?}; expected one of {}",
             AnyMutation::all().map(AnyMutation::name).collect::<Vec<_>>().join(", ")
         ),
     }
@@ -160,7 +161,7 @@ fn main() -> Result<ExitCode> {
     let soak = Soak {
         plans: plans(&arguments.scenario)?.into_iter().map(|p| (p, seeds(p))).collect(),
         start,
-        wrong: arguments.mutation.as_deref().map(mutation).transpose()?,
+        mutation: arguments.mutation.as_deref().map(mutation).transpose()?,
         schedule: arguments.schedule,
         trace: arguments.trace,
     };
@@ -187,8 +188,8 @@ fn main() -> Result<ExitCode> {
     }
     let RunSummary { events, crashes, ends: [good, refused, failed, open], .. } = summary;
     println!(
-        "{total} worlds from seed {start}, {events} events, {crashes} crashes, {good} commands done, {refused} refused, \
-         {failed} failed, {open} without an answer; nothing wrong; {:.1} s",
+        "{total} simulations from seed {start}, {events} events, {crashes} crashes, {good} commands succeeded, {refused} refused, \
+         {failed} failed, {open} without a response; all passed in {:.1} s",
         began.elapsed().as_secs_f64()
     );
     Ok(ExitCode::SUCCESS)

@@ -8,8 +8,8 @@ use block::{RxBatch, TxBatch};
 
 /// Moves received bytes into the batch, sometimes fewer than would fit. Returns their number.
 pub fn fill(batch: &mut RxBatch, inbox: &mut VecDeque<u8>, random: &mut SeededRandom) -> usize {
-    let room = batch.direct.as_ref().map_or(0, |d| d.len()) + batch.staging.len();
-    let n = inbox.len().min(room);
+    let capacity = batch.direct.as_ref().map_or(0, |d| d.len()) + batch.staging.len();
+    let n = inbox.len().min(capacity);
     let n = if n > 1 && random.below(4) == 0 { 1 + random.below(n as u64) as usize } else { n };
     let direct = batch.direct.as_mut().map_or(&mut [][..], |d| &mut d[..]);
     let mut left = n;
@@ -25,9 +25,9 @@ pub fn fill(batch: &mut RxBatch, inbox: &mut VecDeque<u8>, random: &mut SeededRa
     n
 }
 
-/// Returns the first bytes of the batch: up to `room`, and sometimes fewer.
-pub fn gather(batch: &TxBatch, room: usize, random: &mut SeededRandom) -> Vec<u8> {
-    let n = batch.total.min(room);
+/// Returns the first bytes of the batch: up to `capacity`, and sometimes fewer.
+pub fn gather(batch: &TxBatch, capacity: usize, random: &mut SeededRandom) -> Vec<u8> {
+    let n = batch.total.min(capacity);
     let n = if n > 1 && random.below(6) == 0 { 1 + random.below(n as u64) as usize } else { n };
     let mut bytes = Vec::with_capacity(n);
     for &segment in &batch.segments {

@@ -140,26 +140,26 @@ pub struct FailedSeed {
 fn world(
     plan: AnyScenario,
     seed: u64,
-    wrong: Option<AnyMutation>,
+    bug: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
 ) -> Result<RunSummary, (Failure, RunSummary)> {
-    let unborn = |e| (e, RunSummary::default());
+    let setup_failed = |e| (e, RunSummary::default());
     match plan {
         AnyScenario::Target(s) => {
-            let mutation = wrong.and_then(|w| if let AnyMutation::Target(m) = w { Some(m) } else { None });
-            single_target::TargetSim::new(s, seed, mutation, verbose).map_err(unborn)?.run()
+            let mutation = bug.and_then(|w| if let AnyMutation::Target(m) = w { Some(m) } else { None });
+            single_target::TargetSim::new(s, seed, mutation, verbose).map_err(setup_failed)?.run()
         }
         AnyScenario::Host(s) => {
-            let mutation = wrong.and_then(|w| if let AnyMutation::Host(m) = w { Some(m) } else { None });
-            san::SanSim::new(s, seed, mutation, verbose).map_err(unborn)?.run()
+            let mutation = bug.and_then(|w| if let AnyMutation::Host(m) = w { Some(m) } else { None });
+            san::SanSim::new(s, seed, mutation, verbose).map_err(setup_failed)?.run()
         }
         AnyScenario::Cluster(s) => {
-            let mutation = wrong.and_then(|w| if let AnyMutation::Cluster(m) = w { Some(m) } else { None });
+            let mutation = bug.and_then(|w| if let AnyMutation::Cluster(m) = w { Some(m) } else { None });
             cluster::ClusterSim::new(s, seed, mutation, schedule, verbose).run()
         }
         AnyScenario::Lvs => {
-            let mutation = wrong.and_then(|w| if let AnyMutation::Lvs(m) = w { Some(m) } else { None });
+            let mutation = bug.and_then(|w| if let AnyMutation::Lvs(m) = w { Some(m) } else { None });
             lvs::LvsSim::new(seed, mutation, verbose).run()
         }
     }
@@ -169,25 +169,25 @@ fn world(
 pub fn one(
     plan: AnyScenario,
     seed: u64,
-    wrong: Option<AnyMutation>,
+    bug: Option<AnyMutation>,
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
-    scheduled(plan, seed, wrong, None, verbose)
+    scheduled(plan, seed, bug, None, verbose)
 }
 
 /// Runs one seed, with `schedule` in place of the seed's faults. Only clusters have a schedule.
 pub fn scheduled(
     plan: AnyScenario,
     seed: u64,
-    wrong: Option<AnyMutation>,
+    bug: Option<AnyMutation>,
     schedule: Option<Schedule>,
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
     let failed = |failure, summary| Box::new(FailedSeed { seed, failure, summary });
-    match catch_panic(|| world(plan, seed, wrong, schedule, verbose)) {
+    match catch_panic(|| world(plan, seed, bug, schedule, verbose)) {
         Ok(Ok(summary)) => Ok(summary),
         Ok(Err((failure, summary))) => Err(failed(failure, summary)),
-        Err(words) => Err(failed(Failure(format!("panic: {words}")), RunSummary::default())),
+        Err(message) => Err(failed(Failure(format!("panic: {message}")), RunSummary::default())),
     }
 }
 
@@ -195,7 +195,7 @@ pub fn scheduled(
 pub fn first_failure(
     plan: AnyScenario,
     seeds: impl IntoIterator<Item = u64>,
-    wrong: Option<AnyMutation>,
+    bug: Option<AnyMutation>,
 ) -> Option<Box<FailedSeed>> {
-    seeds.into_iter().find_map(|seed| one(plan, seed, wrong, false).err())
+    seeds.into_iter().find_map(|seed| one(plan, seed, bug, false).err())
 }

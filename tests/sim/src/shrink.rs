@@ -28,7 +28,7 @@ fn kind(failure: &Failure) -> String {
 /// Returns the smallest schedule found for a failing seed, or `None` for simulations without a schedule.
 pub fn shrink(
     plan: AnyScenario,
-    wrong: Option<AnyMutation>,
+    mutation: Option<AnyMutation>,
     failed: &FailedSeed,
 ) -> Option<MinimizedSchedule> {
     let AnyScenario::Cluster(scenario) = plan else { return None };
@@ -37,7 +37,7 @@ pub fn shrink(
     // Shorten the pauses between faults first.
     let times: [ShrinkableField<ScheduledFault>; 2] = [|a| &mut a.after_ms, |a| &mut a.ms];
     let (schedule, failure) = all.shrink(failed.failure.clone(), &times, TRIES_MAX, |schedule| {
-        let again = scheduled(plan, failed.seed, wrong, Some(schedule.clone()), false).err()?;
+        let again = scheduled(plan, failed.seed, mutation, Some(schedule.clone()), false).err()?;
         Some(again.failure).filter(|failure| kind(failure) == same)
     });
     Some(MinimizedSchedule { schedule, failure, before })

@@ -55,7 +55,7 @@ impl TargetNode {
 
     /// Fails if the target still holds tasks or buffers after the last logout.
     pub fn check_over(&self) -> Result<(), Failure> {
-        let Some(target) = &self.target else { fail!("the target does not live in peace") };
+        let Some(target) = &self.target else { fail!("the target is not running after the faults ended") };
         let (tasks, bytes) = (target.tasks(), target.used_bytes());
         if tasks > 0 || bytes > 0 {
             fail!("after the last logout: {tasks} tasks, {bytes} bytes of buffers");
@@ -78,17 +78,17 @@ impl TargetNode {
         let Some(target) = &mut self.target else { return Ok(()) };
         target.pump(now, net, trace)?;
         if target.used_bytes() > BUFFERS_MAX {
-            fail!("the target has {} bytes of buffers out", target.used_bytes());
+            fail!("the target uses {} bytes of buffers, which exceeds the limit", target.used_bytes());
         }
         Ok(())
     }
 
-    /// Crashes the target for the duration `rest`. With `power` its disks lose power too, and otherwise only the process dies.
-    pub fn crash(&mut self, now: Mono, power: bool, rest: Duration, trace: &mut Trace) {
+    /// Crashes the target for `downtime`. With `power` its disks lose power too, and otherwise only the process dies.
+    pub fn crash(&mut self, now: Mono, power: bool, downtime: Duration, trace: &mut Trace) {
         let Some(target) = self.target.take() else { return };
         trace.note(now, "crash", &[u64::from(power)]);
         if power {
-            self.resting = Some((now + rest, target.kill()));
+            self.resting = Some((now + downtime, target.kill()));
             for (unit, disk) in self.disks.iter().enumerate() {
                 let r = disk.crash(InFlightPolicy::Die);
                 trace.note(now, "lost", &[unit as u64, r.unflushed, r.kept, r.older]);
@@ -99,17 +99,19 @@ impl TargetNode {
                 d.clear_all();
                 d.release_all();
             });
-            self.resting = Some((now + rest, target.kill()));
+            self.resting = Some((now + downtime, target.kill()));
         }
     }
 
-    /// Restarts the node if that is due, or immediately with `at_once`.
-    pub fn restart(&mut self, now: Mono, at_once: bool, trace: &mut Trace) -> Result<bool, Failure> {
-        let Some((_, kept)) = self.resting.take_if(|r| r.0 <= now || at_once) else { return Ok(false) };
+    /// Restarts the node if that is due, or now if `immediately` is set.
+    pub fn restart(&mut self, now: Mono, immediately: bool, trace: &mut Trace) -> Result<bool, Failure> {
+        let Some((_, persisted)) = self.resting.take_if(|r| r.0 <= now || immediately) else {
+            return Ok(false);
+        };
         self.starts += 1;
         trace.note(now, "start", &[self.starts]);
         let seed = self.seed ^ self.starts << 48;
-        self.target = Some(Target::start(now, &self.config, &self.disks, &kept, seed)?);
+        self.target = Some(Target::start(now, &self.config, &self.disks, &persisted, seed)?);
         Ok(true)
     }
 }

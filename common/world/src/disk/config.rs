@@ -196,16 +196,16 @@ impl Fault {
 
     /// Whether the fault affects a request.
     pub(super) fn meets(&self, op: Op, offset: u64, len: u64) -> bool {
-        let here = offset < self.range.end && self.range.start < offset.saturating_add(len);
+        let overlaps = offset < self.range.end && self.range.start < offset.saturating_add(len);
         match self.on {
-            FaultScope::Reads => matches!(op, Op::Read | Op::Map) && here,
+            FaultScope::Reads => matches!(op, Op::Read | Op::Map) && overlaps,
             FaultScope::Writes => {
-                matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. }) && here
+                matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. }) && overlaps
             }
             FaultScope::Flushes | FaultScope::WriteBack => {
-                matches!(op, Op::Flush) || (matches!(op, Op::Write { fua: true }) && here)
+                matches!(op, Op::Flush) || (matches!(op, Op::Write { fua: true }) && overlaps)
             }
-            FaultScope::All => matches!(op, Op::Flush) || here,
+            FaultScope::All => matches!(op, Op::Flush) || overlaps,
         }
     }
 }

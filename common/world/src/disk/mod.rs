@@ -105,8 +105,8 @@ impl FaultDevice {
     /// The calling thread's ports.
     fn ports(&self) -> Vec<(u64, Rc<ChannelRequests>)> {
         PORTS.with_borrow(|ports| {
-            let mine = ports.range((self.0.serial, 0)..=(self.0.serial, u64::MAX));
-            mine.filter_map(|(&(_, id), port)| Some((id, port.upgrade()?))).collect()
+            let own_ports = ports.range((self.0.serial, 0)..=(self.0.serial, u64::MAX));
+            own_ports.filter_map(|(&(_, id), port)| Some((id, port.upgrade()?))).collect()
         })
     }
 
@@ -184,7 +184,7 @@ impl FaultDevice {
         self.poll();
         let report = self.0.lock().crash(policy);
         // A dropped request may have held the last reference to its channel.
-        self.ports().iter().for_each(|(_, port)| port.give_up(in_flight));
+        self.ports().iter().for_each(|(_, port)| port.abort_requests(in_flight));
         report
     }
 
@@ -263,7 +263,7 @@ impl ChannelRequests {
         self.completions.push(request, outcome.result);
     }
 
-    fn give_up(&self, in_flight: InFlightPolicy) {
+    fn abort_requests(&self, in_flight: InFlightPolicy) {
         let requests = self.requests.take();
         for (_, request) in requests {
             match in_flight {
@@ -315,6 +315,6 @@ impl Drop for FaultChannel {
         self.device.0.lock().outbox.remove(&self.id);
         // At thread exit, the table may already have been dropped, along with the entry.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&(self.device.0.serial, self.id)));
-        self.port.give_up(InFlightPolicy::Die);
+        self.port.abort_requests(InFlightPolicy::Die);
     }
 }

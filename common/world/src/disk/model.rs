@@ -70,7 +70,7 @@ struct PendingOp {
     due: Option<Mono>,
     stalled: Option<FaultId>,
     /// Another request's writeback error, which this request will report.
-    hears: Option<IoError>,
+    deferred_error: Option<IoError>,
 }
 
 impl PendingOp {
@@ -163,7 +163,7 @@ impl DiskModel {
             covers: self.seq,
             due: None,
             stalled,
-            hears: None,
+            deferred_error: None,
         };
         let timed = match self.config.timing {
             Timing::Immediate => Some(extra),
@@ -292,7 +292,7 @@ impl DiskModel {
                 }
             }
         }
-        if let (Ok(()), Some(error)) = (out.result, p.hears) {
+        if let (Ok(()), Some(error)) = (out.result, p.deferred_error) {
             out.result = Err(error);
         }
         if let Some(outbox) = self.outbox.get_mut(&p.channel) {
@@ -325,7 +325,7 @@ impl DiskModel {
             PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) => {
                 let all = self.cache.keys().copied().collect::<Vec<_>>();
                 self.simulate_failed_flush(&all, e);
-                self.tell(p.plan, e)
+                self.report_writeback_error(p.plan, e)
             }
             PlannedOutcome::Lose => Ok(()),
             PlannedOutcome::Do | PlannedOutcome::Corrupt(..) => {
@@ -372,7 +372,7 @@ impl DiskModel {
             let blocks: Vec<u64> = (p.offset / self.block()..to.div_ceil(self.block())).collect();
             if let PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) = p.plan {
                 self.simulate_failed_flush(&blocks, e);
-                return self.tell(p.plan, e);
+                return self.report_writeback_error(p.plan, e);
             }
             let early_end = (p.offset + early) / self.block();
             for b in blocks {
@@ -476,14 +476,14 @@ impl DiskModel {
 
     /// Returns the result of a request that failed to persist data. A page cache may report the error to another request in
     /// flight instead.
-    fn tell(&mut self, plan: PlannedOutcome, error: IoError) -> Result<(), IoError> {
+    fn report_writeback_error(&mut self, plan: PlannedOutcome, error: IoError) -> Result<(), IoError> {
         let mut others: Vec<&mut PendingOp> = self.pending.values_mut().filter(|p| p.forces()).collect();
         if others.is_empty() || !matches!(plan, PlannedOutcome::FailBack(_)) {
             return Err(error);
         }
         let n = others.len() as u64;
         match others.get_mut(self.random.below(n + 1) as usize) {
-            Some(other) => other.hears = Some(error),
+            Some(other) => other.deferred_error = Some(error),
             None => return Err(error),
         }
         Ok(())
@@ -611,7 +611,7 @@ impl DiskModel {
         let oldest = cache.values().flatten().map(|v| v.seq).min().unwrap_or(0);
         let cut = oldest + self.random.below(self.seq.saturating_sub(oldest) + 2);
         let odds = 1 + self.random.below(99);
-        let mut fates: BTreeMap<(u64, u64), bool> = BTreeMap::new();
+        let mut survivors: BTreeMap<(u64, u64), bool> = BTreeMap::new();
         for (block, versions) in cache {
             let mut kept = None;
             let real: Vec<&CachedVersion> = versions.iter().filter(|v| !v.orphan).collect();
@@ -626,11 +626,11 @@ impl DiskModel {
                     CrashPolicy::LoseAll => false,
                     CrashPolicy::KeepAll => true,
                     CrashPolicy::InOrder(tear) if v.seq == cut => {
-                        *fates.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(2) == 0)
+                        *survivors.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(2) == 0)
                     }
                     CrashPolicy::InOrder(_) => v.seq < cut,
                     CrashPolicy::AnyOrder(tear) | CrashPolicy::Any(tear) => {
-                        *fates.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(100) < odds)
+                        *survivors.entry((v.op.0, unit(tear))).or_insert_with(|| random.below(100) < odds)
                     }
                 };
                 if keep {

@@ -58,8 +58,8 @@ impl std::error::Error for Violation {}
 struct WriteRecord {
     token: u64,
     stamp: Stamp,
-    asked: u64,
-    answered: Option<u64>,
+    submitted_at: u64,
+    completed_at: Option<u64>,
     /// Whether the write completed successfully.
     good: bool,
     /// Whether the write is certain to have happened.
@@ -71,10 +71,10 @@ struct WriteRecord {
 }
 
 impl WriteRecord {
-    /// Records that a flush of this write's block, submitted at `asked`, has failed. A flush that succeeded in the meantime may
-    /// have found nothing left to write.
-    fn mark_in_doubt(&mut self, asked: u64, strict: bool) {
-        if self.hard.is_none_or(|since| since > asked && !strict) {
+    /// Records that a flush of this write's block, submitted at `submitted_at`, has failed. A flush that succeeded in the meantime
+    /// may have found nothing left to write.
+    fn mark_in_doubt(&mut self, submitted_at: u64, strict: bool) {
+        if self.hard.is_none_or(|since| since > submitted_at && !strict) {
             self.hard = None;
             self.doubt = true;
             self.sure = false;
@@ -100,10 +100,10 @@ impl BlockHistory {
     fn superseded(&self, i: Option<usize>, by: impl Fn(&WriteRecord) -> bool) -> bool {
         let until = match i {
             None => Some(0),
-            Some(i) => self.writes[i].answered,
+            Some(i) => self.writes[i].completed_at,
         };
         let Some(until) = until else { return false };
-        self.writes.iter().any(|w| w.sure && w.asked > until && by(w))
+        self.writes.iter().any(|w| w.sure && w.submitted_at > until && by(w))
     }
 
     fn candidates(&self, by: impl Fn(&WriteRecord) -> bool + Copy) -> Vec<Stamp> {
@@ -124,8 +124,9 @@ impl BlockHistory {
     /// Discards the versions that can no longer reappear, through a read or through a crash after a failure, for any request
     /// submitted at `oldest` or later.
     fn prune(&mut self, oldest: u64) {
-        let gone =
-            |w: &WriteRecord| w.hard.is_some_and(|t| t < oldest) && w.answered.is_some_and(|t| t < oldest);
+        let gone = |w: &WriteRecord| {
+            w.hard.is_some_and(|t| t < oldest) && w.completed_at.is_some_and(|t| t < oldest)
+        };
         if self.superseded(None, gone) {
             self.base.clear();
         }
@@ -155,7 +156,7 @@ impl Oracle {
     pub fn new(block_bytes: usize) -> Self {
         assert!(
             block_bytes >= 32 && block_bytes.is_multiple_of(8),
-            "blocks of {block_bytes} bytes have no room"
+            "invalid block size {block_bytes}: expected a multiple of 8 that is at least 32"
         );
         Oracle {
             block_bytes,
@@ -188,7 +189,7 @@ impl Oracle {
     /// Records the submission of a write of a new stamp to `blocks`, and returns the data to send.
     pub fn write(&mut self, blocks: Range<u64>, fua: bool) -> (WriteToken, Vec<u8>) {
         let stamp = Stamp(self.next);
-        let token = self.ask(blocks.clone(), fua, stamp);
+        let token = self.record_write(blocks.clone(), fua, stamp);
         let mut data = vec![0; (blocks.end - blocks.start) as usize * self.block_bytes];
         for (block, out) in blocks.zip(data.chunks_exact_mut(self.block_bytes)) {
             fill(stamp, block, out);
@@ -198,22 +199,22 @@ impl Oracle {
 
     /// Records the submission of a write of zeroes.
     pub fn zero(&mut self, blocks: Range<u64>) -> WriteToken {
-        self.ask(blocks, false, Stamp(0))
+        self.record_write(blocks, false, Stamp(0))
     }
 
     /// Records the submission of a write that reuses the stamp of another block or an earlier write.
     pub fn write_stamp(&mut self, blocks: Range<u64>, fua: bool, stamp: Stamp) -> WriteToken {
-        self.ask(blocks, fua, stamp)
+        self.record_write(blocks, fua, stamp)
     }
 
-    fn ask(&mut self, blocks: Range<u64>, fua: bool, stamp: Stamp) -> WriteToken {
-        let (token, asked) = (self.token(), self.tick());
+    fn record_write(&mut self, blocks: Range<u64>, fua: bool, stamp: Stamp) -> WriteToken {
+        let (token, submitted_at) = (self.token(), self.tick());
         for b in blocks.clone() {
             let w = WriteRecord {
                 token,
                 stamp,
-                asked,
-                answered: None,
+                submitted_at,
+                completed_at: None,
                 good: false,
                 sure: false,
                 hard: None,
@@ -222,25 +223,25 @@ impl Oracle {
             self.blocks.entry(b).or_default().writes.push(w);
             self.soft.insert(b);
         }
-        self.writes.insert(token, (blocks, fua, asked));
+        self.writes.insert(token, (blocks, fua, submitted_at));
         WriteToken(token)
     }
 
     /// Records a write's completion. If `ok` is false, the write may or may not have happened, but can no longer happen later.
     pub fn write_done(&mut self, token: WriteToken, ok: bool) {
         let now = self.tick();
-        let Some((blocks, fua, asked)) = self.writes.remove(&token.0) else { return };
+        let Some((blocks, fua, submitted_at)) = self.writes.remove(&token.0) else { return };
         let oldest = self.oldest();
         for b in blocks {
             let Some(h) = self.blocks.get_mut(&b) else { continue };
             for w in &mut h.writes {
                 if w.token == token.0 {
-                    w.answered = Some(now);
+                    w.completed_at = Some(now);
                     w.good = ok;
                     w.hard = (ok && fua).then_some(0);
                     w.sure = w.hard.is_some() || (ok && !w.doubt);
                 } else if !ok && fua {
-                    w.mark_in_doubt(asked, self.strict);
+                    w.mark_in_doubt(submitted_at, self.strict);
                 }
             }
             h.prune(oldest);
@@ -288,7 +289,7 @@ impl Oracle {
     /// Records a flush's completion.
     pub fn flush_done(&mut self, token: FlushToken, ok: bool) {
         let now = self.tick();
-        let Some(asked) = self.flushes.remove(&token.0) else { return };
+        let Some(submitted_at) = self.flushes.remove(&token.0) else { return };
         let oldest = self.oldest();
         let (blocks, strict) = (&mut self.blocks, self.strict);
         self.soft.retain(|b| {
@@ -297,11 +298,11 @@ impl Oracle {
                 if ok
                     && (w.sure || (strict && w.good))
                     && w.hard.is_none()
-                    && w.answered.is_some_and(|t| t < asked)
+                    && w.completed_at.is_some_and(|t| t < submitted_at)
                 {
                     (w.hard, w.sure, w.doubt) = (Some(now), true, false);
                 } else if !ok {
-                    w.mark_in_doubt(asked, strict);
+                    w.mark_in_doubt(submitted_at, strict);
                 }
             }
             h.prune(oldest);
@@ -323,11 +324,11 @@ impl Oracle {
 
     /// Records that a read returned `data`, and checks that data.
     pub fn read_done(&mut self, token: ReadToken, data: &[u8]) -> Result<(), Violation> {
-        let Some((blocks, asked)) = self.reads.remove(&token.0) else { return Ok(()) };
+        let Some((blocks, submitted_at)) = self.reads.remove(&token.0) else { return Ok(()) };
         for (block, bytes) in blocks.zip(data.chunks_exact(self.block_bytes)) {
             let found = stamp_of(block, bytes);
             let h = self.blocks.entry(block).or_default();
-            let legal = h.candidates(|w| w.answered.is_some_and(|t| t < asked));
+            let legal = h.candidates(|w| w.completed_at.is_some_and(|t| t < submitted_at));
             let Some(stamp) = found.filter(|s| legal.contains(s)) else {
                 return Err(Violation { block, found, legal });
             };

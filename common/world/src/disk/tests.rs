@@ -64,7 +64,7 @@ impl Node {
     fn read(&self, block: u64) -> Result<u8, IoErrorKind> {
         let r = self.run(Request::read(block * BLOCK_BYTES, bufs(&[0xee; BLOCK_BYTES as usize])));
         r.result.map_err(|e| e.kind)?;
-        assert!(r.bufs[0].iter().all(|&b| b == r.bufs[0][0]), "a mixed block");
+        assert!(r.bufs[0].iter().all(|&b| b == r.bufs[0][0]), "the block contains data from several writes");
         Ok(r.bufs[0][0])
     }
 }
@@ -144,7 +144,7 @@ fn requests_are_reordered_in_virtual_time() {
     let d = FaultDevice::new(FaultConfig::harsh(1 << 20, BLOCK_BYTES as u32, 3));
     let n = Node::new(&d);
     (0..32).for_each(|i| n.submit(i, Request::read(i * BLOCK_BYTES, bufs(&[0; BLOCK_BYTES as usize]))));
-    assert_eq!(d.advance(Mono::from_nanos(1000)), 0, "nothing is that fast");
+    assert_eq!(d.advance(Mono::from_nanos(1000)), 0, "no request may complete before the minimum latency");
     assert_eq!(d.advance(Mono::from_nanos(1_000_000_000)), 32);
     let order: Vec<u64> = n.done().iter().map(|d| d.0).collect();
     assert!(!order.is_sorted(), "{order:?}");
@@ -190,10 +190,10 @@ fn failed_flush_loses_writes_although_next_flush_succeeds() {
     d.inject(Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert_eq!(n.flush(), Err(IoErrorKind::Medium));
     assert_eq!(n.flush(), Ok(()));
-    assert!((0..64).all(|b| n.read(b) == Ok(9)), "the cache still has them");
+    assert!((0..64).all(|b| n.read(b) == Ok(9)), "the cache must still hold the blocks");
     d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Die);
     let kept = (0..64).filter(|&b| n.read(b) == Ok(9)).count();
-    assert!(kept > 0 && kept < 64, "{kept} of 64");
+    assert!(kept > 0 && kept < 64, "{kept} of 64 blocks survived");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn stall_holds_request_until_cleared() {
     let n = Node::new(&d);
     let stall = d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
     n.submit(1, Request::write(0, bufs(&[1; BLOCK_BYTES as usize]), false));
-    assert_eq!(n.write(1, 2, false), Ok(()), "only one is stalled");
+    assert_eq!(n.write(1, 2, false), Ok(()), "only the first write is stalled");
     assert_eq!(d.held().len(), 1);
     d.clear(stall);
     d.advance(Mono::ZERO);
@@ -236,7 +236,7 @@ fn silent_faults_corrupt_data_without_error() {
     d.inject_bit_rot(0, BLOCK_BYTES);
     let r = n.run(Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     assert!(r.result.is_ok());
-    assert_eq!(r.bufs[0].iter().map(|b| (b ^ 1).count_ones()).sum::<u32>(), 1, "one bit");
+    assert_eq!(r.bufs[0].iter().map(|b| (b ^ 1).count_ones()).sum::<u32>(), 1, "exactly one bit is flipped");
     d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(1));
     assert_eq!((n.write(1, 7, true), n.read(1)), (Ok(()), Ok(0)));
     d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Corrupt).times(1));
@@ -244,7 +244,11 @@ fn silent_faults_corrupt_data_without_error() {
     assert!(r.result.is_ok());
     let mut medium = [0; 2 * BLOCK_BYTES as usize];
     d.medium(2 * BLOCK_BYTES, &mut medium);
-    assert_eq!(medium.iter().map(|b| b.count_ones()).sum::<u32>(), 2, "one bit in each block");
+    assert_eq!(
+        medium.iter().map(|b| b.count_ones()).sum::<u32>(),
+        2,
+        "exactly one bit is flipped in each block"
+    );
 }
 
 #[test]
@@ -272,7 +276,7 @@ fn discard_and_write_zeroes_are_mapped_as_holes() {
         [(4096, Mapped), (8192, Hole), (4096, Mapped)]
     );
     d.crash(InFlightPolicy::Die);
-    assert_eq!(n.read(8), Ok(1), "a discard is volatile as any write");
+    assert_eq!(n.read(8), Ok(1), "a discard is volatile like any other write");
 }
 
 #[test]
@@ -317,7 +321,10 @@ fn writes_tear_only_at_configured_granularity() {
             }
         }
     }
-    assert!(torn > 20 && logical > 20, "{torn} {logical}");
+    assert!(
+        torn > 20 && logical > 20,
+        "{torn} writes were torn at physical blocks, {logical} at logical blocks"
+    );
 }
 
 /// A seeded random workload. Its methods return `Err` if the oracle finds a violation.
@@ -360,24 +367,24 @@ impl Workload {
     }
 
     /// Creates a workload whose nodes must get accurate results, whatever the disk loses.
-    fn guarded(config: FaultConfig, has_news: bool) -> Self {
+    fn guarded(config: FaultConfig, reports_errors: bool) -> Self {
         let mut w = Workload::new(config);
         w.oracle = w.oracle.strict();
-        w.guarded = Some(has_news);
+        w.guarded = Some(reports_errors);
         w.guard();
         w
     }
 
     /// Reopens the device through a new loss tracker.
     fn guard(&mut self) {
-        let Some(has_news) = self.guarded else { return };
+        let Some(reports_errors) = self.guarded else { return };
         let losses = Arc::new(WriteLossTracker::default());
         for node in &mut self.nodes {
             let device = self.device.clone();
-            let news: Option<WritebackErrorCheck> =
-                if has_news { Some(Box::new(move || device.news())) } else { None };
+            let error_check: Option<WritebackErrorCheck> =
+                if reports_errors { Some(Box::new(move || device.news())) } else { None };
             let below = self.device.open(&node.context).unwrap();
-            node.channel = losses.guard(below, self.device.features().volatile_cache, news);
+            node.channel = losses.guard(below, self.device.features().volatile_cache, error_check);
         }
     }
 
@@ -512,12 +519,12 @@ proptest! {
 /// A successful flush or FUA write is always durable, regardless of earlier failures and of which caller saw them.
 #[test]
 fn guard_keeps_flushes_durable_on_disk_that_forgets_errors() {
-    let run = |seed, has_news| Workload::guarded(config(seed), has_news).run(600, true);
+    let run = |seed, reports_errors| Workload::guarded(config(seed), reports_errors).run(600, true);
     for seed in 0..100 {
         assert_eq!(run(seed, true).map(drop), Ok(()), "seed {seed}");
     }
     let found = (0..100).filter(|&seed| run(seed, false).is_err()).count();
-    assert!(found > 5, "only {found} of 100 seeds miss the news");
+    assert!(found > 5, "only {found} of 100 seeds lose data without writeback error reports");
 }
 
 /// Returns the number of seeds, out of 100, for which the oracle finds a violation.

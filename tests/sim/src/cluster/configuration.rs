@@ -23,7 +23,7 @@ impl ConfigFile {
     }
 
     pub fn conf(&self) -> ClusterConf {
-        ha_conf::parse(&self.file.text).unwrap_or_else(|e| panic!("cluster.conf is not in order: {e:?}"))
+        ha_conf::parse(&self.file.text).unwrap_or_else(|e| panic!("invalid cluster.conf: {e:?}"))
     }
 
     fn write(&mut self, job: &ConfigurationJob) {
@@ -61,28 +61,28 @@ pub(super) struct ConfigHistory {
     /// The version that each node uses.
     present: BTreeMap<NodeId, u64>,
     /// The proposed texts by node and incarnation, in ticket order.
-    asked: BTreeMap<(NodeId, u64), Vec<String>>,
+    proposed: BTreeMap<(NodeId, u64), Vec<String>>,
     count: u64,
 }
 
 impl ConfigHistory {
-    fn goes_by(&mut self, id: NodeId, number: u64, text: &str) -> Result<(), Failure> {
+    fn record_use(&mut self, id: NodeId, number: u64, text: &str) -> Result<(), Failure> {
         let before = self.present.insert(id, number).unwrap_or(0);
         if number < before {
-            fail!("node {id} goes by cluster.conf version {number} after {before}");
+            fail!("node {id} went back to cluster.conf version {number} from version {before}");
         }
         if self.refused.contains(text) {
-            fail!("node {id} goes by a cluster.conf version {number} that was refused");
+            fail!("node {id} uses cluster.conf version {number}, which was refused");
         }
         if self.valid.entry(number).or_insert_with(|| text.to_owned()) != text {
-            fail!("node {id} has another text of cluster.conf version {number} than others");
+            fail!("node {id} and the other nodes have different texts for cluster.conf version {number}");
         }
         Ok(())
     }
 
     fn refuse(&mut self, text: String) -> Result<(), Failure> {
         if let Some((number, _)) = self.valid.iter().find(|(_, t)| **t == text) {
-            fail!("somebody goes by cluster.conf version {number}, and it was refused");
+            fail!("cluster.conf version {number} is in use, but it was refused");
         }
         self.refused.insert(text);
         Ok(())
@@ -91,29 +91,29 @@ impl ConfigHistory {
 
 impl ClusterSim {
     /// Makes a node propose a new configuration, and possibly a second node concurrently.
-    pub(super) fn change_text(&mut self, node: NodeId, other: u32, dice: u32) {
-        self.ask_for_another(node, dice as usize);
+    pub(super) fn change_text(&mut self, node: NodeId, other: u32, random_value: u32) {
+        self.propose_change(node, random_value as usize);
         if let Some(other) = self.ids().into_iter().find(|id| id.0 == other) {
-            self.ask_for_another(other, dice as usize / 2);
+            self.propose_change(other, random_value as usize / 2);
         }
     }
 
-    fn ask_for_another(&mut self, id: NodeId, dice: usize) {
-        let machine = &self.machines[&id];
-        let Some(node) = machine.node.as_ref().filter(|_| machine.paused <= self.now()) else { return };
+    fn propose_change(&mut self, id: NodeId, random_value: usize) {
+        let host = &self.machines[&id];
+        let Some(node) = host.node.as_ref().filter(|_| host.paused <= self.now()) else { return };
         let mut conf = node.conf().clone();
-        conf.version += 1 + dice as u64 % 2;
-        let n = dice / 8 % conf.nodes.len();
+        conf.version += 1 + random_value as u64 % 2;
+        let n = random_value / 8 % conf.nodes.len();
         // Leave the votes of the node that gets reinstalled alone. If it had as many as all others, they would wait for an
         // operator.
         let forgets = self.scenario.renewals && n == conf.nodes.len() - 1;
-        if !conf.cman.two_node && dice % 4 < 2 && !forgets {
-            conf.nodes[n].votes = 1 + dice as u32 / 4 % 2;
+        if !conf.cman.two_node && random_value % 4 < 2 && !forgets {
+            conf.nodes[n].votes = 1 + random_value as u32 / 4 % 2;
         }
         self.texts.count += 1;
         let text = format!("{}<!-- {} -->\n", ha_conf::write(&conf), self.texts.count);
         // Tickets start at 1 in each incarnation.
-        self.texts.asked.entry((id, machine.incarnation)).or_default().push(text.clone());
+        self.texts.proposed.entry((id, host.incarnation)).or_default().push(text.clone());
         self.note("configure", &[u64::from(id.0), conf.version, self.texts.count]);
         self.with(id, |n, cx| n.propose(cx, text));
     }
@@ -126,9 +126,9 @@ impl ClusterSim {
         {
             self.machine(id).files.file.text.clone_from(&prepared.text);
         }
-        let machine = self.machine(id);
-        machine.files.jobs.push_back(job);
-        let (incarnation, waiting) = (machine.incarnation, machine.files.jobs.len() as u64);
+        let host = self.machine(id);
+        host.files.jobs.push_back(job);
+        let (incarnation, waiting) = (host.incarnation, host.files.jobs.len() as u64);
         self.push(after + waiting * 5 * MS, ClusterEvent::Configured { node: id, incarnation });
     }
 
@@ -157,10 +157,10 @@ impl ClusterSim {
             Err(ConfRejection::Text(_)) => 2,
             Err(ConfRejection::Refused(_) | ConfRejection::Unclear(_)) => 3,
         };
-        self.note("answer", &[u64::from(id.0), ticket, kind]);
-        let asked =
-            self.texts.asked.get(&(id, incarnation)).and_then(|all| all.get(ticket as usize - 1)).cloned();
-        let Some(text) = asked else { return };
+        self.note("reply", &[u64::from(id.0), ticket, kind]);
+        let proposed =
+            self.texts.proposed.get(&(id, incarnation)).and_then(|all| all.get(ticket as usize - 1)).cloned();
+        let Some(text) = proposed else { return };
         let checked = match result {
             Ok(change) if change.later.is_empty() => self.all_have(id, change.to),
             Ok(_) => Ok(()),
@@ -179,7 +179,7 @@ impl ClusterSim {
             let has = active.map_or(u64::MAX, |n| n.conf().version);
             if has < version {
                 fail!(
-                    "node {id} says that all have cluster.conf version {version}, and node {member} has {has}"
+                    "node {id} reports that all nodes have cluster.conf version {version}, but node {member} has version {has}"
                 );
             }
         }
@@ -191,8 +191,8 @@ impl ClusterSim {
         let Some(node) = &self.machines[&id].node else { return };
         let number = node.conf().version;
         if self.texts.present.get(&id) != Some(&number) {
-            let result = self.texts.goes_by(id, number, node.text());
-            self.note("goes by", &[u64::from(id.0), number]);
+            let result = self.texts.record_use(id, number, node.text());
+            self.note("config version", &[u64::from(id.0), number]);
             self.check(result);
         }
     }

@@ -16,41 +16,41 @@ const QDISK_TAKEOVER_TIMEOUT: u64 = 30 * S;
 
 impl ClusterSim {
     /// Returns the node if it exists, because a schedule may have been written for a larger cluster.
-    fn whom(&self, number: u32) -> Option<NodeId> {
+    fn existing_node(&self, number: u32) -> Option<NodeId> {
         Some(NodeId(number)).filter(|id| self.machines.contains_key(id))
     }
 
     /// Injects one fault.
-    pub(super) fn accident(&mut self, accident: &ScheduledFault) {
-        let ScheduledFault { kind, node, what, ms, .. } = *accident;
-        let Some(node) = self.whom(node.0) else { return };
+    pub(super) fn accident(&mut self, fault: &ScheduledFault) {
+        let ScheduledFault { kind, node, what, ms, .. } = *fault;
+        let Some(node) = self.existing_node(node.0) else { return };
         let time = u64::from(ms) * MS;
-        self.note("accident", &[kind as u64, u64::from(node.0), u64::from(what), u64::from(ms)]);
+        self.note("fault", &[kind as u64, u64::from(node.0), u64::from(what), u64::from(ms)]);
         match kind {
-            FaultKind::Crash => self.fall(node, time),
+            FaultKind::Crash => self.crash_and_reboot(node, time),
             FaultKind::End => {
-                self.fall(node, time);
+                self.crash_and_reboot(node, time);
                 self.machine(node).ended = true;
             }
             FaultKind::Renew => {
-                self.fall(node, time);
-                let machine = self.machine(node);
-                (machine.stored, machine.mark) = Default::default();
+                self.crash_and_reboot(node, time);
+                let host = self.machine(node);
+                (host.stored, host.mark) = Default::default();
                 self.checks.renew(node);
             }
             FaultKind::Blackout => {
                 for id in self.ids() {
                     let rest = self.random.below(time + 1);
-                    self.fall(id, rest);
+                    self.crash_and_reboot(id, rest);
                 }
             }
             FaultKind::Pause | FaultKind::Freeze => {
                 let (now, leases) = (self.now(), self.disk.is_some());
-                let machine = self.machine(node);
-                if kind == FaultKind::Freeze && machine.paused <= now && !leases {
-                    machine.stop_clock(time);
+                let host = self.machine(node);
+                if kind == FaultKind::Freeze && host.paused <= now && !leases {
+                    host.stop_clock(time);
                 }
-                machine.paused = machine.paused.max(now + time);
+                host.paused = host.paused.max(now + time);
             }
             FaultKind::Noise => self.net.weather = NetworkConditions::noisy(u64::from(what)),
             FaultKind::Storage => self.devices.set(true, what),
@@ -82,7 +82,7 @@ impl ClusterSim {
         }
     }
 
-    fn fall(&mut self, node: NodeId, rest: u64) {
+    fn crash_and_reboot(&mut self, node: NodeId, rest: u64) {
         self.crash(node);
         self.push(rest.max(WRITE_DRAIN_TIME), ClusterEvent::Boot(node));
     }
@@ -91,9 +91,9 @@ impl ClusterSim {
         let runs = self.machines[&node].node.is_some();
         if runs && self.machines[&node].paused <= self.now() {
             // The node releases everything it holds before it leaves.
-            let machine = self.machine(node);
-            (machine.stops, machine.rest) = (true, rest.max(WRITE_DRAIN_TIME));
-            let incarnation = machine.incarnation;
+            let host = self.machine(node);
+            (host.stops, host.rest) = (true, rest.max(WRITE_DRAIN_TIME));
+            let incarnation = host.incarnation;
             self.push(WRITE_DRAIN_TIME, ClusterEvent::Leave { node, incarnation });
         }
     }
@@ -118,7 +118,7 @@ impl ClusterSim {
         self.cuts += 1;
         let (now, all) = (self.time.now(), self.ids());
         let others: Vec<NodeId> = all.iter().copied().filter(|&n| n != node).collect();
-        let other = self.whom(what).filter(|&o| o != node);
+        let other = self.existing_node(what).filter(|&o| o != node);
         match kind {
             FaultKind::Halves => {
                 let inside = |id: &NodeId| what & 1 << (id.0 - 1) != 0;
@@ -138,8 +138,8 @@ impl ClusterSim {
             FaultKind::Deaf => others.iter().for_each(|&o| self.cut(o, node)),
             FaultKind::Mute => others.iter().for_each(|&o| self.cut(node, o)),
             FaultKind::Flap => {
-                let whom = other.map_or(others, |o| vec![o]);
-                whom.iter().for_each(|&o| self.net.flap(now, node, o, Duration::from_nanos(every)));
+                let peers = other.map_or(others, |o| vec![o]);
+                peers.iter().for_each(|&o| self.net.flap(now, node, o, Duration::from_nanos(every)));
             }
             _ => others.iter().for_each(|&o| {
                 self.net.cut_path(now, node, o, what as usize);
@@ -164,16 +164,16 @@ impl ClusterSim {
 
     /// Kills a node permanently. The quorum disk must let the others continue, even if only one is left.
     pub(super) fn bury(&mut self, node: NodeId) -> Result<(), Failure> {
-        let Some(node) = self.whom(node.0) else { return Ok(()) };
+        let Some(node) = self.existing_node(node.0) else { return Ok(()) };
         self.crash(node);
         self.machine(node).host_failure = true;
         let end = self.now() + QDISK_TAKEOVER_TIMEOUT;
-        let goes_on = |m: &super::SimHost| m.node.as_ref().is_some_and(Node::is_active);
-        while !self.machines.values().filter(|m| !m.host_failure).all(goes_on) {
+        let has_resumed = |m: &super::SimHost| m.node.as_ref().is_some_and(Node::is_active);
+        while !self.machines.values().filter(|m| !m.host_failure).all(has_resumed) {
             if self.now() >= end {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
                 fail!(
-                    "{} s after the death of node {node} nobody goes on: {}",
+                    "the survivors have not resumed {} s after node {node} failed: {}",
                     QDISK_TAKEOVER_TIMEOUT / S,
                     states.join("; ")
                 );
@@ -185,17 +185,17 @@ impl ClusterSim {
 
     /// I14: kills one node and checks that the others continue within the failover budget.
     pub(super) fn lose_one(&mut self, node: NodeId) -> Result<(), Failure> {
-        let Some(node) = self.whom(node.0) else { return Ok(()) };
+        let Some(node) = self.existing_node(node.0) else { return Ok(()) };
         self.crash(node);
         let died = self.machines[&node].incarnation;
         let left: Vec<NodeId> = self.ids().into_iter().filter(|&n| n != node).collect();
         let timing = left.first().and_then(|id| self.machines[id].node.as_ref()).map(Node::timing);
-        let Some(timing) = timing else { fail!("nobody is left") };
+        let Some(timing) = timing else { fail!("no node is left") };
         // Clock rates differ by at most one percent. In a two-node cluster, the survivor continues only after fencing its peer.
         let view = timing.budget().view().as_nanos() as u64 * 101 / 100;
         let fencing = if left.len() == 1 { 8 * S } else { 0 };
         let end = self.now() + view + fencing;
-        let goes_on = |c: &ClusterSim| {
+        let has_resumed = |c: &ClusterSim| {
             left.iter().all(|id| {
                 let n = c.machines[id].node.as_ref().filter(|n| n.is_active());
                 // The dead node may already have rejoined.
@@ -203,10 +203,10 @@ impl ClusterSim {
                 n.and_then(Node::view).is_some_and(|v| v.quorate && without(v))
             })
         };
-        while !goes_on(self) {
+        while !has_resumed(self) {
             if self.now() >= end {
                 fail!(
-                    "{} ms after the death of node {node} the others have not gone on",
+                    "the other nodes have not resumed {} ms after node {node} failed",
                     (view + fencing) / MS
                 );
             }

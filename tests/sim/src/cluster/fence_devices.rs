@@ -42,7 +42,7 @@ pub(super) struct FenceDevices {
     /// For each node, the time until which its accepted writes are in flight to stable storage.
     busy: BTreeMap<NodeId, u64>,
     /// The latest incarnations that any node considers fenced.
-    harmless: Vec<NodeIncarnation>,
+    fenced: Vec<NodeIncarnation>,
 }
 
 /// Adds `last` to the list, and removes the earlier incarnations that it covers.
@@ -52,13 +52,13 @@ pub(super) fn keep(all: &mut Vec<NodeIncarnation>, last: NodeIncarnation) {
 }
 
 impl FenceDevices {
-    pub fn refuses(&self, life: &NodeIncarnation) -> bool {
-        self.closed.iter().any(|last| life.is_covered_by(last))
+    pub fn refuses(&self, writer: &NodeIncarnation) -> bool {
+        self.closed.iter().any(|last| writer.is_covered_by(last))
     }
 
-    /// Whether some node counts `life` as fenced.
-    pub fn is_fenced(&self, life: &NodeIncarnation) -> bool {
-        self.harmless.iter().any(|last| life.is_covered_by(last))
+    /// Whether some node counts `writer` as fenced.
+    pub fn is_fenced(&self, writer: &NodeIncarnation) -> bool {
+        self.fenced.iter().any(|last| writer.is_covered_by(last))
     }
 
     /// Records that the storage accepted a write from `node` that is persisted at `until`.
@@ -72,14 +72,14 @@ impl FenceDevices {
     }
 
     /// Sets the condition of the storage, or of the power switches.
-    pub fn set(&mut self, storage: bool, mood: u32) {
-        let mood = match mood {
+    pub fn set(&mut self, storage: bool, condition: u32) {
+        let condition = match condition {
             1 => DeviceCondition::Fails,
             2 => DeviceCondition::Hangs,
             3 => DeviceCondition::Late,
             _ => DeviceCondition::Works,
         };
-        *(if storage { &mut self.storage } else { &mut self.power }) = mood;
+        *(if storage { &mut self.storage } else { &mut self.power }) = condition;
     }
 }
 
@@ -144,22 +144,22 @@ impl ClusterSim {
 
     /// Returns the node's incarnation that is currently using the storage.
     pub(super) fn life(&self, id: NodeId) -> Option<NodeIncarnation> {
-        let machine = &self.machines[&id];
-        machine.uses.map(|epoch| self.until(id, Incarnation(machine.incarnation), epoch))
+        let host = &self.machines[&id];
+        host.uses.map(|epoch| self.until(id, Incarnation(host.incarnation), epoch))
     }
 
     pub(super) fn ask_device(&mut self, by: NodeId, run: &FenceRun) {
         self.note("device", &[u64::from(by.0), u64::from(run.node.0), run.id]);
         let storage = run.device == STORAGE;
-        let mood = if storage { self.devices.storage } else { self.devices.power };
+        let condition = if storage { self.devices.storage } else { self.devices.power };
         let quick = if storage { 20 * MS } else { S };
         let after = self.random.below(quick);
         let limit = u64::try_from(run.limit.as_nanos()).unwrap_or(u64::MAX);
-        let lies = self.mutation == Some(Mutation::TimeoutIsSuccess);
+        let fakes_success = self.mutation == Some(Mutation::TimeoutIsSuccess);
         let (incarnation, id) = (self.machines[&by].incarnation, run.id);
         let answer = |result| ClusterEvent::Answer { node: by, incarnation, id, result };
-        match mood {
-            DeviceCondition::Hangs if lies => self.push(after, answer(Ok(()))),
+        match condition {
+            DeviceCondition::Hangs if fakes_success => self.push(after, answer(Ok(()))),
             DeviceCondition::Works => {
                 self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: after });
             }
@@ -176,7 +176,7 @@ impl ClusterSim {
         let (id, node) = (run.id, run.node);
         let storage = run.device == STORAGE;
         if storage && self.devices.refuses(&run.by) {
-            let result = Err("this node is refused itself".to_owned());
+            let result = Err("the requesting node is itself fenced".to_owned());
             self.push(answer, ClusterEvent::Answer { node: by, incarnation, id, result });
             // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
             // reply.
@@ -213,53 +213,56 @@ impl ClusterSim {
             self.push(after, ClusterEvent::Boot(node));
         } else {
             // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
-            let asker = &self.machines[&by];
-            let awake = asker.incarnation == incarnation && asker.paused <= self.now();
-            let active = awake && asker.node.as_ref().is_some_and(Node::is_active);
-            let knows = |since| active && asker.uses.is_some_and(|own| own < since);
+            let requester = &self.machines[&by];
+            let awake = requester.incarnation == incarnation && requester.paused <= self.now();
+            let active = awake && requester.node.as_ref().is_some_and(Node::is_active);
+            let knows = |since| active && requester.uses.is_some_and(|own| own < since);
             if self.machines[&node].uses.is_some_and(|since| since > run.epoch && knows(since)) {
-                let text = format!("node {by} turns node {node} off, which is back and was let in");
+                let text = format!(
+                    "node {by} powered off node {node}, which had already rejoined and been admitted"
+                );
                 self.check(Err(Failure(text)));
             }
             self.crash(node);
             self.machine(node).powered = false;
             // I8.
             if self.machines.values().all(|m| !m.powered) {
-                self.check(Err(Failure("the nodes have turned each other off".into())));
+                self.check(Err(Failure("the nodes have powered each other off".into())));
             }
         }
     }
 
     /// Issues a write if the node may use the storage. A paused node only has writes that it issued earlier.
     pub(super) fn write(&mut self, id: NodeId) {
-        let machine = &self.machines[&id];
-        let stops = machine.stops && self.mutation != Some(Mutation::KeepState);
-        if let Some(life) = self.life(id).filter(|_| machine.paused <= self.now() && !stops) {
+        let host = &self.machines[&id];
+        let stops = host.stops && self.mutation != Some(Mutation::KeepState);
+        if let Some(writer) = self.life(id).filter(|_| host.paused <= self.now() && !stops) {
             let after = self.random.below(MS);
-            self.push(after, ClusterEvent::Write(life));
+            self.push(after, ClusterEvent::Write(writer));
         }
     }
 
     /// A write arrives at the storage. If it is refused, the node learns that it was fenced.
-    pub(super) fn written(&mut self, life: NodeIncarnation) {
-        let id = life.node;
-        if !self.devices.refuses(&life) {
+    pub(super) fn written(&mut self, writer: NodeIncarnation) {
+        let id = writer.node;
+        if !self.devices.refuses(&writer) {
             let takes = self.random.below(WRITE_LATENCY_MAX);
             self.devices.is_busy(id, self.time.now().as_nanos() + takes);
-            self.push(takes, ClusterEvent::Reached(life));
-        } else if self.life(id).as_ref() == Some(&life) {
+            self.push(takes, ClusterEvent::Reached(writer));
+        } else if self.life(id).as_ref() == Some(&writer) {
             self.push(
                 MS,
-                ClusterEvent::Refused { node: id, incarnation: self.machines[&id].incarnation, what: life },
+                ClusterEvent::Refused { node: id, incarnation: self.machines[&id].incarnation, what: writer },
             );
         }
     }
 
     /// I5: checks a write that has reached stable storage.
-    pub(super) fn reached(&mut self, life: &NodeIncarnation) {
-        if let Some(last) = self.devices.harmless.iter().find(|last| life.is_covered_by(last)) {
-            let text =
-                format!("a write of life {life} reaches the medium, though all up to {last} were fenced");
+    pub(super) fn reached(&mut self, writer: &NodeIncarnation) {
+        if let Some(last) = self.devices.fenced.iter().find(|last| writer.is_covered_by(last)) {
+            let text = format!(
+                "a write of incarnation {writer} reached stable storage, although all incarnations up to {last} were fenced"
+            );
             self.check(Err(Failure(text)));
         }
     }
@@ -277,11 +280,12 @@ impl ClusterSim {
         let last =
             incarnation.map(|incarnation| self.until(node, incarnation, epoch)).or_else(|| self.life(node));
         let Some(last) = last else { return };
-        let uses = self.life(node).filter(|life| life.is_covered_by(&last));
-        if let Some(uses) = uses.filter(|life| !self.devices.refuses(life)) {
-            let text = format!("node {at} takes node {node} for fenced, whose life {uses} still writes");
+        let uses = self.life(node).filter(|writer| writer.is_covered_by(&last));
+        if let Some(uses) = uses.filter(|writer| !self.devices.refuses(writer)) {
+            let text =
+                format!("node {at} considers node {node} fenced, but its incarnation {uses} still writes");
             self.check(Err(Failure(text)));
         }
-        keep(&mut self.devices.harmless, last);
+        keep(&mut self.devices.fenced, last);
     }
 }

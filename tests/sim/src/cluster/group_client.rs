@@ -12,8 +12,8 @@ use crate::Failure;
 pub(super) const GROUP: &str = "work";
 
 /// Encodes the event that an incarnation was fenced, which all nodes must receive in one order along with the messages.
-fn number(life: &NodeIncarnation) -> u64 {
-    1 << 63 | u64::from(life.node.0) << 56 | (life.incarnation.0 & 0xff_ffff) << 32 | life.epoch.0
+fn number(member: &NodeIncarnation) -> u64 {
+    1 << 63 | u64::from(member.node.0) << 56 | (member.incarnation.0 & 0xff_ffff) << 32 | member.epoch.0
 }
 
 impl ClusterSim {
@@ -29,24 +29,24 @@ impl ClusterSim {
     }
 
     /// Handles a group event on a node.
-    pub(super) fn news(&mut self, id: NodeId, news: GroupEvent) {
-        match news {
-            GroupEvent::Message { bytes, .. } => self.heard(id, &bytes),
+    pub(super) fn news(&mut self, id: NodeId, event: GroupEvent) {
+        match event {
+            GroupEvent::Message { bytes, .. } => self.receive_message(id, &bytes),
             GroupEvent::Members(members) => self.machine(id).members = members.all,
-            GroupEvent::Active { life, .. } => self.machine(id).acts = Some(life),
+            GroupEvent::Active { life: member, .. } => self.machine(id).acts = Some(member),
             GroupEvent::Suspended => self.machine(id).acts = None,
             GroupEvent::Evicted { .. } => {
-                let machine = self.machine(id);
-                machine.acts = None;
-                machine.members.clear();
+                let host = self.machine(id);
+                host.acts = None;
+                host.members.clear();
             }
-            GroupEvent::Harmless(life) => {
-                self.note("harmless", &[u64::from(id.0), u64::from(life.node.0), life.epoch.0]);
-                if !self.parted.contains(&life) {
-                    let result = self.checks.delivered(id, number(&life));
+            GroupEvent::Harmless(member) => {
+                self.note("group fenced", &[u64::from(id.0), u64::from(member.node.0), member.epoch.0]);
+                if !self.parted.contains(&member) {
+                    let result = self.checks.delivered(id, number(&member));
                     self.check(result);
                 }
-                keep(&mut self.taken, life);
+                keep(&mut self.taken, member);
                 self.ids().into_iter().for_each(|id| self.act(id));
             }
             GroupEvent::Ended { .. } => {
@@ -59,32 +59,33 @@ impl ClusterSim {
 
     /// The group's client has stopped, so the node leaves the group.
     pub(super) fn part(&mut self, id: NodeId) {
-        let life = self.machine(id).node.as_ref().map(Node::life);
-        self.parted.extend(life);
+        let member = self.machine(id).node.as_ref().map(Node::life);
+        self.parted.extend(member);
         self.machine(id).acts = None;
         self.with(id, |n, cx| n.part(cx, GROUP));
     }
 
     /// Lets the group's client use its state if its lease is valid, and checks that no other node has taken that state over.
     pub(super) fn act(&mut self, id: NodeId) {
-        let machine = &self.machines[&id];
+        let host = &self.machines[&id];
         // A node whose clock was stopped cannot detect that its lease has expired.
-        let Some(life) = machine.acts.as_ref().filter(|_| machine.paused <= self.now() && !machine.froze)
-        else {
+        let Some(member) = host.acts.as_ref().filter(|_| host.paused <= self.now() && !host.froze) else {
             return;
         };
-        let until = machine.node.as_ref().and_then(Node::acts_until);
-        let may = until.is_some_and(|until| machine.when(until) > self.now());
-        if !may && self.mutation != Some(Mutation::ActLate) {
+        let until = host.node.as_ref().and_then(Node::acts_until);
+        let has_lease = until.is_some_and(|until| host.when(until) > self.now());
+        if !has_lease && self.mutation != Some(Mutation::ActLate) {
             return;
         }
-        if let Some(last) = self.taken.iter().find(|last| life.is_covered_by(last)) {
-            let text = format!("life {life} acts on what was taken over from all up to {last}");
+        if let Some(last) = self.taken.iter().find(|last| member.is_covered_by(last)) {
+            let text = format!(
+                "incarnation {member} uses state that was taken over from all incarnations up to {last}"
+            );
             self.check(Err(Failure(text)));
         }
     }
 
-    fn heard(&mut self, id: NodeId, bytes: &[u8]) {
+    fn receive_message(&mut self, id: NodeId, bytes: &[u8]) {
         let Ok(bytes) = <[u8; 8]>::try_from(bytes) else { return };
         let mut message = u64::from_le_bytes(bytes);
         if id == NodeId(1) {

@@ -23,7 +23,7 @@ pub(super) struct InvariantChecker {
     highest: BTreeMap<NodeId, Epoch>,
     /// All messages, in the order in which any node first received them.
     order: Vec<u64>,
-    places: BTreeMap<u64, usize>,
+    positions: BTreeMap<u64, usize>,
     /// Each node's position in that order. A node has none before the first message of its incarnation.
     cursors: BTreeMap<NodeId, usize>,
     /// Messages that joining nodes received first. Their position is unknown, because earlier messages may reach only the other
@@ -32,40 +32,40 @@ pub(super) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    /// I1, I7: checks a view that a node installed. `froze` means its clock was stopped for a while, and `lives` lists the
+    /// I1, I7: checks a view that a node installed. `froze` means its clock was stopped for a while, and `running` lists the
     /// running nodes.
     pub fn viewed(
         &mut self,
         node: NodeId,
         view: &View,
         froze: bool,
-        lives: &[(NodeId, Incarnation)],
+        running: &[(NodeId, Incarnation)],
     ) -> Result<(), Failure> {
         let epoch = view.id.epoch;
         let highest = self.highest.insert(node, epoch);
         if let Some(highest) = highest.filter(|&h| epoch <= h) {
-            fail!("node {node}: a view of epoch {epoch} after one of {highest}");
+            fail!("node {node} installed a view of epoch {epoch} after one of epoch {highest}");
         }
         let first = !self.views.contains_key(&key(view));
         let same = self.views.entry(key(view)).or_insert_with(|| view.clone());
         if same != view {
-            fail!("node {node}: view {} is another one than elsewhere", view.id);
+            fail!("node {node}: view {} differs from the same view on other nodes", view.id);
         }
         // A node whose clock was stopped cannot know that the others continued without it. They fence it before they take
         // anything over, which [`super::fence_devices`] checks.
         let later = self.quorate.filter(|(last, _)| last.epoch > epoch);
         let out = later.is_some_and(|id| self.views[&id].member(node).is_none());
-        if view.quorate && first && !(froze && out) { self.quorate(view, lives) } else { Ok(()) }
+        if view.quorate && first && !(froze && out) { self.quorate(view, running) } else { Ok(()) }
     }
 
-    fn quorate(&mut self, view: &View, lives: &[(NodeId, Incarnation)]) -> Result<(), Failure> {
+    fn quorate(&mut self, view: &View, running: &[(NodeId, Incarnation)]) -> Result<(), Failure> {
         let before = self.quorate.and_then(|id| self.views.get(&id));
         if let Some(last) = before.filter(|last| last.id.epoch >= view.id.epoch) {
             // In a two-node cluster, a node that outlives its peer may start again without knowing the peer's last view.
             let begins = view.members.len() == 1 && view.members[0].standing == MemberStanding::Fresh;
-            let over = last.members.iter().all(|m| !lives.contains(&(m.id, m.incarnation)));
-            if !(begins && over) {
-                fail!("two quorate sides: view {} comes after {}", view.id, last.id);
+            let all_stopped = last.members.iter().all(|m| !running.contains(&(m.id, m.incarnation)));
+            if !(begins && all_stopped) {
+                fail!("two quorate partitions: view {} was installed after view {}", view.id, last.id);
             }
         }
         for m in view.members.iter().filter(|m| m.standing == MemberStanding::Continuing) {
@@ -73,7 +73,7 @@ impl InvariantChecker {
             if was.is_none_or(|b| b.incarnation != m.incarnation) {
                 let last = before.map(|b| b.id).unwrap_or_default();
                 fail!(
-                    "two quorate sides: node {} continues in view {}, and was not in {last}",
+                    "two quorate partitions: node {} continues in view {}, but was not in view {last}",
                     m.id,
                     view.id
                 );
@@ -86,19 +86,19 @@ impl InvariantChecker {
     /// I7: checks a message that a node received.
     pub fn delivered(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
         if self.cursors.contains_key(&node) {
-            self.place(node, message)?;
+            self.check_position(node, message)?;
         } else {
             self.floating.entry(node).or_default().push(message);
         }
         for node in self.floating.keys().copied().collect::<Vec<_>>() {
             let all = &self.floating[&node];
-            let known = all.iter().enumerate().find_map(|(n, m)| Some((n, *self.places.get(m)?)));
+            let known = all.iter().enumerate().find_map(|(n, m)| Some((n, *self.positions.get(m)?)));
             // If no other node is left to establish what came before, the order starts here.
             let known = known.or_else(|| self.cursors.is_empty().then_some((0, self.order.len())));
             if let Some((first, start)) = known {
                 self.cursors.insert(node, start);
                 for message in self.floating.remove(&node).unwrap_or_default().into_iter().skip(first) {
-                    self.place(node, message)?;
+                    self.check_position(node, message)?;
                 }
             }
         }
@@ -106,14 +106,14 @@ impl InvariantChecker {
     }
 
     /// Checks that a node's next message is the next one in the global order.
-    fn place(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
+    fn check_position(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
         let end = self.order.len();
-        let place = *self.places.entry(message).or_insert(end);
-        if place == end {
+        let position = *self.positions.entry(message).or_insert(end);
+        if position == end {
             self.order.push(message);
         }
-        if let Some(next) = self.cursors.insert(node, place + 1).filter(|&next| next != place) {
-            fail!("node {node}: message {message:x} is at {place}, and {next} was next");
+        if let Some(next) = self.cursors.insert(node, position + 1).filter(|&next| next != position) {
+            fail!("node {node}: message {message:x} is at position {position}, but position {next} was next");
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl InvariantChecker {
 
     /// Whether the node received the message.
     pub fn has(&self, node: NodeId, message: u64) -> bool {
-        let place = self.places.get(&message);
-        place.is_some_and(|p| self.cursors.get(&node).is_some_and(|next| next > p))
+        let position = self.positions.get(&message);
+        position.is_some_and(|p| self.cursors.get(&node).is_some_and(|next| next > p))
     }
 }

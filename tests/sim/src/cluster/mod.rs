@@ -295,16 +295,16 @@ impl ClusterSim {
         self.come_together()?;
         self.replicas_go_on()?;
         self.formed = true;
-        for accident in self.schedule.clone().0 {
-            self.talk_for(u64::from(accident.after_ms) * MS)?;
-            if let Some(story) = self.scenario.story {
-                self.tell(story, &accident)?;
+        for fault in self.schedule.clone().0 {
+            self.talk_for(u64::from(fault.after_ms) * MS)?;
+            if let Some(script) = self.scenario.story {
+                self.tell(script, &fault)?;
             } else if self.scenario.last {
-                self.bury(accident.node)?;
+                self.bury(fault.node)?;
             } else if self.scenario.budget {
-                self.lose_one(accident.node)?;
+                self.lose_one(fault.node)?;
             } else {
-                self.accident(&accident);
+                self.accident(&fault);
             }
         }
         self.talk_for(S)?;
@@ -316,7 +316,7 @@ impl ClusterSim {
         self.come_together()?;
         self.compare_replicas()?;
         self.volumes_come_to_rest()?;
-        self.say_last_words()
+        self.check_final_messages()
     }
 
     /// I14: waits until all nodes are usable in one quorate view and no fencing is pending.
@@ -325,40 +325,44 @@ impl ClusterSim {
         while self.now() < limit {
             let pause = 50 * MS;
             self.talk_for(pause)?;
-            if self.is_together() {
+            if self.has_converged() {
                 return Ok(());
             }
         }
         let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
-        fail!("not together {} s after the last accident: {}", CONVERGENCE_TIMEOUT / S, states.join("; "))
+        fail!(
+            "the cluster has not converged {} s after the last fault: {}",
+            CONVERGENCE_TIMEOUT / S,
+            states.join("; ")
+        )
     }
 
     /// Describes a node's state for a failure report.
     fn state(&mut self, id: NodeId) -> String {
         let uses = self.machines[&id].uses;
-        let said = self.with(id, |node, cx| {
+        let description = self.with(id, |node, cx| {
             let view = node.view().map(|v| (v.id.to_string(), v.members.len(), v.quorate));
             let fencing = node.explain_fencing(cx, id).join(" ");
             let victims: Vec<String> =
                 node.victims(cx).into_iter().map(|v| format!("{}: {}", v.node, v.state)).collect();
             format!("view {view:?}, active {}, victims {victims:?}, {fencing}", node.is_active())
         });
-        format!("node {id}: uses {uses:?}, {}", said.unwrap_or_else(|| "does not run".into()))
+        format!("node {id}: storage epoch {uses:?}, {}", description.unwrap_or_else(|| "not running".into()))
     }
 
-    fn is_together(&mut self) -> bool {
+    fn has_converged(&mut self) -> bool {
         let n = self.machines.len();
         // A pending fence request may still power a node off.
         if self.time.planned().any(|what| matches!(what, ClusterEvent::Effect { .. })) {
             return false;
         }
-        let whole = |m: &SimHost| {
+        let converged_view = |m: &SimHost| {
             let node = m.node.as_ref().filter(|n| n.is_active());
             let view = node.and_then(Node::view).filter(|v| v.quorate && v.members.len() == n);
             let is_participating = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
             view.filter(|_| is_participating).map(|v| v.id)
         };
-        let views: Vec<_> = self.machines.values().map(whole).collect();
+        let views: Vec<_> = self.machines.values().map(converged_view).collect();
         if views.iter().any(|v| v.is_none() || *v != views[0]) {
             return false;
         }
@@ -370,15 +374,15 @@ impl ClusterSim {
     }
 
     /// Sends one message from every node, and checks that every node receives all of them.
-    fn say_last_words(&mut self) -> Result<(), Failure> {
-        let words: Vec<u64> = self.ids().into_iter().filter_map(|id| self.talk(id)).collect();
+    fn check_final_messages(&mut self) -> Result<(), Failure> {
+        let messages: Vec<u64> = self.ids().into_iter().filter_map(|id| self.talk(id)).collect();
         self.run_until(self.now() + S)?;
-        if words.len() < self.machines.len() {
-            fail!("only {} of {} nodes may talk", words.len(), self.machines.len());
+        if messages.len() < self.machines.len() {
+            fail!("only {} of {} nodes can send messages", messages.len(), self.machines.len());
         }
         for id in self.ids() {
-            if let Some(word) = words.iter().find(|&&w| !self.checks.has(id, w)) {
-                fail!("node {id} did not get message {word:x}");
+            if let Some(message) = messages.iter().find(|&&w| !self.checks.has(id, w)) {
+                fail!("node {id} did not receive message {message:x}");
             }
         }
         Ok(())
@@ -453,14 +457,14 @@ impl ClusterSim {
             }
         });
         if self.machines[&id].due() <= self.now() && self.failure.is_none() {
-            fail!("node {id} wants to be called for ever");
+            fail!("the deadline of node {id} does not advance");
         }
         Ok(())
     }
 
     fn happen(&mut self, what: ClusterEvent) {
-        let sleeps = what.needs().map_or(0, |id| self.machines[&id].paused);
-        if sleeps > self.now() {
+        let paused_until = what.needs().map_or(0, |id| self.machines[&id].paused);
+        if paused_until > self.now() {
             if let (ClusterEvent::Datagram { to, path, from, .. }, Some(Mutation::RefuseForPaused)) =
                 (&what, self.mutation)
             {
@@ -468,7 +472,7 @@ impl ClusterSim {
             }
             // A socket buffer is limited, so a paused node loses some datagrams.
             if !matches!(what, ClusterEvent::Datagram { .. }) || self.random.below(4) > 0 {
-                self.push(sleeps - self.now(), what);
+                self.push(paused_until - self.now(), what);
             }
             return;
         }
@@ -484,9 +488,9 @@ impl ClusterSim {
                 self.with(to, |node, cx| node.unheard(cx, path, at));
             }
             ClusterEvent::Persisted { node, incarnation, number } if is_current(&node, incarnation) => {
-                let machine = self.machine(node);
-                if let Some(stored) = machine.writes.pop_front() {
-                    machine.stored = stored;
+                let host = self.machine(node);
+                if let Some(stored) = host.writes.pop_front() {
+                    host.stored = stored;
                 }
                 self.with(node, |n, cx| n.persisted(cx, number));
             }
@@ -494,10 +498,10 @@ impl ClusterSim {
                 self.with(node, |n, cx| n.device_done(cx, id, result));
             }
             ClusterEvent::GaveUp { node, incarnation } if is_current(&node, incarnation) => {
-                self.note("gave up", &[u64::from(node.0)]);
+                self.note("state discarded", &[u64::from(node.0)]);
                 if self.mutation != Some(Mutation::KeepState) {
-                    let machine = self.machine(node);
-                    (machine.uses, machine.stops) = (None, false);
+                    let host = self.machine(node);
+                    (host.uses, host.stops) = (None, false);
                 }
                 // The node could not rejoin the group yet while other groups still hold state.
                 let parts = self.random.below(3) == 0 && self.volumes.is_none();
@@ -538,11 +542,11 @@ impl ClusterSim {
             | ClusterEvent::Part { .. }
             | ClusterEvent::Configured { .. }
             | ClusterEvent::Refused { .. } => {}
-            ClusterEvent::Effect { by, incarnation, run, answer } => {
-                self.affect(by, incarnation, &run, answer);
+            ClusterEvent::Effect { by, incarnation, run, answer: reply_delay } => {
+                self.affect(by, incarnation, &run, reply_delay);
             }
-            ClusterEvent::Write(life) => self.written(life),
-            ClusterEvent::Reached(life) => self.reached(&life),
+            ClusterEvent::Write(writer) => self.written(writer),
+            ClusterEvent::Reached(writer) => self.reached(&writer),
             ClusterEvent::Boot(id) => self.boot(id),
             ClusterEvent::Disk(event) => self.at_disk(event),
             ClusterEvent::Replica(event) => self.at_replica(Some(event)),
@@ -560,17 +564,17 @@ impl ClusterSim {
     }
 
     fn machine(&mut self, id: NodeId) -> &mut SimHost {
-        self.machines.get_mut(&id).unwrap_or_else(|| panic!("node {id} is one of the cluster's"))
+        self.machines.get_mut(&id).unwrap_or_else(|| panic!("node {id} is not in the cluster"))
     }
 
     fn boot(&mut self, id: NodeId) {
         let (now, paths) = (self.now(), self.paths);
-        let machine = self.machine(id);
-        if machine.node.is_some() || !machine.powered || machine.host_failure {
+        let host = self.machine(id);
+        if host.node.is_some() || !host.powered || host.host_failure {
             return;
         }
-        machine.start(now, paths);
-        let incarnation = machine.incarnation;
+        host.start(now, paths);
+        let incarnation = host.incarnation;
         self.note("boot", &[u64::from(id.0), incarnation]);
         self.with(id, |node, cx| node.join(cx, GROUP));
         self.open_disk(id);
@@ -617,26 +621,26 @@ impl ClusterSim {
                 self.time.after(after, ClusterEvent::Datagram { to, path, from, bytes });
             }
         }
-        outputs.into_iter().for_each(|output| self.obey(id, output));
+        outputs.into_iter().for_each(|output| self.execute_output(id, output));
         self.look_at_text(id);
         Some(result)
     }
 
-    fn obey(&mut self, id: NodeId, output: NodeOutput) {
+    fn execute_output(&mut self, id: NodeId, output: NodeOutput) {
         match output {
             NodeOutput::Persist { number, stored } => {
                 let slow = self.random.below(50) == 0;
                 let slower = self.machines[&id].slow;
                 let usual = self.random.below(slower + if slow { 30 * MS } else { 3 * MS });
                 let forgets = self.mutation == Some(Mutation::ForgetStored);
-                let lame = if self.mutation == Some(Mutation::SlowStorage) { 150 * MS } else { 0 };
-                let done = self.now() + usual + lame;
-                let machine = self.machine(id);
-                let first = Some(machine.stored.clone()).filter(|s| forgets && s.views.len() > 1);
-                machine.writes.push_back(first.unwrap_or(stored));
+                let extra_delay = if self.mutation == Some(Mutation::SlowStorage) { 150 * MS } else { 0 };
+                let done = self.now() + usual + extra_delay;
+                let host = self.machine(id);
+                let first = Some(host.stored.clone()).filter(|s| forgets && s.views.len() > 1);
+                host.writes.push_back(first.unwrap_or(stored));
                 // Writes complete in order.
-                machine.written = machine.written.max(done);
-                let (incarnation, after) = (machine.incarnation, machine.written - self.now());
+                host.written = host.written.max(done);
+                let (incarnation, after) = (host.incarnation, host.written - self.now());
                 self.push(after, ClusterEvent::Persisted { node: id, incarnation, number });
             }
             NodeOutput::Mark(mark) => self.machine(id).mark = mark,
@@ -660,9 +664,11 @@ impl ClusterSim {
                 self.viewed(id, &view);
                 self.tell_disk(id);
             }
-            NodeEvent::News { group, news } if group == replica::GROUP => self.replica_hears(id, news),
-            NodeEvent::News { group, news } if self.volumes_hear(id, &group, &news) => {}
-            NodeEvent::News { news, .. } => self.news(id, news),
+            NodeEvent::News { group, news: group_event } if group == replica::GROUP => {
+                self.replica_hears(id, group_event);
+            }
+            NodeEvent::News { group, news: group_event } if self.volumes_hear(id, &group, &group_event) => {}
+            NodeEvent::News { news: group_event, .. } => self.news(id, group_event),
             NodeEvent::Fenced { node, incarnation, epoch } => {
                 self.is_fenced(id, node, incarnation, epoch);
                 let by = self.machines[&id].node.as_ref();
@@ -676,8 +682,9 @@ impl ClusterSim {
                 self.note("uses", &[u64::from(id.0), epoch.0]);
                 // I4.
                 if let Some(old) = self.machine(id).uses.replace(epoch).filter(|&old| old != epoch) {
-                    let text =
-                        format!("node {id} begins a life of epoch {epoch}, and that of {old} still writes");
+                    let text = format!(
+                        "node {id} starts an incarnation in epoch {epoch}, but the one from epoch {old} still writes"
+                    );
                     self.check(Err(Failure(text)));
                 }
             }
@@ -688,9 +695,7 @@ impl ClusterSim {
             NodeEvent::Evicted { .. } => {
                 self.note("evicted", &[u64::from(id.0)]);
                 if self.scenario.moments {
-                    self.check(Err(Failure(format!(
-                        "node {id} gives up its state, though nobody was fenced"
-                    ))));
+                    self.check(Err(Failure(format!("node {id} was evicted, although no node was fenced"))));
                 }
                 self.checks.forget(id);
                 let incarnation = self.machines[&id].incarnation;
@@ -713,11 +718,11 @@ impl ClusterSim {
         self.note("view", &numbers);
         self.machine(id).told = Some(view.clone());
         let froze = self.machines[&id].froze;
-        let lives =
+        let running =
             self.machines.values().filter(|m| m.node.is_some()).map(|m| (m.id, Incarnation(m.incarnation)));
-        let result = self.checks.viewed(id, view, froze, &lives.collect::<Vec<_>>());
+        let result = self.checks.viewed(id, view, froze, &running.collect::<Vec<_>>());
         self.check(result);
-        self.begins_alone(id, view);
+        self.check_solo_start(id, view);
         if view.member(id).is_none_or(|m| m.standing != MemberStanding::Continuing) && view.quorate {
             self.checks.forget(id);
         }
@@ -725,14 +730,14 @@ impl ClusterSim {
         if let Some(bad) = self.bad.filter(|&bad| self.formed && bad != id) {
             if !view.quorate {
                 self.check(Err(Failure(format!(
-                    "node {id} has no quorum in view {}, though only node {bad} is bad",
+                    "node {id} has no quorum in view {}, although only node {bad} is faulty",
                     view.id
                 ))));
             }
             let missing = self.ids().into_iter().find(|&n| n != bad && view.member(n).is_none());
             if let Some(missing) = missing {
                 self.check(Err(Failure(format!(
-                    "node {missing} is not in view {}, though only node {bad} is bad",
+                    "node {missing} is not in view {}, although only node {bad} is faulty",
                     view.id
                 ))));
             }
@@ -740,17 +745,18 @@ impl ClusterSim {
     }
 
     /// I1: in a two-node cluster, a node that was in no quorate view may be quorate alone only if its peer is no longer active.
-    fn begins_alone(&mut self, id: NodeId, view: &View) {
+    fn check_solo_start(&mut self, id: NodeId, view: &View) {
         let fresh = view.members.iter().all(|m| m.standing == MemberStanding::Fresh);
         if !(view.quorate && fresh && view.members.len() == 1 && self.conf.cman.two_node) {
             return;
         }
-        let goes_on = |m: &&SimHost| {
+        let is_active = |m: &&SimHost| {
             m.id != id && m.paused <= self.now() && m.node.as_ref().is_some_and(Node::is_active)
         };
-        if let Some(other) = self.machines.values().find(goes_on).map(|m| m.id) {
-            let text =
-                format!("two quorate sides: node {id} goes on alone at its start, and so does node {other}");
+        if let Some(other) = self.machines.values().find(is_active).map(|m| m.id) {
+            let text = format!(
+                "two quorate partitions: node {id} started alone and is quorate while node {other} is still active"
+            );
             self.check(Err(Failure(text)));
         }
     }

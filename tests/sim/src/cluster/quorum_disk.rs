@@ -94,9 +94,9 @@ impl SimQuorumDisk {
 
     fn range(&self, offset: u64, bytes: usize) -> Option<std::ops::Range<usize>> {
         let from = usize::try_from(offset).ok()?;
-        let whole =
+        let is_aligned =
             offset.is_multiple_of(ATOMIC_WRITE_BYTES as u64) && bytes.is_multiple_of(self.layout.sector());
-        Some(from..from.checked_add(bytes)?).filter(|r| whole && r.end <= self.medium.len())
+        Some(from..from.checked_add(bytes)?).filter(|r| is_aligned && r.end <= self.medium.len())
     }
 }
 
@@ -104,11 +104,11 @@ impl ClusterSim {
     /// Starts a node's quorum disk state machine.
     pub(super) fn open_disk(&mut self, id: NodeId) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
-        let machine = &self.machines[&id];
-        let Some(node) = &machine.node else { return };
+        let host = &self.machines[&id];
+        let Some(node) = &host.node else { return };
         let config = DiskConfig {
             me: id,
-            incarnation: Incarnation(machine.incarnation),
+            incarnation: Incarnation(host.incarnation),
             layout: disk.layout,
             disk_created_s: 0,
             settings: settings.clone(),
@@ -132,10 +132,10 @@ impl ClusterSim {
     pub(super) fn with_disk(&mut self, id: NodeId, f: impl FnOnce(&mut Qdisk, Cx)) {
         let now = self.now();
         let outputs = self.machine(id).call_disk(now, f);
-        outputs.into_iter().for_each(|output| self.obey_disk(id, output));
+        outputs.into_iter().for_each(|output| self.execute_disk_output(id, output));
     }
 
-    fn obey_disk(&mut self, id: NodeId, output: QdiskOutput) {
+    fn execute_disk_output(&mut self, id: NodeId, output: QdiskOutput) {
         let incarnation = self.machines[&id].incarnation;
         if let (QdiskOutput::Read { .. } | QdiskOutput::Write { .. }, Some(disk)) = (&output, &mut self.disk)
         {
@@ -161,8 +161,8 @@ impl ClusterSim {
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::ReleaseVote { why } => {
-                self.trace.say(self.time.now(), format_args!("{id}: {why}"));
+            QdiskOutput::ReleaseVote { why: reason } => {
+                self.trace.say(self.time.now(), format_args!("{id}: {reason}"));
                 if self.mutation != Some(Mutation::LongLease) {
                     self.with(id, |node, cx| node.set_device(cx, None));
                     self.holders().remove(&id);
@@ -181,7 +181,7 @@ impl ClusterSim {
     }
 
     fn holders(&mut self) -> &mut BTreeMap<NodeId, u64> {
-        &mut self.disk.as_mut().expect("somebody uses it").holders
+        &mut self.disk.as_mut().expect("the scenario has a quorum disk").holders
     }
 
     /// Checks that at most one node holds the device at any time, even if nodes are paused.
@@ -202,7 +202,7 @@ impl ClusterSim {
         let Some(disk) = &self.disk else { return };
         if disk.range(offset, data.len()).is_none() {
             self.check(Err(Failure(format!(
-                "node {node} writes {} bytes at {offset} of the disk",
+                "node {node} wrote an invalid range of the quorum disk: {} bytes at offset {offset}",
                 data.len()
             ))));
             return;
@@ -218,9 +218,9 @@ impl ClusterSim {
         }
         // The write is lost, or lands after its failure was reported, in one piece or in two.
         let failed = self.random.below(IO_TIMEOUT);
-        self.push(failed, done(Err("the path is lost".to_owned())));
-        let over = self.now() + failed;
-        self.disk.iter_mut().for_each(|disk| disk.calm = disk.calm.max(over));
+        self.push(failed, done(Err("path failed".to_owned())));
+        let failed_at = self.now() + failed;
+        self.disk.iter_mut().for_each(|disk| disk.calm = disk.calm.max(failed_at));
         if cut && self.random.below(2) == 0 {
             return;
         }
@@ -249,9 +249,9 @@ impl ClusterSim {
     /// I16: checks that a node that has stopped writing is not considered alive.
     pub(super) fn check_disk(&mut self) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
-        let patience = u64::from(settings.interval * (settings.tko + 4)) * S;
-        let since = disk.calm.max(self.now().saturating_sub(patience));
-        if disk.trouble > 0 || !disk.cut.is_empty() || disk.calm + patience > self.now() {
+        let timeout = u64::from(settings.interval * (settings.tko + 4)) * S;
+        let since = disk.calm.max(self.now().saturating_sub(timeout));
+        if disk.trouble > 0 || !disk.cut.is_empty() || disk.calm + timeout > self.now() {
             return;
         }
         let dead: Vec<NodeId> =
@@ -259,13 +259,14 @@ impl ClusterSim {
         let awake = self
             .machines
             .values()
-            .filter(|m| m.paused + patience <= self.now() && m.born + patience <= self.now());
+            .filter(|m| m.paused + timeout <= self.now() && m.born + timeout <= self.now());
         let seen = awake.filter_map(|m| Some((m.id, m.disk_status(self.now())?.nodes)));
         let wrong =
             seen.into_iter().find_map(|(id, nodes)| Some((id, *nodes.iter().find(|n| dead.contains(n))?)));
         if let Some((id, node)) = wrong {
-            let text =
-                format!("node {id} counts node {node} as alive on the quorum disk, which has long been dead");
+            let text = format!(
+                "node {id} counts node {node} as alive on the quorum disk, although it failed long ago"
+            );
             self.check(Err(Failure(text)));
         }
     }
@@ -304,7 +305,7 @@ impl ClusterSim {
                 }
                 let found = disk.range(offset, bytes).and_then(|r| disk.medium.get(r)).map(<[u8]>::to_vec);
                 let bad = cut || self.random.below(1000) < disk.trouble;
-                let result = found.filter(|_| !bad).ok_or_else(|| "the path is lost".to_owned());
+                let result = found.filter(|_| !bad).ok_or_else(|| "path failed".to_owned());
                 let after = self.random.below(3 * MS);
                 self.push(after, ClusterEvent::Disk(QuorumDiskEvent::HasRead { node, incarnation, result }));
             }

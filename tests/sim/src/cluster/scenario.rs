@@ -43,7 +43,7 @@ pub struct Scenario {
     pub disk: QuorumDiskUse,
     /// All nodes but one die, one after the other.
     pub last: bool,
-    /// A scripted story that replaces the random faults.
+    /// A script that replaces the random faults.
     pub story: Option<FaultScript>,
 }
 
@@ -60,7 +60,7 @@ pub enum QuorumDiskUse {
 
 const BASELINE: Scenario = Scenario {
     name: "cluster-calm",
-    about: "nodes come, talk, leave and come again",
+    about: "nodes join, send messages, leave and rejoin",
     nodes: &[2, 3, 4, 5],
     accidents: 4,
     crashes: false,
@@ -86,7 +86,7 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "cluster-budget",
-        about: "nodes crash one at a time, and the others go on in time",
+        about: "nodes crash one at a time, and the others resume within the failover budget",
         leaves: false,
         configures: false,
         budget: true,
@@ -94,7 +94,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-moments",
-        about: "two nodes lose each other for moments, and nobody gives anything up",
+        about: "two nodes briefly lose contact, and neither is evicted",
         nodes: &[2],
         accidents: 8,
         leaves: false,
@@ -103,7 +103,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-one",
-        about: "one node is slow, deaf or away: the others stay together",
+        about: "one node is slow, unreachable or down, and the others keep their membership",
         nodes: &[3, 4, 5],
         accidents: 8,
         crashes: true,
@@ -116,7 +116,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-partitions",
-        about: "the network splits in all ways, and loses datagrams",
+        about: "the network partitions in every way and loses datagrams",
         nodes: &[3, 4, 5],
         accidents: 12,
         partitions: true,
@@ -126,7 +126,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-two",
-        about: "two nodes, each of which may fence the other, under all accidents",
+        about: "two nodes that can fence each other, with all kinds of faults",
         nodes: &[2],
         accidents: 10,
         crashes: true,
@@ -138,7 +138,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-disk",
-        about: "nodes share a quorum disk that is slow, tears and loses writes, and that they are cut off from",
+        about: "nodes share a quorum disk that is slow, tears and loses writes, and becomes unreachable",
         nodes: &[2, 3, 4, 5],
         accidents: 14,
         crashes: true,
@@ -150,7 +150,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-last",
-        about: "nodes with a quorum disk die until one is left, which goes on",
+        about: "nodes with a quorum disk fail one by one, and the last one stays quorate",
         nodes: &[2, 3, 4],
         accidents: 3,
         leaves: false,
@@ -160,14 +160,14 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-leavers",
-        about: "nodes leave for good until one is left, which goes on",
+        about: "nodes leave permanently one by one, and the last one stays quorate",
         nodes: &[3, 4, 5],
         story: Some(FaultScript::Leavers),
         ..BASELINE
     },
     Scenario {
         name: "cluster-alone",
-        about: "one of two nodes starts while the other one is off, or cut off",
+        about: "one of two nodes starts while its peer is off or unreachable",
         nodes: &[2],
         accidents: 2,
         story: Some(FaultScript::Starts),
@@ -175,7 +175,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-ended",
-        about: "processes end and are missed at once, others only stand still and are not",
+        about: "exited processes are detected immediately, and paused ones are not declared dead",
         nodes: &[3, 4, 5],
         accidents: 6,
         story: Some(FaultScript::Ended),
@@ -190,7 +190,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-everything",
-        about: "two to five nodes, now and then sixteen, under all accidents",
+        about: "two to five nodes, occasionally sixteen, with all kinds of faults",
         nodes: &[2, 3, 4, 5, 2, 3, 4, 5, 16],
         accidents: 16,
         crashes: true,
@@ -203,7 +203,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-renewal",
-        about: "nodes crash, and one comes back without its disk",
+        about: "nodes crash, and one is reinstalled without its persisted state",
         nodes: &[3, 4, 5],
         accidents: 10,
         crashes: true,
@@ -214,7 +214,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-sixteen",
-        about: "sixteen nodes under all accidents",
+        about: "sixteen nodes, with all kinds of faults",
         nodes: &[16],
         accidents: 8,
         crashes: true,
@@ -226,7 +226,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-replica",
-        about: "two of three nodes write to one replicated device, under all accidents",
+        about: "two of three nodes write to one replicated device, with all kinds of faults",
         nodes: &[3],
         accidents: 8,
         crashes: true,
@@ -239,7 +239,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-volumes",
-        about: "nodes change one volume group and use its volumes, under all accidents",
+        about: "nodes change one volume group and use its volumes, with all kinds of faults",
         nodes: &[2, 3, 4, 5],
         accidents: 8,
         crashes: true,

@@ -131,23 +131,25 @@ pub(super) fn draw(
     bad: Option<NodeId>,
 ) -> Schedule {
     let mut draw = FaultGenerator { random, nodes, paths, bad };
-    let accidents = 0..scenario.accidents;
+    let indexes = 0..scenario.accidents;
     if scenario.moments {
-        return world::Schedule(accidents.map(|n| draw.moment(n % 2 == 1)).collect());
+        return world::Schedule(indexes.map(|n| draw.moment(n % 2 == 1)).collect());
     }
     if scenario.last {
         let first = draw.below(nodes);
         let node = |n| NodeId(1 + (first + n) % nodes);
         let crash =
             |n| ScheduledFault { after_ms: 1000, kind: FaultKind::Crash, node: node(n), what: 0, ms: 0 };
-        return world::Schedule(accidents.take(nodes as usize - 1).map(crash).collect());
+        return world::Schedule(indexes.take(nodes as usize - 1).map(crash).collect());
     }
-    if let Some(story) = scenario.story {
+    if let Some(script) = scenario.story {
         let first = draw.below(nodes);
-        let all = if story == FaultScript::Leavers { nodes - 1 } else { scenario.accidents };
-        return world::Schedule((0..all).map(|n| draw.told(story, 1 + (first + n) % nodes)).collect());
+        let all = if script == FaultScript::Leavers { nodes - 1 } else { scenario.accidents };
+        return world::Schedule(
+            (0..all).map(|n| draw.scripted_fault(script, 1 + (first + n) % nodes)).collect(),
+        );
     }
-    world::Schedule(accidents.map(|_| draw.accident(scenario)).collect())
+    world::Schedule(indexes.map(|_| draw.random_fault(scenario)).collect())
 }
 
 struct FaultGenerator<'a> {
@@ -169,9 +171,9 @@ impl FaultGenerator<'_> {
         ScheduledFault { after_ms, kind, node: NodeId(1), what: 2, ms: 0 }
     }
 
-    /// Returns the next fault of a story.
-    fn told(&mut self, story: FaultScript, node: u32) -> ScheduledFault {
-        let kinds = match story {
+    /// Returns the next fault of a script.
+    fn scripted_fault(&mut self, script: FaultScript, node: u32) -> ScheduledFault {
+        let kinds = match script {
             FaultScript::Leavers => [FaultKind::Leave; 3],
             FaultScript::Starts => [FaultKind::Crash, FaultKind::Blackout, FaultKind::Pair],
             FaultScript::Ended => [FaultKind::End, FaultKind::End, FaultKind::Pause],
@@ -180,11 +182,11 @@ impl FaultGenerator<'_> {
         let kind = kinds[self.below(3) as usize];
         let ms = if kind == FaultKind::Pause { 500 + self.below(6000) } else { self.below(4000) };
         // Vary the scale, because broadcasts take about a millisecond and fence devices up to a second.
-        let ms = if story == FaultScript::Fenced { ms >> self.below(13) } else { ms };
+        let ms = if script == FaultScript::Fenced { ms >> self.below(13) } else { ms };
         ScheduledFault { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
     }
 
-    fn accident(&mut self, s: &Scenario) -> ScheduledFault {
+    fn random_fault(&mut self, s: &Scenario) -> ScheduledFault {
         use FaultKind::{
             Calendar, Calm, Configure, Crash, Deaf, DiskCut, DiskTrouble, End, Flap, Freeze, Halves, Leave,
             Line, Medium, Mute, Noise, OneWay, Pair, Path, Pause, Power, Renew, SlowStore, Storage,
@@ -250,50 +252,53 @@ impl ScheduledFault {
     /// Describes the fault in prose.
     pub fn words(&self) -> String {
         let ScheduledFault { after_ms, kind, node, what, ms } = *self;
-        let mood = ["works", "fails", "hangs", "is late"].get(what as usize).copied().unwrap_or("works");
+        let behavior =
+            ["works", "fails", "hangs", "replies late"].get(what as usize).copied().unwrap_or("works");
         let side = || {
             let nodes = (0..32).filter(|n| what & 1 << n != 0).map(|n: u32| (n + 1).to_string());
             nodes.collect::<Vec<_>>().join(", ")
         };
         let text = match kind {
-            FaultKind::Crash => format!("node {node} loses power, and starts again after {ms} ms"),
-            FaultKind::End => format!("the process of node {node} ends"),
-            FaultKind::Blackout => format!("all lose power, and start again within {ms} ms"),
+            FaultKind::Crash => format!("node {node} loses power and restarts after {ms} ms"),
+            FaultKind::End => format!("the process of node {node} exits"),
+            FaultKind::Blackout => format!("all nodes lose power and restart within {ms} ms"),
             FaultKind::Renew => {
-                format!("node {node} loses power and its disk, and starts again as new after {ms} ms")
+                format!("node {node} loses power and its disk, and restarts as a new node after {ms} ms")
             }
-            FaultKind::Pause => format!("node {node} does nothing for {ms} ms"),
-            FaultKind::Freeze => format!("node {node} does nothing for {ms} ms, and its clock stands still"),
-            FaultKind::Halves => format!("nodes {} and the others do not reach each other", side()),
-            FaultKind::Pair => format!("nodes {node} and {what} do not reach each other"),
-            FaultKind::OneWay => format!("node {node} does not reach node {what}"),
-            FaultKind::Deaf => format!("node {node} hears nobody"),
-            FaultKind::Mute => format!("nobody hears node {node}"),
-            FaultKind::Path => format!("address {what} of node {node} is dead"),
-            FaultKind::Flap if what == 0 => format!("node {node} is cut off and comes back every {ms} ms"),
-            FaultKind::Flap => format!("nodes {node} and {what} lose and find each other every {ms} ms"),
-            FaultKind::Noise => format!("{what} of 1000 datagrams are lost, others come late or twice"),
-            FaultKind::Storage => format!("the storage, asked to fence, {mood}"),
-            FaultKind::Power => format!("the power switches {mood}"),
+            FaultKind::Pause => format!("node {node} pauses for {ms} ms"),
+            FaultKind::Freeze => format!("node {node} pauses for {ms} ms, and its clock stops"),
+            FaultKind::Halves => format!("nodes {} are partitioned from the others", side()),
+            FaultKind::Pair => format!("nodes {node} and {what} cannot reach each other"),
+            FaultKind::OneWay => format!("node {node} cannot reach node {what}"),
+            FaultKind::Deaf => format!("node {node} cannot receive"),
+            FaultKind::Mute => format!("node {node} cannot send"),
+            FaultKind::Path => format!("address {what} of node {node} is unreachable"),
+            FaultKind::Flap if what == 0 => format!("the links of node {node} flap every {ms} ms"),
+            FaultKind::Flap => format!("the link between nodes {node} and {what} flaps every {ms} ms"),
+            FaultKind::Noise => {
+                format!("{what} in 1000 datagrams are lost, and others are delayed or duplicated")
+            }
+            FaultKind::Storage => format!("storage fencing {behavior}"),
+            FaultKind::Power => format!("power fencing {behavior}"),
             FaultKind::SlowStore => format!("writes to the stable storage of node {node} take up to {ms} ms"),
             FaultKind::Calendar if ms % 2 == 1 => {
-                format!("the calendar of node {node} goes back by {what} hours")
+                format!("the wall clock of node {node} jumps back by {what} hours")
             }
-            FaultKind::Calendar => format!("the calendar of node {node} goes on by {what} hours"),
-            FaultKind::DiskCut => format!("node {node} does not reach the quorum disk"),
-            FaultKind::DiskTrouble => format!("{what} of 1000 reads and writes of the quorum disk go wrong"),
-            FaultKind::Leave => format!("node {node} leaves, and comes again after {ms} ms"),
+            FaultKind::Calendar => format!("the wall clock of node {node} jumps forward by {what} hours"),
+            FaultKind::DiskCut => format!("node {node} cannot reach the quorum disk"),
+            FaultKind::DiskTrouble => format!("{what} in 1000 reads and writes fail on the quorum disk"),
+            FaultKind::Leave => format!("node {node} leaves and rejoins after {ms} ms"),
             FaultKind::Configure if what == 0 => format!("node {node} changes cluster.conf"),
-            FaultKind::Configure => format!("nodes {node} and {what} change cluster.conf at the same time"),
-            FaultKind::Line => format!(
-                "the replicator's connection, or the lock manager's of node {node}, breaks for {ms} ms"
-            ),
-            FaultKind::Medium => {
-                let mood =
-                    ["errs", "hangs"].get((what as usize).wrapping_sub(1)).copied().unwrap_or("is slow");
-                format!("the replicated disk of node {node} {mood}")
+            FaultKind::Configure => format!("nodes {node} and {what} change cluster.conf concurrently"),
+            FaultKind::Line => {
+                format!("the replication or lock manager connections of node {node} break for {ms} ms")
             }
-            FaultKind::Calm => "everything that lasts is over".to_owned(),
+            FaultKind::Medium => {
+                let behavior =
+                    ["fails", "hangs"].get((what as usize).wrapping_sub(1)).copied().unwrap_or("is slow");
+                format!("the replicated disk of node {node} {behavior}")
+            }
+            FaultKind::Calm => "all ongoing faults end".to_owned(),
         };
         format!("after {after_ms} ms: {text}")
     }
@@ -316,7 +321,7 @@ impl FromStr for ScheduledFault {
             (Some(kind), &[node, what, ms, after_ms]) => {
                 Ok(ScheduledFault { after_ms, kind, node: NodeId(node), what, ms })
             }
-            _ => Err(format!("{text:?} is no accident: KIND-NODE-WHAT-MS-AFTER it is")),
+            _ => Err(format!("invalid fault {text:?}: expected KIND-NODE-WHAT-MS-AFTER")),
         }
     }
 }
@@ -331,7 +336,7 @@ mod tests {
             for seed in 0..50 {
                 let drawn = draw(scenario, &mut SeededRandom::new(seed), 5, 2, None);
                 assert_eq!(drawn.to_string().parse(), Ok(drawn.clone()));
-                assert!(drawn.0.iter().all(|accident| accident.words().starts_with("after")));
+                assert!(drawn.0.iter().all(|fault| fault.words().starts_with("after")));
             }
         }
         assert!("crash-1-2-3".parse::<Schedule>().is_err() && "fire-1-2-3-4".parse::<Schedule>().is_err());

@@ -32,19 +32,19 @@ pub enum FaultScript {
     Fenced,
 }
 
-fn is_active(machine: &SimHost) -> bool {
-    machine.node.as_ref().is_some_and(Node::is_active)
+fn is_active(host: &SimHost) -> bool {
+    host.node.as_ref().is_some_and(Node::is_active)
 }
 
 impl ClusterSim {
     /// Injects one fault and checks its outcome.
-    pub(super) fn tell(&mut self, story: FaultScript, accident: &ScheduledFault) -> Result<(), Failure> {
+    pub(super) fn tell(&mut self, script: FaultScript, fault: &ScheduledFault) -> Result<(), Failure> {
         let ids = self.ids();
-        let Some(&node) = ids.iter().find(|id| **id == accident.node) else { return Ok(()) };
-        let time = u64::from(accident.ms) * MS;
-        self.note("story", &[accident.kind as u64, u64::from(node.0), u64::from(accident.what), time]);
-        match (story, accident.kind) {
-            (FaultScript::Leavers, _) => self.leave_for_good(node),
+        let Some(&node) = ids.iter().find(|id| **id == fault.node) else { return Ok(()) };
+        let time = u64::from(fault.ms) * MS;
+        self.note("scripted fault", &[fault.kind as u64, u64::from(node.0), u64::from(fault.what), time]);
+        match (script, fault.kind) {
+            (FaultScript::Leavers, _) => self.leave_permanently(node),
             (FaultScript::Starts, kind) => self.start_alone(node, kind, time),
             (FaultScript::Ended, FaultKind::Pause) => self.pause_processing(node, time),
             (FaultScript::Ended, _) => self.end_process(node),
@@ -52,61 +52,66 @@ impl ClusterSim {
         }
     }
 
-    fn wait(&mut self, limit: u64, what: &str, is_so: impl Fn(&ClusterSim) -> bool) -> Result<(), Failure> {
+    fn wait(
+        &mut self,
+        limit: u64,
+        what: &str,
+        condition: impl Fn(&ClusterSim) -> bool,
+    ) -> Result<(), Failure> {
         let end = self.now() + limit;
-        while !is_so(self) {
+        while !condition(self) {
             if self.now() >= end {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
-                fail!("{} s later {what}: {}", limit / S, states.join("; "));
+                fail!("after {} s, {what}: {}", limit / S, states.join("; "));
             }
             self.talk_for(50 * MS)?;
         }
         Ok(())
     }
 
-    fn leave_for_good(&mut self, node: NodeId) -> Result<(), Failure> {
+    fn leave_permanently(&mut self, node: NodeId) -> Result<(), Failure> {
         if self.machines.values().filter(|m| !m.host_failure).count() < 2 || self.machines[&node].host_failure
         {
             return Ok(());
         }
-        let machine = self.machine(node);
+        let host = self.machine(node);
         // The node does not restart automatically.
-        (machine.host_failure, machine.uses) = (true, None);
+        (host.host_failure, host.uses) = (true, None);
         let keeps = self.mutation == Some(Mutation::KeepVotes);
         self.with(node, |n, cx| if keeps { n.leave(cx) } else { n.resign(cx) });
-        let what = format!("those that are left have no quorum, though node {node} left for good");
-        let goes_on = |m: &SimHost| {
+        let what = format!("the remaining nodes have no quorum, although node {node} left permanently");
+        let has_resumed = |m: &SimHost| {
             let view = m.node.as_ref().and_then(Node::view);
             is_active(m) && view.is_some_and(|v| v.member(node).is_none())
         };
-        self.wait(LEAVE_TIMEOUT, &what, |c| c.machines.values().filter(|m| !m.host_failure).all(goes_on))
+        self.wait(LEAVE_TIMEOUT, &what, |c| c.machines.values().filter(|m| !m.host_failure).all(has_resumed))
     }
 
-    /// Starts a node while its peer `away` is unavailable. The peer is permanently off, since the same moment or earlier, or only
+    /// Starts a node while its peer `absent` is unavailable. The peer is permanently off, since the same moment or earlier, or only
     /// cut off.
-    fn start_alone(&mut self, away: NodeId, kind: FaultKind, rest: u64) -> Result<(), Failure> {
-        let other = self.ids().into_iter().find(|id| *id != away).unwrap_or(away);
+    fn start_alone(&mut self, absent: NodeId, kind: FaultKind, rest: u64) -> Result<(), Failure> {
+        let other = self.ids().into_iter().find(|id| *id != absent).unwrap_or(absent);
         if kind == FaultKind::Pair {
-            self.cut(away, other);
-            self.cut(other, away);
+            self.cut(absent, other);
+            self.cut(other, absent);
             self.talk_for(rest)?;
         } else {
-            self.crash(away);
-            self.machine(away).host_failure = true;
+            self.crash(absent);
+            self.machine(absent).host_failure = true;
         }
         if kind == FaultKind::Crash {
-            let what = format!("node {other} has not gone on without node {away}");
+            let what = format!("node {other} has not resumed without node {absent}");
             self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.machines[&other]))?;
         }
         self.crash(other);
-        let fights = self.machines[&other].mark.last == LastPeerState::Race;
+        let in_fence_race = self.machines[&other].mark.last == LastPeerState::Race;
         let after = self.random.below(S);
         self.push(after, super::ClusterEvent::Boot(other));
-        if kind == FaultKind::Pair || fights {
+        if kind == FaultKind::Pair || in_fence_race {
             // Whichever node wins the fence race, only one may be quorate at a time.
             self.talk_for(PARTITION_DURATION)?;
         } else {
-            let what = format!("node {other}, which started alone, has not gone on without node {away}");
+            let what = format!("node {other} started alone and has not become active without node {absent}");
             self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.machines[&other]))?;
         }
         self.make_peace();
@@ -124,7 +129,7 @@ impl ClusterSim {
         self.machine(node).paused = self.now() + time;
         self.talk_for(time + S)?;
         if views(self) != before {
-            fail!("node {node} stood still for {} ms, and the others went on without it", time / MS);
+            fail!("node {node} was paused for {} ms, and the other nodes continued without it", time / MS);
         }
         Ok(())
     }
@@ -134,9 +139,9 @@ impl ClusterSim {
     fn fence_member(&mut self, victim: NodeId, kind: FaultKind, delay: u64) -> Result<(), Failure> {
         let ids = self.ids();
         let requester = ids[self.random.below(ids.len() as u64) as usize];
-        let Some(life) = self.life(victim) else { fail!("node {victim} is not in use") };
+        let Some(incarnation) = self.life(victim) else { fail!("node {victim} is not using the storage") };
         if self.with(requester, |node, cx| node.fence(cx, victim)) != Some(Ok(())) {
-            fail!("node {requester} refuses to have node {victim} fenced");
+            fail!("node {requester} refused the request to fence node {victim}");
         }
         // The victim does not boot when the switch turns it back on.
         self.machine(victim).host_failure = true;
@@ -155,9 +160,11 @@ impl ClusterSim {
             // Either side may win a fence race; the invariants check that only one does.
             self.talk_for(FAILOVER_TIMEOUT)?;
         } else {
-            let what = format!("the others have not gone on without node {victim}, which was to be fenced");
-            let others_go_on = |c: &ClusterSim| c.machines.values().filter(|m| m.id != victim).all(is_active);
-            self.wait(FAILOVER_TIMEOUT, &what, |c| c.devices.is_fenced(&life) && others_go_on(c))?;
+            let what =
+                format!("the other nodes have not resumed without node {victim}, which was to be fenced");
+            let others_active =
+                |c: &ClusterSim| c.machines.values().filter(|m| m.id != victim).all(is_active);
+            self.wait(FAILOVER_TIMEOUT, &what, |c| c.devices.is_fenced(&incarnation) && others_active(c))?;
         }
         self.make_peace();
         self.come_together()
@@ -167,14 +174,14 @@ impl ClusterSim {
         let died = Incarnation(self.machines[&node].incarnation);
         self.crash(node);
         self.machine(node).ended = true;
-        let what = format!("the others wait for node {node}, whose process has ended");
-        let goes_on = |m: &SimHost| {
+        let what = format!("the other nodes are still waiting for node {node}, whose process has exited");
+        let has_resumed = |m: &SimHost| {
             let view = m.node.as_ref().and_then(Node::view);
             let without = view.is_some_and(|v| v.member(node).is_none_or(|m| m.incarnation > died));
             is_active(m) && without
         };
         self.wait(EXIT_DETECTION_TIMEOUT, &what, |c| {
-            c.machines.values().filter(|m| m.id != node).all(goes_on)
+            c.machines.values().filter(|m| m.id != node).all(has_resumed)
         })?;
         self.talk_for(S)?;
         self.make_peace();

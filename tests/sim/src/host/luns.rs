@@ -78,7 +78,9 @@ impl Host {
         }
         let Some(result) = scan.finish() else {
             if scan.next_deadline() <= now {
-                fail!("session {at}: a scan neither asks, nor waits, nor ends");
+                fail!(
+                    "session {at}: the scan is stuck: it has no command to send, no future deadline and no result"
+                );
             }
             return Ok(false);
         };
@@ -114,7 +116,7 @@ impl Host {
                 continue;
             }
             if unit.device_type != 0 || unit.designator.is_empty() {
-                fail!("session {at}: a unit that is no disk, or nameless: {unit:?}");
+                fail!("session {at}: a LUN is not a disk or has no designator: {unit:?}");
             }
             self.add_path(at, unit);
         }
@@ -145,10 +147,13 @@ impl Host {
                 match action {
                     DiskAction::Issue { path, token, command } => {
                         let Some(&(at, lun, _)) = self.paths.get(&path) else {
-                            fail!("disk {name} sends a command on a path that it has not");
+                            fail!("disk {name} sent a command on an unknown path");
                         };
                         if command.lun != lun {
-                            fail!("disk {name} sends to LUN {:#x} on the path to {lun:#x}", command.lun);
+                            fail!(
+                                "disk {name} sent a command for LUN {:#x} on the path to LUN {lun:#x}",
+                                command.lun
+                            );
                         }
                         self.send(at, CommandIssuer::Disk { disk: name.clone(), token }, command, trace)?;
                     }
@@ -158,11 +163,11 @@ impl Host {
                     }
                     DiskAction::Reset { path, lun, token } => {
                         let Some(&(at, ..)) = self.paths.get(&path) else {
-                            fail!("disk {name} wants a reset on a path that it has not");
+                            fail!("disk {name} requested a reset on an unknown path");
                         };
                         self.next += 1;
                         let number = self.next;
-                        trace.note(self.now, "reset asked", &[at as u64, number, lun]);
+                        trace.note(self.now, "reset requested", &[at as u64, number, lun]);
                         self.resets.insert((at, number), CommandIssuer::Disk { disk: name.clone(), token });
                         if session!(self, at, manage, number, TmfFunction::LogicalUnitReset, lun).is_none() {
                             self.managed(at, number, None, trace)?;
@@ -170,7 +175,7 @@ impl Host {
                     }
                     DiskAction::Abort { path, lun } => {
                         let Some(&(at, ..)) = self.paths.get(&path) else {
-                            fail!("disk {name} wants an abort on a path that it has not");
+                            fail!("disk {name} requested an abort on an unknown path");
                         };
                         self.next += 1;
                         // No disk waits for the response.
@@ -201,14 +206,14 @@ impl Host {
         trace: &mut Trace,
     ) -> Result<(), Failure> {
         let Some(owner) = self.resets.remove(&(at, number)) else {
-            fail!("session {at}: function {number} is over, but not open");
+            fail!("session {at}: task management function {number} completed, but was not outstanding");
         };
         let end = match response {
             Some(TmfResponse::Complete) => ResetOutcome::Done,
             Some(_) => ResetOutcome::Refused,
             None => ResetOutcome::Lost,
         };
-        trace.note(self.now, "reset over", &[at as u64, number, u64::from(end == ResetOutcome::Done)]);
+        trace.note(self.now, "reset completed", &[at as u64, number, u64::from(end == ResetOutcome::Done)]);
         if let CommandIssuer::Disk { disk, token } = owner
             && let Some(disk) = self.disks.get_mut(&disk)
         {
@@ -226,7 +231,7 @@ impl Host {
         trace: &mut Trace,
     ) -> Result<(), Failure> {
         let Some(owner) = self.commands.remove(&(at, token)) else {
-            fail!("session {at}: command {token} is over, but not open");
+            fail!("session {at}: command {token} completed, but was not outstanding");
         };
         trace.note(self.now, "completed", &[at as u64, token, outcome_number(&completed.outcome)]);
         if let CommandOutcome::Answered { status, sense, .. } = &mut completed.outcome

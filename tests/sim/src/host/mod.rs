@@ -134,7 +134,7 @@ pub struct Host {
     sockets: BTreeMap<LinkId, Socket>,
     links: BTreeMap<(usize, ConnId), LinkId>,
     calls: Vec<ConnectAttempt>,
-    promotable_volumes: Vec<PendingBuffers>,
+    pending_buffers: Vec<PendingBuffers>,
     finished: Rc<CompletionQueue>,
     next: u64,
     /// The host is logging out permanently.
@@ -171,7 +171,7 @@ impl Host {
             sockets: BTreeMap::new(),
             links: BTreeMap::new(),
             calls: Vec::new(),
-            promotable_volumes: Vec::new(),
+            pending_buffers: Vec::new(),
             finished: Rc::default(),
             next: 0,
             leaving: false,
@@ -203,9 +203,9 @@ impl Host {
             None => c.again,
         });
         let disks = self.disks.values().map(Disk::next_deadline);
-        let promotable_volumes = self.promotable_volumes.iter().map(|r| r.at);
+        let pending_buffers = self.pending_buffers.iter().map(|r| r.at);
         let calls = self.calls.iter().map(|c| c.due);
-        sessions.chain(disks).chain(promotable_volumes).chain(calls).min().unwrap_or(Mono::NEVER)
+        sessions.chain(disks).chain(pending_buffers).chain(calls).min().unwrap_or(Mono::NEVER)
     }
 
     /// Takes the connection attempts that are due. Answer each with [`Host::answered`], or postpone it with [`Host::put_off`].
@@ -239,9 +239,9 @@ impl Host {
     /// Runs until no more progress is possible at this time.
     pub fn pump(&mut self, now: Mono, net: &mut StreamNetwork, trace: &mut Trace) -> Result<(), Failure> {
         self.now = now;
-        for turn in 0.. {
-            if turn > ITERATIONS_MAX {
-                fail!("the host is busy for ever at one point in time");
+        for iteration in 0.. {
+            if iteration > ITERATIONS_MAX {
+                fail!("the host is in an endless loop without time advancing");
             }
             let mut any = self.tick();
             any |= self.give_back();
@@ -258,17 +258,17 @@ impl Host {
     fn machines(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> Result<bool, Failure> {
         let mut any = false;
         for at in 0..self.carriers.len() {
-            let mut over = None;
+            let mut end_reason = None;
             while let Some(action) = self.carriers[at].session.as_mut().and_then(Session::poll_action) {
                 any = true;
                 match action {
                     // Defer this action, because completions of commands submitted after the session ended may follow it.
-                    SessionAction::Ended(_) if over.is_some() => fail!("session {at} ended twice"),
-                    SessionAction::Ended(end) => over = Some(end),
+                    SessionAction::Ended(_) if end_reason.is_some() => fail!("session {at} ended twice"),
+                    SessionAction::Ended(end) => end_reason = Some(end),
                     action => self.action(at, action, net, trace)?,
                 }
             }
-            if let Some(end) = over {
+            if let Some(end) = end_reason {
                 self.session_ended(at, &end, trace)?;
             }
             any |= self.scan(at, trace)?;
@@ -329,7 +329,9 @@ impl Host {
     ) -> Result<(), Failure> {
         match action {
             SessionAction::Connect { conn, to } => {
-                let HostName::Ip(ip) = to.host else { fail!("session {at} connects to {to}") };
+                let HostName::Ip(ip) = to.host else {
+                    fail!("session {at} connects to {to}, which is not an IP address")
+                };
                 if !self.carriers[at].conns.insert(conn) {
                     fail!("session {at} uses {conn:?} twice");
                 }
@@ -351,7 +353,7 @@ impl Host {
                 if !self.carriers[at].conns.remove(&conn) {
                     fail!("session {at} closes {conn:?}, which is not open");
                 }
-                trace.note(self.now, "hang up", &[at as u64, u64::from(conn.0)]);
+                trace.note(self.now, "disconnect", &[at as u64, u64::from(conn.0)]);
                 self.calls.retain(|c| c.id != (at, conn));
                 self.hang_up(at, conn, net);
             }
@@ -366,13 +368,15 @@ impl Host {
                 }
             }
             SessionAction::ReplacementTimedOut => {
-                trace.note(self.now, "replacement time over", &[at as u64]);
+                trace.note(self.now, "replacement timeout", &[at as u64]);
                 self.lost_paths = true;
                 if self.config.mutation != Some(Mutation::ForgetPathFailed) {
                     self.tell_paths(at, Disk::path_failed);
                 }
             }
-            SessionAction::Discovered(_) => fail!("session {at} is no discovery"),
+            SessionAction::Discovered(_) => {
+                fail!("session {at} reported a discovery result, but is not a discovery session")
+            }
             SessionAction::UnitEvent { lun, .. } => {
                 if let Some((disk, mut cx)) = self.disk_at(at, lun) {
                     disk.refresh(&mut cx);
@@ -404,13 +408,13 @@ impl Host {
             fail!("session {at} ended ({end:?}) and left connections open: {:?}", c.conns);
         }
         if matches!(end, SessionEndReason::LoggedOut | SessionEndReason::LogoutTimedOut) && !self.leaving {
-            fail!("session {at} logged out by itself");
+            fail!("session {at} logged out without being asked to");
         }
         c.session = None;
         c.up = false;
         c.again = self.now + Duration::from_millis(1 + self.random.below(500));
         if let Some(lost) = self.commands.keys().chain(self.resets.keys()).find(|k| k.0 == at) {
-            fail!("session {at} ended ({end:?}) with command {} open", lost.1);
+            fail!("session {at} ended ({end:?}) with command {} outstanding", lost.1);
         }
         self.carriers[at].scan = None;
         self.carriers[at].scanning = false;
@@ -472,9 +476,7 @@ impl Host {
 
     /// Whether every session is logged out.
     pub fn has_left(&self) -> bool {
-        self.leaving
-            && self.carriers.iter().all(|c| c.session.is_none())
-            && self.promotable_volumes.is_empty()
+        self.leaving && self.carriers.iter().all(|c| c.session.is_none()) && self.pending_buffers.is_empty()
     }
 
     /// Kills the host's process. Its state machines are shut down without any network traffic so that they return what they hold.
@@ -493,7 +495,7 @@ impl Host {
             self.pump(self.now, &mut void, &mut silence)?;
             self.calls.clear();
             if self.now > limit {
-                fail!("the host's sessions do not end without their connections");
+                fail!("the host's sessions did not end after losing their connections");
             }
             self.now = self
                 .next_due()
@@ -509,12 +511,18 @@ impl Host {
     pub fn check_over(&mut self, open: usize) -> Result<(), Failure> {
         let finished = self.finished();
         if finished.len() != open {
-            fail!("{} requests came back without their disks' last path, {open} were open", finished.len());
+            fail!(
+                "{} requests completed after their disks lost the last path, but {open} were outstanding",
+                finished.len()
+            );
         }
         drop(finished);
         self.disks.clear();
         if self.pool.used_bytes() > 0 {
-            fail!("the host holds {} bytes of buffers after its last session", self.pool.used_bytes());
+            fail!(
+                "the host still uses {} bytes of buffers after its last session ended",
+                self.pool.used_bytes()
+            );
         }
         Ok(())
     }

@@ -84,17 +84,16 @@ impl Host {
         let Some(socket) = self.sockets.remove(&link) else { return };
         if socket.armed.is_some() || socket.sending.is_some() {
             let at = self.now + Duration::from_micros(self.random.below(3_000));
-            let promotable_volumes =
-                PendingBuffers { at, id: socket.id, rx: socket.armed, tx: socket.sending };
-            self.promotable_volumes.push(promotable_volumes);
+            let buffers = PendingBuffers { at, id: socket.id, rx: socket.armed, tx: socket.sending };
+            self.pending_buffers.push(buffers);
         }
     }
 
     /// Returns the buffers that the kernel has released.
     pub(super) fn give_back(&mut self) -> bool {
         let now = self.now;
-        let (due, rest): (Vec<_>, Vec<_>) = self.promotable_volumes.drain(..).partition(|r| r.at <= now);
-        self.promotable_volumes = rest;
+        let (due, rest): (Vec<_>, Vec<_>) = self.pending_buffers.drain(..).partition(|r| r.at <= now);
+        self.pending_buffers = rest;
         let any = !due.is_empty();
         for PendingBuffers { id: (at, conn), rx, tx, .. } in due {
             let keep = self.config.mutation == Some(Mutation::KeepBatches);
@@ -162,12 +161,12 @@ impl Host {
             s.sending = batch;
         }
         let Some(s) = self.sockets.get_mut(&link) else { return true };
-        let room = net.room(link, LinkSide::Caller);
-        if room == 0 {
+        let capacity = net.room(link, LinkSide::Caller);
+        if capacity == 0 {
             return false;
         }
         let Some(batch) = s.sending.take() else { return false };
-        let bytes = partial_io::gather(&batch, room, &mut self.random);
+        let bytes = partial_io::gather(&batch, capacity, &mut self.random);
         let n = net.send(self.now, link, LinkSide::Caller, &bytes);
         s.transmit = true;
         trace.note(self.now, "host tx", &[link.0, n as u64]);

@@ -348,10 +348,10 @@ impl Initiator {
     }
 
     /// Sends a command. Check [`Initiator::may_send`] first.
-    pub fn send(&mut self, now: Mono, net: &mut StreamNetwork, ask: CommandRequest) {
+    pub fn send(&mut self, now: Mono, net: &mut StreamNetwork, request: CommandRequest) {
         let itt = self.itt();
         let s = self.settings;
-        let len = ask.data.len() as u32;
+        let len = request.data.len() as u32;
         let immediate = if s.immediate { len.min(s.first_burst).min(s.out_segment) } else { 0 };
         // If immediate data is allowed, sending only part of it or none is also legal.
         let immediate = if immediate > 512 && self.random.below(4) == 0 { 512 } else { immediate };
@@ -361,7 +361,7 @@ impl Initiator {
         let command = ScsiCommand {
             immediate: false,
             final_: unsolicited == 0,
-            read: ask.read > 0,
+            read: request.read > 0,
             write: len > 0,
             attribute: match itt % 23 {
                 7 | 9 => TaskAttribute::Ordered,
@@ -369,21 +369,21 @@ impl Initiator {
                 _ => TaskAttribute::Simple,
             },
             priority: 0,
-            lun: iscsi::lun::encode(ask.unit).unwrap_or(0),
+            lun: iscsi::lun::encode(request.unit).unwrap_or(0),
             itt: Tag(itt),
-            expected_len: ask.read.max(len),
+            expected_len: request.read.max(len),
             cmd_sn,
             exp_stat_sn: self.exp_stat_sn,
-            cdb: ask.cdb,
+            cdb: request.cdb,
             ahs_len: 0,
             data_len: immediate,
         };
         let mut bhs = [0; BHS_LEN];
         command.encode(&mut bhs);
-        let data = ask.data[..immediate as usize].to_vec();
+        let data = request.data[..immediate as usize].to_vec();
         self.put(&bhs, &data);
         let pending = PendingCommand {
-            ask,
+            ask: request,
             cmd_sn,
             got: Vec::new(),
             data_sn: 0,
@@ -530,8 +530,8 @@ impl Initiator {
             "DefaultTime2Retain=0".to_owned(),
             "ErrorRecoveryLevel=0".to_owned(),
         ];
-        let life = self.life().map(|life| format!("{INCARNATION_KEY}={life}"));
-        let text: Vec<u8> = text.iter().chain(&life).flat_map(|t| t.bytes().chain([0])).collect();
+        let incarnation = self.life().map(|incarnation| format!("{INCARNATION_KEY}={incarnation}"));
+        let text: Vec<u8> = text.iter().chain(&incarnation).flat_map(|t| t.bytes().chain([0])).collect();
         let request = LoginRequest {
             continues: false,
             stage: LoginStage::Operational,

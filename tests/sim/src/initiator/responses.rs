@@ -24,7 +24,7 @@ impl Initiator {
             let total = frame.wire_len(s.header_digest, s.data_digest);
             if frame.data_len > s.in_segment {
                 fail!(
-                    "initiator {}: a data segment of {} bytes, {} allowed",
+                    "initiator {}: received a data segment of {} bytes, but only {} are allowed",
                     self.index,
                     frame.data_len,
                     s.in_segment
@@ -36,11 +36,11 @@ impl Initiator {
             let pdu: Vec<u8> = self.rx.drain(..total).collect();
             let start = BHS_LEN + if s.header_digest { DIGEST_LEN } else { 0 };
             if s.header_digest && pdu[BHS_LEN..start] != digest::header(&bhs, &[]) {
-                fail!("initiator {}: a wrong header digest", self.index);
+                fail!("initiator {}: wrong header digest", self.index);
             }
             let data = &pdu[start..start + frame.data_len as usize];
             if s.data_digest && !data.is_empty() && pdu[total - DIGEST_LEN..] != digest::data([data]) {
-                fail!("initiator {}: a wrong data digest", self.index);
+                fail!("initiator {}: wrong data digest", self.index);
             }
             let response = match ResponsePdu::parse(&bhs) {
                 Ok(r) => r,
@@ -66,13 +66,16 @@ impl Initiator {
         if let (SessionPhase::Login { .. }, ResponsePdu::Login(l)) = (self.phase, &response) {
             if self.fenced && l.status == LoginStatus::AuthorizationFailure {
                 if data != format!("{INCARNATION_KEY}={INCARNATION_FENCED}\0").as_bytes() {
-                    fail!("a fenced life is not told: {:?}", String::from_utf8_lossy(data));
+                    fail!(
+                        "the login response does not say that the incarnation is fenced: {:?}",
+                        String::from_utf8_lossy(data)
+                    );
                 }
                 self.drop_link(now, net);
                 return Ok(());
             }
             if self.must_fail {
-                fail!("the login of a fenced life ended with {}", l.status.text());
+                fail!("the login of a fenced incarnation ended with {}", l.status.text());
             }
             if !l.status.is_success() {
                 fail!("the login was refused: {}", l.status.text());
@@ -82,7 +85,7 @@ impl Initiator {
             return self.logged_in(l.transit, data);
         }
         if matches!(self.phase, SessionPhase::Login { .. }) {
-            fail!("{response:?} during the login");
+            fail!("unexpected {response:?} during login");
         }
         match response {
             ResponsePdu::DataIn(d) => self.data_in(&d, data),
@@ -98,13 +101,13 @@ impl Initiator {
                     self.answer_nop(n.ttt, n.lun);
                     Ok(())
                 } else {
-                    fail!("a NOP-In that answers nothing: {n:?}")
+                    fail!("received a NOP-In that matches no NOP-Out: {n:?}")
                 }
             }
             ResponsePdu::Logout(l) => {
                 self.status(&l.sn)?;
                 if !matches!(self.phase, SessionPhase::Leaving { .. }) {
-                    fail!("a logout response without a request");
+                    fail!("received a logout response without a request");
                 }
                 self.drop_link(now, net);
                 Ok(())
@@ -117,7 +120,7 @@ impl Initiator {
                 self.drop_link(now, net);
                 Ok(())
             }
-            other => fail!("{other:?} was not asked for"),
+            other => fail!("unsolicited {other:?}"),
         }
     }
 
@@ -126,9 +129,14 @@ impl Initiator {
         let mut agreed = NegotiatedParams { in_segment: self.offer.in_segment, ..defaults() };
         let text = String::from_utf8_lossy(data).into_owned();
         for pair in text.split('\0').filter(|p| !p.is_empty()) {
-            let Some((key, value)) = pair.split_once('=') else { fail!("{pair:?} in a login response") };
-            let number =
-                || value.parse::<u32>().map_err(|_| Failure(format!("{pair:?} in a login response")));
+            let Some((key, value)) = pair.split_once('=') else {
+                fail!("invalid pair {pair:?} in a login response")
+            };
+            let number = || {
+                value
+                    .parse::<u32>()
+                    .map_err(|_| Failure(format!("invalid number in {pair:?} in a login response")))
+            };
             match key {
                 // RFC 7143 6.2: earlier results make the key irrelevant (13.14: no unsolicited data).
                 _ if value == "Irrelevant" => {}
@@ -143,14 +151,14 @@ impl Initiator {
             }
         }
         if transit != Some(LoginStage::FullFeature) {
-            fail!("the login does not end after one exchange: {text:?}");
+            fail!("the login needs more than one exchange: {text:?}");
         }
         if agreed.initial_r2t && !agreed.immediate {
             agreed.first_burst = 0;
         }
         if agreed.first_burst > agreed.max_burst || agreed.max_burst > self.offer.max_burst {
             fail!(
-                "bursts of {} and {} were agreed on, {} offered",
+                "negotiated FirstBurstLength {} and MaxBurstLength {}, but offered MaxBurstLength {}",
                 agreed.first_burst,
                 agreed.max_burst,
                 self.offer.max_burst
@@ -158,10 +166,10 @@ impl Initiator {
         }
         if agreed.header_digest && !self.offer.header_digest || agreed.data_digest && !self.offer.data_digest
         {
-            fail!("a digest that was not offered");
+            fail!("negotiated a digest that was not offered");
         }
         if agreed.initial_r2t != (self.offer.initial_r2t) && !agreed.initial_r2t {
-            fail!("InitialR2T=No against an offer of Yes");
+            fail!("negotiated InitialR2T=No, but offered Yes");
         }
         self.settings = agreed;
         self.phase = SessionPhase::Up { link };
@@ -174,7 +182,7 @@ impl Initiator {
     /// Processes the sequence numbers of a PDU without status.
     fn numbers(&mut self, sn: &TargetSequenceNumbers) -> Result<(), Failure> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
-            fail!("ExpCmdSN {} where {} is the next to be sent", sn.exp_cmd_sn, self.cmd_sn);
+            fail!("received ExpCmdSN {}, but the next CmdSN is {}", sn.exp_cmd_sn, self.cmd_sn);
         }
         if sn.max_cmd_sn.precedes(sn.exp_cmd_sn.minus(1)) {
             return Ok(());
@@ -188,7 +196,7 @@ impl Initiator {
     /// Processes the sequence numbers of a PDU with status, whose StatSN must be the next one (RFC 7143 4.2.2.2).
     fn status(&mut self, sn: &TargetSequenceNumbers) -> Result<(), Failure> {
         if sn.stat_sn != self.exp_stat_sn {
-            fail!("StatSN {} where {} is next", sn.stat_sn, self.exp_stat_sn);
+            fail!("received StatSN {}, expected {}", sn.stat_sn, self.exp_stat_sn);
         }
         self.exp_stat_sn = sn.stat_sn.next();
         self.numbers(sn)
@@ -219,15 +227,24 @@ impl Initiator {
             self.numbers(&d.sn)?;
         }
         let Some(t) = self.tasks.get_mut(&d.itt.0) else {
-            fail!("Data-In for tag {:#x}, which has no command: answered or aborted before", d.itt.0);
+            fail!(
+                "received Data-In for tag {:#x}, whose command has already completed or been aborted",
+                d.itt.0
+            );
         };
         if d.data_sn != Serial(t.data_sn) || d.offset as usize != t.got.len() {
-            fail!("Data-In {} at {} where {} at {} is next", d.data_sn, d.offset, t.data_sn, t.got.len());
+            fail!(
+                "received Data-In {} at offset {}, expected {} at offset {}",
+                d.data_sn,
+                d.offset,
+                t.data_sn,
+                t.got.len()
+            );
         }
         t.data_sn += 1;
         t.got.extend_from_slice(data);
         if t.got.len() > t.ask.read as usize {
-            fail!("{} bytes of data, {} asked for", t.got.len(), t.ask.read);
+            fail!("received {} bytes of data, but requested {}", t.got.len(), t.ask.read);
         }
         if let Some(status) = d.status {
             let missing = t.ask.read as usize - t.got.len();
@@ -240,7 +257,10 @@ impl Initiator {
     fn scsi_response(&mut self, r: &ScsiResponse, data: &[u8]) -> Result<(), Failure> {
         self.status(&r.sn)?;
         let Some(t) = self.tasks.get(&r.itt.0) else {
-            fail!("a response for tag {:#x}, which has no command: answered or aborted before", r.itt.0);
+            fail!(
+                "received a response for tag {:#x}, whose command has already completed or been aborted",
+                r.itt.0
+            );
         };
         if t.ask.read > 0 && r.status == 0 {
             check_residual(r.residual, t.ask.read as usize - t.got.len())?;
@@ -248,7 +268,7 @@ impl Initiator {
         let sense = match data {
             [] => &[],
             [a, b, rest @ ..] if usize::from(u16::from_be_bytes([*a, *b])) <= rest.len() => rest,
-            _ => fail!("a response with {} bytes of sense data that do not add up", data.len()),
+            _ => fail!("the sense length does not fit the data segment of {} bytes", data.len()),
         };
         if (r.status == 0x02) == sense.is_empty() {
             fail!("status {:#04x} with {} bytes of sense data", r.status, sense.len());
@@ -267,19 +287,22 @@ impl Initiator {
         self.numbers(&r.sn)?;
         let max_burst = self.settings.max_burst;
         let Some(t) = self.tasks.get_mut(&r.itt.0) else {
-            fail!("an R2T for tag {:#x}, which has no command: answered or aborted before", r.itt.0);
+            fail!(
+                "received an R2T for tag {:#x}, whose command has already completed or been aborted",
+                r.itt.0
+            );
         };
         let end = u64::from(r.offset) + u64::from(r.desired_len);
         if r.desired_len > max_burst || end > t.ask.data.len() as u64 {
             fail!(
-                "an R2T for {} bytes at {} of {}, bursts of {max_burst}",
+                "invalid R2T for {} bytes at offset {} of {}; MaxBurstLength is {max_burst}",
                 r.desired_len,
                 r.offset,
                 t.ask.data.len()
             );
         }
         if r.r2t_sn != Serial(t.r2t_sn) {
-            fail!("R2TSN {} where {} is next", r.r2t_sn, t.r2t_sn);
+            fail!("received R2TSN {}, expected {}", r.r2t_sn, t.r2t_sn);
         }
         t.r2t_sn += 1;
         self.data_out(r.itt.0, r.ttt, r.offset, r.desired_len);
@@ -288,9 +311,9 @@ impl Initiator {
 
     fn managed(&mut self, itt: Tag, response: TmfResponse) -> Result<(), Failure> {
         let Some((m, _)) = self.managing.remove(&itt.0) else {
-            fail!("a task management response for tag {:#x}, which has no request", itt.0);
+            fail!("received a task management response for tag {:#x}, which matches no request", itt.0);
         };
-        let over: Vec<u32> = match (m.function, response) {
+        let aborted: Vec<u32> = match (m.function, response) {
             // After Function Complete or Task Does Not Exist, the task gets no response (RFC 7143 11.6.1).
             (TmfFunction::AbortTask, TmfResponse::Complete | TmfResponse::NoTask) => {
                 m.reference.into_iter().filter(|r| self.tasks.contains_key(r)).collect()
@@ -299,7 +322,7 @@ impl Initiator {
             (_, TmfResponse::Complete) => self.before(m.before, |t| t.ask.unit == m.unit),
             (function, response) => fail!("{function:?} was answered with {response:?}"),
         };
-        for itt in over {
+        for itt in aborted {
             if let Some(t) = self.tasks.remove(&itt) {
                 self.told.push(InitiatorEvent::Ended {
                     token: t.ask.token,
@@ -328,7 +351,7 @@ impl Initiator {
 fn check_residual(residual: Residual, missing: usize) -> Result<(), Failure> {
     let want = if missing == 0 { Residual::None } else { Residual::Underflow(missing as u32) };
     if residual != want {
-        fail!("residual {residual:?} where {missing} bytes are missing");
+        fail!("received residual {residual:?}, but {missing} bytes are missing");
     }
     Ok(())
 }

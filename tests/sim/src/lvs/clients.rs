@@ -56,7 +56,7 @@ impl Clients {
             let found = director.table.find(tuple, now).map(|found| found.course.destination);
             if found != Some(*server) {
                 fail!(
-                    "I13: director {} is master, and has {found:?} for {}, not {server}",
+                    "I13: director {} is master, but has {found:?} for {} instead of {server}",
                     at + 1,
                     tuple.source
                 );
@@ -79,14 +79,14 @@ impl Clients {
         let which = random.below(self.flows.len() as u64) as usize;
         let (flow, closes) = (&self.flows[which], random.one_in(4));
         let flags = if closes { TcpFlags::ACK | TcpFlags::FIN } else { TcpFlags::ACK };
-        let is_owed = director.is_master() && flow.owed_by & 1 << at != 0;
+        let must_know = director.is_master() && flow.owed_by & 1 << at != 0;
         let end = match send(director, flow.tuple, flags, now) {
             PacketVerdict::Forward(found) if found.course.destination == flow.server => 0,
             // Without the address, the director's kernel drops the packet. With it, the kernel resets the connection.
             PacketVerdict::Pass if !director.is_master() => 3,
-            PacketVerdict::Pass if !is_owed => 2,
+            PacketVerdict::Pass if !must_know => 2,
             other => fail!(
-                "I13: {} was at {}, and director {} says {other:?}",
+                "I13: {} was connected to {}, but director {} returned {other:?}",
                 flow.tuple.source,
                 flow.server,
                 at + 1
@@ -115,7 +115,7 @@ impl Clients {
                 self.ends[1] += 1;
                 return Ok(());
             }
-            other => fail!("a new connection gets {other:?} with {balance:?}"),
+            other => fail!("a new connection got {other:?} with {balance:?}"),
         };
         let to = found.course.destination;
         if !(0..SERVERS).any(|number| server(number) == to && balance.weights[number] > 0) {

@@ -138,8 +138,8 @@ impl Director {
     /// Handles expired timers and returns the messages to send.
     pub fn turn(&mut self, now: Mono) -> Vec<Message> {
         self.sync.work(&mut self.table, now);
-        let told = std::iter::from_fn(|| self.sync.transmit(now));
-        let mut sent: Vec<Message> = told.map(|(to, bytes)| Message::Sync(to, bytes)).collect();
+        let outgoing = std::iter::from_fn(|| self.sync.transmit(now));
+        let mut sent: Vec<Message> = outgoing.map(|(to, bytes)| Message::Sync(to, bytes)).collect();
         self.said.extend(std::iter::from_fn(|| self.sync.notice()).map(|notice| format!("{notice:?}")));
         self.vrrp.set_may_become_master(self.sync.is_whole() || self.mutation == Some(Mutation::TakeEarly));
         self.deadline = self.vrrp.tick(now).min(self.sync.deadline());
@@ -153,7 +153,7 @@ impl Director {
                     self.has_announced = true;
                     sent.extend((0..repeat).map(|_| Message::Announcement));
                 }
-                VrrpAction::Say(words) | VrrpAction::Warn(words) => self.said.push(words),
+                VrrpAction::Say(text) | VrrpAction::Warn(text) => self.said.push(text),
                 VrrpAction::Run(_) => {}
             }
         }

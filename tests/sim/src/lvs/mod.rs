@@ -30,7 +30,8 @@ use crate::{Failure, fail};
 /// The scenario's name.
 pub const NAME: &str = "lvs";
 /// The scenario's description.
-pub const ABOUT: &str = "directors with VRRP and sync: crashes, cuts, loss, and weights that change";
+pub const ABOUT: &str =
+    "directors with VRRP and connection sync: crashes, partitions, packet loss and changing weights";
 
 const CLIENTS: NodeId = NodeId(9);
 const EPISODES: usize = 4;
@@ -66,7 +67,7 @@ pub struct LvsSim {
     net: DatagramNetwork,
     trace: Trace,
     mutation: Option<Mutation>,
-    places: Vec<DirectorHost>,
+    hosts: Vec<DirectorHost>,
     balance: BalancerConfig,
     clients: Clients,
     /// The time from which the network counts as healthy.
@@ -102,8 +103,8 @@ impl LvsSim {
     /// Creates the simulation for a seed.
     pub fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> LvsSim {
         let mut random = SeededRandom::new(seed);
-        let place = |instance| DirectorHost { instance, director: None, is_plugged: true, is_leaving: false };
-        let places = instances(&mut random).into_iter().map(place).collect();
+        let host = |instance| DirectorHost { instance, director: None, is_plugged: true, is_leaving: false };
+        let hosts = instances(&mut random).into_iter().map(host).collect();
         let scheduler = random.pick(&Scheduler::ALL).0;
         let forward = random.pick(&[ForwardMethod::Nat, ForwardMethod::Route]);
         LvsSim {
@@ -112,7 +113,7 @@ impl LvsSim {
             net: DatagramNetwork::new(1, NetworkConditions::CALM),
             trace: Trace::new(verbose.into()),
             mutation,
-            places,
+            hosts,
             balance: BalancerConfig { scheduler, forward, weights: [1; SERVERS] },
             clients: Clients::default(),
             calm_at: Mono::NEVER,
@@ -122,15 +123,15 @@ impl LvsSim {
 
     /// Runs the simulation to its end.
     pub fn run(mut self) -> Result<RunSummary, (Failure, RunSummary)> {
-        let ended = self.stories();
+        let ended = self.run_episodes();
         let (hash, events, ends) = (self.trace.hash(), self.trace.events(), self.clients.ends);
         let summary = RunSummary { hash, events, ends, ..self.summary };
         ended.map(|()| summary).map_err(|failure| (failure, summary))
     }
 
-    fn stories(&mut self) -> Result<(), Failure> {
+    fn run_episodes(&mut self) -> Result<(), Failure> {
         self.time.after(ms(1), LvsEvent::Client);
-        self.mend()?;
+        self.end_faults()?;
         self.settle(SYNC_SETTLE_MS + 1000)?;
         for _ in 0..EPISODES {
             match self.random.below(4) {
@@ -144,31 +145,31 @@ impl LvsSim {
 
     /// The master fails, and returns before or after another director has taken over.
     fn failover(&mut self) -> Result<(), Failure> {
-        let Some(at) = self.clients.neighbour else { fail!("I12: nobody has announced the address") };
+        let Some(at) = self.clients.neighbour else { fail!("I12: no director has announced the address") };
         let how = self.random.below(3);
-        self.take_away(at, how);
+        self.take_down(at, how);
         if self.random.one_in(3) {
             let pause = self.random.below(700);
             self.pass(pause)?;
         } else {
             self.settle(1600)?;
         }
-        self.mend()?;
+        self.end_faults()?;
         self.settle(SYNC_SETTLE_MS + 1000)
     }
 
     /// Cuts one director off from the others, and possibly from the clients, while its link stays up.
     fn partition(&mut self) -> Result<(), Failure> {
-        let (at, now) = (self.random.below(self.places.len() as u64) as usize, self.time.now());
+        let (at, now) = (self.random.below(self.hosts.len() as u64) as usize, self.time.now());
         let clients = self.random.one_in(2).then_some(CLIENTS);
-        for other in (0..self.places.len()).map(node).chain(clients) {
+        for other in (0..self.hosts.len()).map(node).chain(clients) {
             self.net.cut(now, node(at), other);
             self.net.cut(now, other, node(at));
         }
         self.disturb("partition", at);
         let length = 1000 + self.random.below(1000);
         self.pass(length)?;
-        self.mend()?;
+        self.end_faults()?;
         self.settle(1600)?;
         self.settle(SYNC_SETTLE_MS - 1400)
     }
@@ -176,10 +177,10 @@ impl LvsSim {
     fn storm(&mut self) -> Result<(), Failure> {
         self.net.weather = NetworkConditions::noisy(self.random.pick(&[0, 30, 300]));
         for _ in 0..2 + self.random.below(7) {
-            let [at, to] = [(); 2].map(|()| self.random.below(self.places.len() as u64) as usize);
+            let [at, to] = [(); 2].map(|()| self.random.below(self.hosts.len() as u64) as usize);
             self.disturb("storm", at);
             match self.random.below(8) {
-                how @ 0..3 => self.take_away(at, how),
+                how @ 0..3 => self.take_down(at, how),
                 3 | 4 => self.bring_back(at)?,
                 5 => self.net.cut(self.time.now(), node(at), node(to)),
                 6 => self.net.cut(self.time.now(), node(at), CLIENTS),
@@ -188,7 +189,7 @@ impl LvsSim {
             let pause = self.random.below(900);
             self.pass(pause)?;
         }
-        self.mend()?;
+        self.end_faults()?;
         self.settle(u64::from(REFRESH_MS) + SYNC_SETTLE_MS)
     }
 
@@ -199,57 +200,57 @@ impl LvsSim {
     }
 
     /// Takes a director down by a crash, a graceful stop or an unplugged cable.
-    fn take_away(&mut self, at: usize, how: u64) {
-        let (now, place) = (self.time.now(), &mut self.places[at]);
-        let Some(director) = &mut place.director else { return };
+    fn take_down(&mut self, at: usize, how: u64) {
+        let (now, host) = (self.time.now(), &mut self.hosts[at]);
+        let Some(director) = &mut host.director else { return };
         self.trace.note(now, ["crash", "stop", "unplug"][how as usize], &[node(at).0.into()]);
         match how {
             0 => {
                 self.summary.crashes += 1;
-                self.bury(at);
+                self.remove_director(at);
             }
             1 => {
                 director.leave(now);
-                place.is_leaving = true;
+                host.is_leaving = true;
             }
             _ => {
                 director.cable(false, now);
-                place.is_plugged = false;
+                host.is_plugged = false;
                 self.disturb("cut", at);
             }
         }
     }
 
-    fn bury(&mut self, at: usize) {
-        (self.places[at].director, self.places[at].is_leaving) = (None, false);
+    fn remove_director(&mut self, at: usize) {
+        (self.hosts[at].director, self.hosts[at].is_leaving) = (None, false);
         self.clients.forgive(at);
     }
 
     fn bring_back(&mut self, at: usize) -> Result<(), Failure> {
-        if self.places[at].is_leaving {
-            self.bury(at);
+        if self.hosts[at].is_leaving {
+            self.remove_director(at);
         }
-        let (now, place) = (self.time.now(), &mut self.places[at]);
-        if place.director.is_none() {
+        let (now, host) = (self.time.now(), &mut self.hosts[at]);
+        if host.director.is_none() {
             self.trace.note(now, "start", &[node(at).0.into()]);
             let mut director =
-                Director::start(node(at), &place.instance, self.random.next_u64(), self.mutation, now);
+                Director::start(node(at), &host.instance, self.random.next_u64(), self.mutation, now);
             director.set(&self.balance).map_err(|fault| Failure(fault.0))?;
-            (place.director, place.is_plugged) = (Some(director), false);
+            (host.director, host.is_plugged) = (Some(director), false);
         }
-        if let (Some(director), false) = (&mut place.director, place.is_plugged) {
+        if let (Some(director), false) = (&mut host.director, host.is_plugged) {
             director.cable(true, now);
-            place.is_plugged = true;
+            host.is_plugged = true;
         }
         Ok(())
     }
 
     /// Ends all faults.
-    fn mend(&mut self) -> Result<(), Failure> {
-        self.trace.note(self.time.now(), "mend", &[]);
+    fn end_faults(&mut self) -> Result<(), Failure> {
+        self.trace.note(self.time.now(), "faults end", &[]);
         self.net.restore();
         self.net.weather = NetworkConditions::CALM;
-        (0..self.places.len()).try_for_each(|at| self.bring_back(at))?;
+        (0..self.hosts.len()).try_for_each(|at| self.bring_back(at))?;
         self.calm_at = self.calm_at.min(self.time.now() + ms(SYNC_SETTLE_MS));
         self.spread();
         Ok(())
@@ -257,7 +258,7 @@ impl LvsSim {
 
     fn spread(&mut self) {
         if self.time.now() >= self.calm_at {
-            let alive = self.places.iter().enumerate().filter(|(_, place)| place.director.is_some());
+            let alive = self.hosts.iter().enumerate().filter(|(_, host)| host.director.is_some());
             self.clients.spread(alive.fold(0, |all, (at, _)| all | 1 << at), self.time.now());
         }
     }
@@ -265,16 +266,16 @@ impl LvsSim {
     /// Lets time pass, and then checks I12.
     fn settle(&mut self, count_ms: u64) -> Result<(), Failure> {
         self.pass(count_ms)?;
-        let is_master = |at: &usize| self.places[*at].director.as_ref().is_some_and(Director::is_master);
-        let masters: Vec<usize> = (0..self.places.len()).filter(is_master).collect();
+        let is_master = |at: &usize| self.hosts[*at].director.as_ref().is_some_and(Director::is_master);
+        let masters: Vec<usize> = (0..self.hosts.len()).filter(is_master).collect();
         let [master] = masters[..] else {
-            fail!("I12: there are {} masters in a quiet network", masters.len())
+            fail!("I12: there are {} masters on a healthy network", masters.len())
         };
         if self.clients.neighbour != Some(master) {
             let known = self.clients.neighbour.map(|at| at + 1);
-            fail!("I12: director {} is master, and the clients still send to {known:?}", master + 1);
+            fail!("I12: director {} is master, but the clients still send to {known:?}", master + 1);
         }
-        match &mut self.places[master].director {
+        match &mut self.hosts[master].director {
             Some(director) => self.clients.check(master, director, self.time.now()),
             None => Ok(()),
         }
@@ -283,9 +284,8 @@ impl LvsSim {
     fn pass(&mut self, count_ms: u64) -> Result<(), Failure> {
         let until = self.time.now() + ms(count_ms);
         loop {
-            let deadlines = self.places.iter().enumerate();
-            let first =
-                deadlines.filter_map(|(at, place)| Some((place.director.as_ref()?.deadline, at))).min();
+            let deadlines = self.hosts.iter().enumerate();
+            let first = deadlines.filter_map(|(at, host)| Some((host.director.as_ref()?.deadline, at))).min();
             let (deadline, at) = first.unwrap_or((Mono::NEVER, 0));
             match self.time.next(deadline, until) {
                 TimelineStep::Over => return Ok(()),
@@ -297,7 +297,7 @@ impl LvsSim {
                 }
                 TimelineStep::Event(LvsEvent::Arrives { from, to, message }) => {
                     if let DirectorHost { director: Some(director), is_plugged: true, .. } =
-                        &mut self.places[to.0 as usize - 1]
+                        &mut self.hosts[to.0 as usize - 1]
                     {
                         director.receive(node(from), &message, self.time.now());
                     }
@@ -307,23 +307,25 @@ impl LvsSim {
     }
 
     fn turn(&mut self, at: usize) -> Result<(), Failure> {
-        let (now, count, place) = (self.time.now(), self.places.len(), &mut self.places[at]);
-        let Some(director) = &mut place.director else { return Ok(()) };
+        let (now, count, host) = (self.time.now(), self.hosts.len(), &mut self.hosts[at]);
+        let Some(director) = &mut host.director else { return Ok(()) };
         let was_master = director.is_master();
         let sent = director.turn(now);
-        director.said.drain(..).for_each(|words| self.trace.say(now, format_args!("{}: {words}", at + 1)));
+        director.said.drain(..).for_each(|text| self.trace.say(now, format_args!("{}: {text}", at + 1)));
         if director.is_master() && !was_master {
             self.trace.note(now, "master", &[node(at).0.into()]);
             self.clients.check(at, director, now)?;
         }
-        for message in sent.into_iter().filter(|_| place.is_plugged) {
+        for message in sent.into_iter().filter(|_| host.is_plugged) {
             let is_for = |to: &NodeId| match &message {
                 Message::Announcement => true,
                 _ if *to == CLIENTS => false,
                 Message::Advert(packet) => {
                     packet.destination.is_multicast() || packet.destination == address(*to).ip()
                 }
-                Message::Sync(whom, _) => whom.ip().is_multicast() || *whom == address(*to),
+                Message::Sync(destination, _) => {
+                    destination.ip().is_multicast() || *destination == address(*to)
+                }
             };
             for to in (0..count).filter(|to| *to != at).map(node).chain([CLIENTS]).filter(is_for) {
                 for delay in self.net.carry(now, node(at), to, 0, &mut self.random) {
@@ -332,7 +334,7 @@ impl LvsSim {
             }
         }
         if director.has_left() {
-            self.bury(at);
+            self.remove_director(at);
         }
         Ok(())
     }
@@ -345,12 +347,12 @@ impl LvsSim {
             self.balance.weights[self.random.below(SERVERS as u64) as usize] =
                 self.random.pick(&[0, 0, 1, 2, 5]);
             self.trace.note(now, "weights", &self.balance.weights.map(u64::from));
-            for director in self.places.iter_mut().filter_map(|place| place.director.as_mut()) {
+            for director in self.hosts.iter_mut().filter_map(|host| host.director.as_mut()) {
                 director.set(&self.balance).map_err(|fault| Failure(fault.0))?;
             }
         }
         let reached = self.clients.neighbour.filter(|at| self.net.cut_since(CLIENTS, node(*at)).is_none());
-        match reached.map(|at| (at, &mut self.places[at])) {
+        match reached.map(|at| (at, &mut self.hosts[at])) {
             Some((at, DirectorHost { director: Some(director), is_plugged: true, .. })) => {
                 self.clients.act((at, director), &self.balance, &mut self.random, now)
             }

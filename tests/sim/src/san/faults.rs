@@ -57,10 +57,10 @@ impl SanSim {
             _ => Mono::NEVER,
         };
         let list = self.scenario.accidents;
-        let accident = list[self.random.below(list.len() as u64) as usize];
-        self.trace.note(self.time.now(), "accident", &[accident as u64]);
+        let fault_kind = list[self.random.below(list.len() as u64) as usize];
+        self.trace.note(self.time.now(), "random fault", &[fault_kind as u64]);
         let replacement = self.config.timeouts.replacement;
-        match accident {
+        match fault_kind {
             FaultKind::Cut => self.cut(),
             FaultKind::Freeze => self.freeze(),
             FaultKind::Portal => {
@@ -129,12 +129,12 @@ impl SanSim {
 
     fn freeze(&mut self) {
         let Some((link, portal)) = self.some_link() else { return };
-        let way = self.random.below(3);
-        self.trace.note(self.time.now(), "freeze", &[link.0, way]);
-        if way != 0 {
+        let direction = self.random.below(3);
+        self.trace.note(self.time.now(), "freeze", &[link.0, direction]);
+        if direction != 0 {
             self.net.stop(link, LinkSide::Caller);
         }
-        if way != 1 {
+        if direction != 1 {
             self.net.stop(link, LinkSide::Callee);
         }
         let time = self.length(Duration::from_secs(90));
@@ -210,8 +210,8 @@ impl SanSim {
             links.extend(self.other.as_ref().and_then(crate::initiator::Initiator::link));
         }
         for link in links {
-            let heard = self.soon(1, 2_000);
-            self.net.cut(link, heard, self.time.now());
+            let noticed_at = self.soon(1, 2_000);
+            self.net.cut(link, noticed_at, self.time.now());
         }
         let rest = self.length(Duration::from_secs(20));
         self.nodes[node].crash(self.time.now(), power, rest, &mut self.trace);
@@ -257,8 +257,8 @@ impl SanSim {
         self.summary.crashes += 1;
         self.trace.note(self.time.now(), "host dies", &[self.requests.open() as u64]);
         for link in self.routes.keys().copied().collect::<Vec<_>>() {
-            let heard = self.soon(1, 2_000);
-            self.net.cut(link, self.time.now(), heard);
+            let noticed_at = self.soon(1, 2_000);
+            self.net.cut(link, self.time.now(), noticed_at);
         }
         host.die(self.time.now(), self.requests.open())?;
         self.requests.host_died();
@@ -294,7 +294,7 @@ impl SanSim {
     /// Ends all faults and injects no more.
     pub(super) fn make_peace(&mut self) -> Result<(), Failure> {
         self.peace = true;
-        self.trace.note(self.time.now(), "peace", &[]);
+        self.trace.note(self.time.now(), "faults end", &[]);
         self.net.config.slow_one_in = 0;
         self.time.cancel_all(|_| true).iter().for_each(|ending| self.end(ending));
         self.restart()
@@ -351,8 +351,8 @@ impl SanSim {
     /// Returns how long all paths to a target have been down, or `None` if one may be working.
     fn lost_for(&self, node: usize) -> Option<Duration> {
         let recovery = self.recovery();
-        let ways = self.portals.iter().filter(|p| p.node == node);
-        let lost = ways.map(|p| {
+        let paths = self.portals.iter().filter(|p| p.node == node);
+        let lost = paths.map(|p| {
             p.health.lost_since(self.time.now(), recovery).map(|since| self.time.now().since(since))
         });
         lost.min().flatten()
@@ -379,11 +379,13 @@ impl SanSim {
             return Ok(());
         }
         if !is_absence(kind) {
-            fail!("unit {unit}: request {token} failed with {kind:?}, and the disk is well");
+            fail!("LUN {unit}: request {token} failed with {kind:?}, although the disk is healthy");
         }
         let lost = self.lost_for(unit / self.scenario.units);
         if lost.is_none_or(|l| l < self.config.timeouts.replacement) {
-            fail!("unit {unit}: request {token} failed with {kind:?}; all ways have been lost for {lost:?}");
+            fail!(
+                "LUN {unit}: request {token} failed with {kind:?} before the replacement timeout; time without any path: {lost:?}"
+            );
         }
         Ok(())
     }
@@ -391,20 +393,21 @@ impl SanSim {
     /// Checks that requests complete promptly once all paths have been down for the replacement timeout.
     pub(super) fn check_promptness(&mut self) -> Result<(), Failure> {
         let t = &self.config.timeouts;
-        let patience = t.replacement + t.ping_interval + t.ping + ERROR_DELAY_MAX;
+        let timeout = t.replacement + t.ping_interval + t.ping + ERROR_DELAY_MAX;
         for node in 0..self.nodes.len() {
             let runs = self.nodes[node].runs();
-            let dark = self.portals.iter().all(|p| p.node != node || p.gate != PortalMode::Open || !runs);
+            let is_unreachable =
+                self.portals.iter().all(|p| p.node != node || p.gate != PortalMode::Open || !runs);
             let since = *self.dark[node].get_or_insert(self.time.now());
-            if !dark {
+            if !is_unreachable {
                 self.dark[node] = None;
-            } else if self.time.now().since(since) > patience {
+            } else if self.time.now().since(since) > timeout {
                 for unit in node * self.scenario.units..(node + 1) * self.scenario.units {
                     if let Some((token, waited)) = self.requests.oldest(unit, self.time.now())
                         && waited > ERROR_DELAY_MAX
                     {
                         fail!(
-                            "unit {unit}: request {token} has waited for {waited:?}; no portal for {:?}",
+                            "LUN {unit}: request {token} has been waiting for {waited:?}; no portal has been available for {:?}",
                             self.time.now().since(since)
                         );
                     }

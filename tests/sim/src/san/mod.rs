@@ -153,22 +153,22 @@ impl SanSim {
         let limit = Mono::ZERO + Duration::from_secs(7200);
         while self.asked < self.scenario.requests {
             if self.time.now() > limit {
-                fail!("the host takes no requests any more; {}", self.state());
+                fail!("the host no longer accepts requests; {}", self.state());
             }
             self.step()?;
         }
         self.make_peace()?;
         let limit = self.time.now() + RECOVERY_TIMEOUT + self.config.timeouts.replacement;
-        self.until(limit, "requests do not end", |w| w.requests.open() == 0)?;
-        self.until(limit, "paths do not come back", SanSim::all_usable)?;
+        self.until(limit, "requests did not finish", |w| w.requests.open() == 0)?;
+        self.until(limit, "paths did not recover", SanSim::all_usable)?;
         self.read_everything();
-        self.until(limit, "the last reads do not end", |w| w.requests.open() == 0)?;
+        self.until(limit, "the final reads did not finish", |w| w.requests.open() == 0)?;
         self.flush_everything();
-        self.until(limit, "the last flushes do not end", |w| w.requests.open() == 0)?;
-        self.say_goodbye()
+        self.until(limit, "the final flushes did not finish", |w| w.requests.open() == 0)?;
+        self.log_out()
     }
 
-    fn say_goodbye(&mut self) -> Result<(), Failure> {
+    fn log_out(&mut self) -> Result<(), Failure> {
         if let Some(host) = &mut self.host {
             host.leave(self.time.now());
         }
@@ -176,11 +176,11 @@ impl SanSim {
             other.leave();
         }
         let limit = self.time.now() + RECOVERY_TIMEOUT;
-        self.until(limit, "logouts do not end", |w| {
+        self.until(limit, "logouts did not finish", |w| {
             w.host.as_ref().is_none_or(Host::has_left) && w.other.as_ref().is_none_or(Initiator::is_gone)
         })?;
-        let over = self.time.now() + Duration::from_secs(40);
-        self.until(over, "sessions and connections of the target do not end", |w| {
+        let deadline = self.time.now() + Duration::from_secs(40);
+        self.until(deadline, "the target's sessions and connections did not close", |w| {
             w.nodes.iter().all(TargetNode::is_idle)
         })?;
         self.nodes.iter().try_for_each(TargetNode::check_over)?;
@@ -195,7 +195,7 @@ impl SanSim {
     ) -> Result<(), Failure> {
         while !done(self) {
             if self.time.now() >= limit {
-                fail!("{what} in peace; {}", self.state());
+                fail!("{what} after the faults ended; {}", self.state());
             }
             self.step()?;
         }
@@ -206,7 +206,7 @@ impl SanSim {
     fn state(&self) -> String {
         let paths: Vec<String> =
             self.host.iter().flat_map(|h| h.disks().map(|d| format!("{d}: {:?}", h.paths(d)))).collect();
-        format!("{} requests open, {paths:?}, {:?}", self.requests.open(), self.portals)
+        format!("{} requests outstanding, {paths:?}, {:?}", self.requests.open(), self.portals)
     }
 
     /// Whether every disk has all its paths, and all are usable.
@@ -245,7 +245,7 @@ impl SanSim {
         }
         self.pump()?;
         self.tick_other()?;
-        self.hear()?;
+        self.check_completions()?;
         if !self.peace {
             self.load();
             while let Some(ending) = self.time.take_due() {
@@ -266,7 +266,7 @@ impl SanSim {
         if let Some(host) = &mut self.host {
             host.pump(self.time.now(), &mut self.net, &mut self.trace)?;
             if host.pool().used_bytes() > BUFFERS_MAX {
-                fail!("the host has more than {BUFFERS_MAX} bytes of buffers out");
+                fail!("the host uses more than {BUFFERS_MAX} bytes of buffers");
             }
         }
         Ok(())
@@ -309,16 +309,16 @@ impl SanSim {
     }
 
     /// Checks the completed requests.
-    fn hear(&mut self) -> Result<(), Failure> {
+    fn check_completions(&mut self) -> Result<(), Failure> {
         self.forget();
         let finished = self.host.as_mut().map(Host::finished).unwrap_or_default();
         for (token, request) in finished {
             let error = request.result.err();
             self.trace.note(self.time.now(), "ended", &[token, u64::from(error.is_some())]);
-            let (unit, tells) = self.requests.ended(token, &request)?;
+            let (unit, reports_loss) = self.requests.ended(token, &request)?;
             self.wake(unit, error.is_some());
             if let Some(e) = error {
-                if !tells {
+                if !reports_loss {
                     self.judge_error(unit, token, e.kind)?;
                 }
             } else if matches!(request.op, Op::Flush | Op::Write { fua: true }) {

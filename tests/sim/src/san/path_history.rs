@@ -13,15 +13,15 @@ pub struct PathHistory {
     /// The time of the first fault since the path last recovered.
     lost: Option<Mono>,
     /// Since when the path has had no fault, or `NEVER` while it has one.
-    whole: Mono,
+    fault_free_since: Mono,
     /// The number of active faults.
-    wrongs: u32,
+    active_faults: u32,
 }
 
 impl PathHistory {
     /// Creates the history of a path that is just coming up.
     pub fn new(now: Mono) -> Self {
-        PathHistory { lost: Some(now), whole: now, wrongs: 0 }
+        PathHistory { lost: Some(now), fault_free_since: now, active_faults: 0 }
     }
 
     /// Records a fault, which lasts until [`PathHistory::mend`].
@@ -29,21 +29,22 @@ impl PathHistory {
         if self.lost_since(now, recovery).is_none() {
             self.lost = Some(now);
         }
-        self.wrongs += 1;
-        self.whole = Mono::NEVER;
+        self.active_faults += 1;
+        self.fault_free_since = Mono::NEVER;
     }
 
     /// Records the end of one fault.
     pub fn mend(&mut self, now: Mono) {
-        self.wrongs = self.wrongs.saturating_sub(1);
-        if self.wrongs == 0 {
-            self.whole = now;
+        self.active_faults = self.active_faults.saturating_sub(1);
+        if self.active_faults == 0 {
+            self.fault_free_since = now;
         }
     }
 
     /// Returns since when the path has been down, if it may still be. A path without faults for `recovery` counts as up.
     pub fn lost_since(&self, now: Mono, recovery: Duration) -> Option<Mono> {
-        self.lost.filter(|_| self.whole == Mono::NEVER || now.since(self.whole) < recovery)
+        self.lost
+            .filter(|_| self.fault_free_since == Mono::NEVER || now.since(self.fault_free_since) < recovery)
     }
 }
 

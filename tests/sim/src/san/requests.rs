@@ -30,7 +30,7 @@ enum RequestKind {
 
 struct InFlightRequest {
     unit: usize,
-    asked: Mono,
+    submitted_at: Mono,
     work: RequestKind,
     op: Op,
     range: (u64, u64),
@@ -44,7 +44,7 @@ struct LunModel {
     known: Oracle,
     loss: Option<PossibleLoss>,
     /// Flushes issued before this request number may report a medium error.
-    tells: u64,
+    may_report_before: u64,
 }
 
 /// Acknowledged writes that may have been lost, tracked until a flush settles the question.
@@ -54,7 +54,7 @@ struct PossibleLoss {
     /// The first request issued after the possible loss.
     since: u64,
     /// The last request issued before a flush failed. Later flushes need not fail as well.
-    told: u64,
+    reported_until: u64,
 }
 
 impl LunModel {
@@ -92,7 +92,7 @@ impl RequestChecker {
     pub fn new(units: usize, shared: bool) -> Self {
         RequestChecker {
             units: (0..units)
-                .map(|_| LunModel { known: Oracle::new(BLOCK as usize), loss: None, tells: 0 })
+                .map(|_| LunModel { known: Oracle::new(BLOCK as usize), loss: None, may_report_before: 0 })
                 .collect(),
             open: BTreeMap::new(),
             next: 0,
@@ -101,15 +101,15 @@ impl RequestChecker {
         }
     }
 
-    fn ask(&mut self, now: Mono, unit: usize, work: RequestKind, request: Request) -> (u64, Request) {
+    fn track(&mut self, now: Mono, unit: usize, work: RequestKind, request: Request) -> (u64, Request) {
         self.next += 1;
         let open = InFlightRequest {
             unit,
-            asked: now,
+            submitted_at: now,
             work,
             op: request.op,
             range: (request.offset, request.len),
-            bufs: places(&request),
+            bufs: buffer_ranges(&request),
         };
         self.open.insert(self.next, open);
         (self.next, request)
@@ -127,7 +127,7 @@ impl RequestChecker {
         let token = self.units[unit].both(|o| o.read(blocks.clone()));
         let bufs = cut(&blocks, pieces).map(|r| pool.get_zeroed(((r.end - r.start) * BLOCK) as usize));
         let request = Request::read(blocks.start * BLOCK, bufs.collect());
-        self.ask(now, unit, RequestKind::Read(token), request)
+        self.track(now, unit, RequestKind::Read(token), request)
     }
 
     /// A write from `pieces` buffers.
@@ -148,7 +148,7 @@ impl RequestChecker {
             buf
         });
         let request = Request::write(blocks.start * BLOCK, bufs.collect(), fua);
-        self.ask(now, unit, RequestKind::Write(token), request)
+        self.track(now, unit, RequestKind::Write(token), request)
     }
 
     /// A discard or a write of zeroes.
@@ -156,24 +156,28 @@ impl RequestChecker {
         let token = self.units[unit].both(|o| o.zero(blocks.clone()));
         let work = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
-        self.ask(now, unit, work, request)
+        self.track(now, unit, work, request)
     }
 
     /// A flush.
     pub fn flush(&mut self, now: Mono, unit: usize) -> (u64, Request) {
         let token = self.units[unit].both(Oracle::flush);
-        self.ask(now, unit, RequestKind::Flush(token), Request::flush())
+        self.track(now, unit, RequestKind::Flush(token), Request::flush())
     }
 
     /// Checks a completed request. Returns its LUN, and whether it is a flush that had a loss to report.
     pub fn ended(&mut self, token: u64, request: &Request) -> Result<(usize, bool), Failure> {
-        let Some(open) = self.open.remove(&token) else { fail!("request {token} ended twice") };
+        let Some(open) = self.open.remove(&token) else { fail!("request {token} completed twice") };
         let InFlightRequest { unit, work, .. } = open;
         if open.op != request.op
             || open.range != (request.offset, request.len)
-            || open.bufs != places(request)
+            || open.bufs != buffer_ranges(request)
         {
-            fail!("{request:?} came back with another shape than {:?} {:?}", open.op, open.range);
+            fail!(
+                "{request:?} was returned with a different operation, range or buffers; expected {:?} {:?}",
+                open.op,
+                open.range
+            );
         }
         let ok = request.result.is_ok();
         if ok {
@@ -181,38 +185,38 @@ impl RequestChecker {
         } else {
             self.ends.failed += 1;
         }
-        let memory = &mut self.units[unit];
-        let told = request.result.is_err_and(|e| e.kind == IoErrorKind::Medium);
-        let tells = request.op == Op::Flush && told && token < memory.tells;
+        let model = &mut self.units[unit];
+        let is_medium_error = request.result.is_err_and(|e| e.kind == IoErrorKind::Medium);
+        let reports_loss = request.op == Op::Flush && is_medium_error && token < model.may_report_before;
         match work {
             RequestKind::Read(t) if ok => {
                 let data = request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
-                if let Some(loss) = &mut memory.loss {
+                if let Some(loss) = &mut model.loss {
                     loss.oracle.read_failed(t);
                 }
-                memory.known.read_done(t, &data).map_err(|v| Failure(format!("unit {unit}: {v}")))?;
+                model.known.read_done(t, &data).map_err(|v| Failure(format!("LUN {unit}: {v}")))?;
             }
-            RequestKind::Read(t) => memory.both(|o| o.read_failed(t)),
-            RequestKind::Write(t) => memory.both(|o| o.write_done(t, ok)),
-            RequestKind::Discard(t) => memory.both(|o| o.discard_done(t)),
+            RequestKind::Read(t) => model.both(|o| o.read_failed(t)),
+            RequestKind::Write(t) => model.both(|o| o.write_done(t, ok)),
+            RequestKind::Discard(t) => model.both(|o| o.discard_done(t)),
             RequestKind::Flush(t) => {
-                memory.both(|o| o.flush_done(t, ok));
-                if ok || told {
-                    memory.tells = memory.tells.min(self.next + 1);
+                model.both(|o| o.flush_done(t, ok));
+                if ok || is_medium_error {
+                    model.may_report_before = model.may_report_before.min(self.next + 1);
                 }
-                match &mut memory.loss {
-                    Some(loss) if !ok => loss.told = loss.told.min(self.next),
-                    Some(loss) if token > loss.told => memory.loss = None,
+                match &mut model.loss {
+                    Some(loss) if !ok => loss.reported_until = loss.reported_until.min(self.next),
+                    Some(loss) if token > loss.reported_until => model.loss = None,
                     Some(loss) if token >= loss.since => {
                         // The flush succeeded, so nothing was lost.
-                        memory.known = loss.oracle.clone();
-                        memory.loss = None;
+                        model.known = loss.oracle.clone();
+                        model.loss = None;
                     }
                     _ => {}
                 }
             }
         }
-        Ok((unit, tells))
+        Ok((unit, reports_loss))
     }
 
     /// Checks that all data covered by flushes is on stable storage, whatever else the disk holds.
@@ -221,7 +225,7 @@ impl RequestChecker {
         for b in 0..blocks {
             disk.medium(b * BLOCK, &mut bytes);
             if let Err(v) = self.units[unit].known.check_after_crash(b, &bytes) {
-                fail!("unit {unit}, medium: {v}");
+                fail!("LUN {unit}, stable storage: {v}");
             }
         }
         Ok(())
@@ -238,16 +242,16 @@ impl RequestChecker {
 
     /// Marks acknowledged but unflushed writes as possibly lost. If they are lost, the next flush must report it.
     pub fn may_be_lost(&mut self, unit: usize) {
-        let (memory, next) = (&mut self.units[unit], self.next + 1);
-        match &mut memory.loss {
-            Some(loss) => (loss.since, loss.told) = (next, u64::MAX),
+        let (model, next) = (&mut self.units[unit], self.next + 1);
+        match &mut model.loss {
+            Some(loss) => (loss.since, loss.reported_until) = (next, u64::MAX),
             None => {
-                memory.loss =
-                    Some(PossibleLoss { oracle: memory.known.clone(), since: next, told: u64::MAX });
+                model.loss =
+                    Some(PossibleLoss { oracle: model.known.clone(), since: next, reported_until: u64::MAX });
             }
         }
-        memory.tells = u64::MAX;
-        memory.known.doubt();
+        model.may_report_before = u64::MAX;
+        model.known.doubt();
     }
 
     /// Records the host's death. Outstanding requests may or may not have taken effect, and unflushed writes are forgotten.
@@ -260,9 +264,9 @@ impl RequestChecker {
                 RequestKind::Flush(t) => oracle.flush_lost(t),
             }
         }
-        for memory in &mut self.units {
-            (memory.loss, memory.tells) = (None, 0);
-            memory.known.doubt();
+        for model in &mut self.units {
+            (model.loss, model.may_report_before) = (None, 0);
+            model.known.doubt();
         }
     }
 
@@ -279,14 +283,14 @@ impl RequestChecker {
     /// Whether `blocks` overlap an outstanding write on the LUN.
     pub fn is_written(&self, unit: usize, blocks: &Range<u64>) -> bool {
         let (from, to) = (blocks.start * BLOCK, blocks.end * BLOCK);
-        let meets = |o: &InFlightRequest| o.range.0 < to && from < o.range.0 + o.range.1;
-        self.open.values().any(|o| o.unit == unit && !matches!(o.work, RequestKind::Read(_)) && meets(o))
+        let overlaps = |o: &InFlightRequest| o.range.0 < to && from < o.range.0 + o.range.1;
+        self.open.values().any(|o| o.unit == unit && !matches!(o.work, RequestKind::Read(_)) && overlaps(o))
     }
 
     /// Returns the LUN's oldest outstanding request and its age.
     pub fn oldest(&self, unit: usize, now: Mono) -> Option<(u64, Duration)> {
-        let mine = self.open.iter().filter(|(_, o)| o.unit == unit);
-        mine.map(|(&t, o)| (t, now.since(o.asked))).max_by_key(|o| o.1)
+        let outstanding = self.open.iter().filter(|(_, o)| o.unit == unit);
+        outstanding.map(|(&t, o)| (t, now.since(o.submitted_at))).max_by_key(|o| o.1)
     }
 }
 
@@ -295,7 +299,7 @@ pub fn is_absence(kind: IoErrorKind) -> bool {
     matches!(kind, IoErrorKind::Gone | IoErrorKind::TimedOut | IoErrorKind::Other)
 }
 
-fn places(request: &Request) -> Vec<(usize, usize)> {
+fn buffer_ranges(request: &Request) -> Vec<(usize, usize)> {
     request.bufs.iter().map(|b| (b.as_ptr() as usize, b.len())).collect()
 }
 

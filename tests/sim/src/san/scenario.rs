@@ -52,7 +52,7 @@ pub struct Scenario {
 
 const BASELINE: Scenario = Scenario {
     name: "host-calm",
-    about: "a host, its sessions and disks, and nothing that goes wrong",
+    about: "a host with its sessions and disks, without faults",
     nodes: 1,
     portals: 2,
     units: 2,
@@ -68,14 +68,14 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "host-cuts",
-        about: "a host whose connections break, stall and die in one direction",
+        about: "a host whose connections break, stall, or fail in one direction",
         portals: 1,
         accidents: &[Cut, Cut, Freeze, Stall, Reset],
         ..BASELINE
     },
     Scenario {
         name: "host-paths",
-        about: "a host with several paths, of which one stays",
+        about: "a host with several paths, one of which stays up",
         nodes: 2,
         units: 1,
         portals: 3,
@@ -84,19 +84,19 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "host-power",
-        about: "a host whose target is killed and loses its power",
+        about: "a host whose target is killed or loses power",
         accidents: &[Power, Power, Kill, Cut, HostDeath],
         ..BASELINE
     },
     Scenario {
         name: "host-blackout",
-        about: "a host that loses all paths, for less than the replacement time",
+        about: "a host that loses all paths for less than the replacement timeout",
         accidents: &[Blackout, Blackout, Cut, Kill],
         ..BASELINE
     },
     Scenario {
         name: "host-replacement",
-        about: "a host that loses all paths, for longer than the replacement time",
+        about: "a host that loses all paths for longer than the replacement timeout",
         replacement: Duration::from_secs(20),
         accidents: &[LongBlackout, Blackout, Cut, Power],
         ..BASELINE
@@ -105,13 +105,13 @@ pub const ALL: &[Scenario] = &[
     // know that.
     Scenario {
         name: "host-disk",
-        about: "a host whose units fail and stall",
+        about: "a host whose LUNs fail and stall",
         accidents: &[Fail, Fail, Stall, Reset],
         ..BASELINE
     },
     Scenario {
         name: "host-everything",
-        about: "a host, and all of it",
+        about: "a host with all kinds of faults",
         nodes: 2,
         replacement: Duration::from_secs(60),
         accidents: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostDeath],

@@ -40,7 +40,7 @@ impl SanSim {
     pub(super) fn load(&mut self) {
         for unit in 0..self.loads.len() {
             if self.loads[unit].next <= self.time.now() {
-                self.loads[unit].next = self.ask(unit);
+                self.loads[unit].next = self.issue_next(unit);
             }
         }
     }
@@ -55,7 +55,7 @@ impl SanSim {
     }
 
     /// Issues one request on a LUN, and returns the time of the next.
-    fn ask(&mut self, unit: usize) -> Mono {
+    fn issue_next(&mut self, unit: usize) -> Mono {
         let name = designator(unit);
         if !self.host.as_ref().is_some_and(|h| h.disks().any(|d| d == name)) {
             return self.time.now() + Duration::from_millis(20);
@@ -77,8 +77,8 @@ impl SanSim {
         let most = [5_000, 300_000, 8_000_000][self.random.below(3) as usize];
         let next = self.soon(1_000, most);
         if !self.scenario.accidents.is_empty() && self.random.below(3) > 0 {
-            let accident = next + Duration::from_micros(self.random.below(6_000));
-            self.next_accident = self.next_accident.min(accident);
+            let fault_at = next + Duration::from_micros(self.random.below(6_000));
+            self.next_accident = self.next_accident.min(fault_at);
         }
         next
     }
@@ -111,7 +111,11 @@ impl SanSim {
             _ => requests.flush(now, unit),
         };
         self.asked += 1;
-        self.trace.note(now, "ask", &[unit as u64, token, what, request.offset / BLOCK, request.len / BLOCK]);
+        self.trace.note(
+            now,
+            "submit",
+            &[unit as u64, token, what, request.offset / BLOCK, request.len / BLOCK],
+        );
         host.submit(now, disk, token, request);
     }
 

@@ -21,11 +21,11 @@ pub(super) enum FenceProgress {
 impl TargetSim {
     /// Returns when the next fenced initiator comes back as a new incarnation.
     pub(super) fn next_birth(&self) -> Mono {
-        let births = self.fences.iter().filter_map(|f| match f {
+        let restarts = self.fences.iter().filter_map(|f| match f {
             FenceProgress::Over { reborn } => Some(*reborn),
             _ => None,
         });
-        births.min().unwrap_or(Mono::NEVER)
+        restarts.min().unwrap_or(Mono::NEVER)
     }
 
     /// Fences a random initiator that is a cluster node.
@@ -44,8 +44,8 @@ impl TargetSim {
             match self.fences[i] {
                 FenceProgress::None => {}
                 FenceProgress::Asked => {
-                    let Some(life) = self.initiators[i].life() else { continue };
-                    if self.node.target().is_some_and(|t| t.fence(&life)) {
+                    let Some(incarnation) = self.initiators[i].life() else { continue };
+                    if self.node.target().is_some_and(|t| t.fence(&incarnation)) {
                         self.trace.note(self.time.now(), "fenced", &[i as u64]);
                         self.fences[i] = FenceProgress::Over { reborn: self.soon(100, 40_000) };
                         // From here on, none of the initiator's commands may take effect.
@@ -54,7 +54,7 @@ impl TargetSim {
                     }
                 }
                 FenceProgress::Over { reborn } if reborn <= self.time.now() => {
-                    self.trace.note(self.time.now(), "reborn", &[i as u64]);
+                    self.trace.note(self.time.now(), "rejoin", &[i as u64]);
                     self.fences[i] = FenceProgress::None;
                     self.initiators[i].reborn(self.time.now(), &mut self.net);
                     self.hear(i)?;

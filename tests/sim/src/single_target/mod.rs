@@ -57,13 +57,13 @@ pub struct TargetSim {
     node: TargetNode,
     initiators: Vec<Initiator>,
     /// Indexed by initiator and LUN.
-    greetings: Vec<Vec<UnitAttentionPhase>>,
+    attention_phases: Vec<Vec<UnitAttentionPhase>>,
     next_load: Vec<Mono>,
-    next_accident: Mono,
+    next_fault: Mono,
     /// Indexed by initiator.
     fences: Vec<fencing::FenceProgress>,
-    judge: CommandChecker,
-    peace: bool,
+    checker: CommandChecker,
+    faults_ended: bool,
     summary: RunSummary,
 }
 
@@ -107,17 +107,17 @@ impl TargetSim {
             initiators: (0..scenario.initiators)
                 .map(|i| Initiator::new(i, (scenario.fences && i > 0).then_some(1), seed))
                 .collect(),
-            greetings: vec![vec![UnitAttentionPhase::No; scenario.units]; scenario.initiators],
+            attention_phases: vec![vec![UnitAttentionPhase::No; scenario.units]; scenario.initiators],
             next_load: vec![Mono::ZERO; scenario.initiators],
-            next_accident: Mono::ZERO,
+            next_fault: Mono::ZERO,
             fences: vec![fencing::FenceProgress::None; scenario.initiators],
-            judge: CommandChecker::new(scenario.units, scenario.initiators),
+            checker: CommandChecker::new(scenario.units, scenario.initiators),
             random,
-            peace: false,
+            faults_ended: false,
             summary: RunSummary::default(),
         };
-        world.next_accident = world.soon(5_000, 40_000);
-        world.judge.errors_expected = scenario.errors || scenario.flips;
+        world.next_fault = world.soon(5_000, 40_000);
+        world.checker.errors_expected = scenario.errors || scenario.flips;
         Ok(world)
     }
 
@@ -126,7 +126,7 @@ impl TargetSim {
         let outcome = self.live();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
-        self.summary.ends = self.judge.ends;
+        self.summary.ends = self.checker.ends;
         outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
     }
 
@@ -135,17 +135,17 @@ impl TargetSim {
         while self.time.now() < end {
             self.step(true)?;
         }
-        self.make_peace()?;
+        self.end_faults()?;
         let limit = self.time.now() + RECOVERY_TIMEOUT;
-        self.until(limit, "commands do not end", |w| {
-            w.judge.open() == 0 && w.initiators.iter().all(|i| i.in_flight() == 0) && w.all_ready()
+        self.until(limit, "commands did not finish", |w| {
+            w.checker.open() == 0 && w.initiators.iter().all(|i| i.in_flight() == 0) && w.all_ready()
         })?;
         self.read_everything()?;
-        self.until(limit, "the last reads do not end", |w| w.judge.open() == 0)?;
+        self.until(limit, "the final reads did not finish", |w| w.checker.open() == 0)?;
         self.initiators.iter_mut().for_each(Initiator::leave);
-        self.until(limit, "logouts do not end", |w| w.initiators.iter().all(Initiator::is_gone))?;
-        let over = self.time.now() + Duration::from_secs(40);
-        self.until(over, "sessions and connections do not end", |w| w.node.is_idle())?;
+        self.until(limit, "logouts did not finish", |w| w.initiators.iter().all(Initiator::is_gone))?;
+        let deadline = self.time.now() + Duration::from_secs(40);
+        self.until(deadline, "the cleanup of sessions and connections did not finish", |w| w.node.is_idle())?;
         self.node.check_over()
     }
 
@@ -155,8 +155,8 @@ impl TargetSim {
                 let flight: Vec<usize> = self.initiators.iter().map(Initiator::in_flight).collect();
                 let tasks = self.node.target().map_or(0, |t| t.tasks());
                 fail!(
-                    "{what} in {RECOVERY_TIMEOUT:?} of peace: {flight:?} in flight, {tasks} tasks, {:?}",
-                    self.greetings
+                    "{what} within {RECOVERY_TIMEOUT:?} after the faults ended: {flight:?} in flight, {tasks} tasks, {:?}",
+                    self.attention_phases
                 );
             }
             self.step(false)?;
@@ -167,12 +167,12 @@ impl TargetSim {
     fn all_ready(&self) -> bool {
         self.fences.iter().all(|&f| f == fencing::FenceProgress::None)
             && self.initiators.iter().all(Initiator::is_up)
-            && self.greetings.iter().flatten().all(|&g| g == UnitAttentionPhase::Done)
+            && self.attention_phases.iter().flatten().all(|&g| g == UnitAttentionPhase::Done)
     }
 
-    fn make_peace(&mut self) -> Result<(), Failure> {
-        self.peace = true;
-        self.trace.note(self.time.now(), "peace", &[]);
+    fn end_faults(&mut self) -> Result<(), Failure> {
+        self.faults_ended = true;
+        self.trace.note(self.time.now(), "faults end", &[]);
         self.node.disks.iter().for_each(FaultDevice::clear_all);
         self.time.cancel_all(|_| true);
         self.net.config.slow_one_in = 0;
@@ -184,8 +184,8 @@ impl TargetSim {
         let reader = self.random.below(self.initiators.len() as u64) as usize;
         for unit in 0..self.scenario.units as u32 {
             for from in (0..BLOCKS).step_by(32) {
-                let ask = self.judge.read(reader, unit, from..(from + 32).min(BLOCKS));
-                self.initiators[reader].send(self.time.now(), &mut self.net, ask);
+                let request = self.checker.read(reader, unit, from..(from + 32).min(BLOCKS));
+                self.initiators[reader].send(self.time.now(), &mut self.net, request);
             }
         }
         Ok(())
@@ -201,7 +201,7 @@ impl TargetSim {
         if load {
             self.next_load.iter().copied().for_each(&mut or);
             or(self.time.next_due());
-            or(self.next_accident);
+            or(self.next_fault);
         }
         // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
@@ -225,7 +225,7 @@ impl TargetSim {
                 self.tick(i);
             }
             self.hear(i)?;
-            self.start_volume_handshake(i);
+            self.clear_unit_attentions(i);
             if load && self.next_load[i] <= self.time.now() {
                 self.load(i);
             }
@@ -236,8 +236,8 @@ impl TargetSim {
         }
         self.restart_if_due(false)?;
         self.go_on_fencing()?;
-        if load && self.next_accident <= self.time.now() {
-            self.accident()?;
+        if load && self.next_fault <= self.time.now() {
+            self.inject_random_fault()?;
         }
         Ok(())
     }
@@ -250,7 +250,7 @@ impl TargetSim {
         let Some(i) = self.initiators.iter().position(|i| i.link() == Some(link)) else { return Ok(()) };
         match arrival {
             Arrival::Bytes(b) => {
-                self.trace.note(self.time.now(), "answer", &[i as u64, b.len() as u64]);
+                self.trace.note(self.time.now(), "response", &[i as u64, b.len() as u64]);
                 self.initiators[i].receive(self.time.now(), &mut self.net, b)?;
             }
             Arrival::End => {
@@ -275,17 +275,17 @@ impl TargetSim {
 
     /// Checks an initiator's events.
     fn hear(&mut self, i: usize) -> Result<(), Failure> {
-        for told in self.initiators[i].told() {
-            match told {
+        for event in self.initiators[i].told() {
+            match event {
                 InitiatorEvent::Up => {
                     self.trace.note(self.time.now(), "logged in", &[i as u64]);
-                    self.greetings[i].fill(UnitAttentionPhase::No);
-                    let flip = self.scenario.flips && !self.peace && self.initiators[i].has_digests();
+                    self.attention_phases[i].fill(UnitAttentionPhase::No);
+                    let flip = self.scenario.flips && !self.faults_ended && self.initiators[i].has_digests();
                     if let Some(link) = self.initiators[i].link().filter(|_| flip) {
                         self.net.flip(link, 3000);
                     }
                 }
-                InitiatorEvent::Down => self.greetings[i].fill(UnitAttentionPhase::No),
+                InitiatorEvent::Down => self.attention_phases[i].fill(UnitAttentionPhase::No),
                 InitiatorEvent::Managed { function, unit } => {
                     self.trace.note(
                         self.time.now(),
@@ -299,28 +299,28 @@ impl TargetSim {
                         crate::initiator::CommandEnd::Resolved => 0x100,
                     };
                     self.trace.note(self.time.now(), "ended", &[i as u64, token, kind]);
-                    let verdict = self.judge.end(token, &end)?;
-                    self.greeted(i, unit as usize, verdict)?;
+                    let verdict = self.checker.end(token, &end)?;
+                    self.check_unit_attention(i, unit as usize, verdict)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn greeted(&mut self, i: usize, unit: usize, verdict: Verdict) -> Result<(), Failure> {
-        let greeting = &mut self.greetings[i][unit];
-        match (*greeting, verdict) {
+    fn check_unit_attention(&mut self, i: usize, unit: usize, verdict: Verdict) -> Result<(), Failure> {
+        let phase = &mut self.attention_phases[i][unit];
+        match (*phase, verdict) {
             // The first command of a nexus reports a reset or power-on (SAM-5 5.14, 29h).
-            (UnitAttentionPhase::First, Verdict::Attention(0x29)) => *greeting = UnitAttentionPhase::No,
+            (UnitAttentionPhase::First, Verdict::Attention(0x29)) => *phase = UnitAttentionPhase::No,
             (UnitAttentionPhase::First, v @ (Verdict::Ready | Verdict::Attention(_))) => {
                 fail!(
-                    "initiator {i}, unit {unit}: the first command of a new nexus gave {v:?}, no unit attention 29h"
+                    "initiator {i}, LUN {unit}: the first command of a new nexus returned {v:?} instead of unit attention 29h"
                 )
             }
-            (UnitAttentionPhase::Again, Verdict::Ready) => *greeting = UnitAttentionPhase::Done,
+            (UnitAttentionPhase::Again, Verdict::Ready) => *phase = UnitAttentionPhase::Done,
             (UnitAttentionPhase::First, Verdict::Unknown)
             | (UnitAttentionPhase::Again, Verdict::Attention(_) | Verdict::Unknown) => {
-                *greeting = UnitAttentionPhase::No;
+                *phase = UnitAttentionPhase::No;
             }
             _ => {}
         }
@@ -328,14 +328,14 @@ impl TargetSim {
     }
 
     /// Clears each LUN's unit attentions before the LUN is used.
-    fn start_volume_handshake(&mut self, i: usize) {
+    fn clear_unit_attentions(&mut self, i: usize) {
         for unit in 0..self.scenario.units {
-            if self.greetings[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
+            if self.attention_phases[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
                 let first = self.initiators[i].greets(unit as u32);
-                self.greetings[i][unit] =
+                self.attention_phases[i][unit] =
                     if first { UnitAttentionPhase::First } else { UnitAttentionPhase::Again };
-                let ask = self.judge.ready(i, unit as u32);
-                self.initiators[i].send(self.time.now(), &mut self.net, ask);
+                let request = self.checker.ready(i, unit as u32);
+                self.initiators[i].send(self.time.now(), &mut self.net, request);
             }
         }
     }
@@ -348,11 +348,11 @@ impl TargetSim {
     fn load(&mut self, i: usize) {
         self.next_load[i] = self.soon(5, 800);
         let unit = self.random.below(self.scenario.units as u64) as u32;
-        let who = &mut self.initiators[i];
-        if !who.may_send() || who.in_flight() >= 12 || who.is_managing() {
+        let initiator = &mut self.initiators[i];
+        if !initiator.may_send() || initiator.in_flight() >= 12 || initiator.is_managing() {
             return;
         }
-        if self.greetings[i][unit as usize] != UnitAttentionPhase::Done {
+        if self.attention_phases[i][unit as usize] != UnitAttentionPhase::Done {
             return;
         }
         if self.scenario.management && self.random.below(60) == 0 {
@@ -368,41 +368,43 @@ impl TargetSim {
                 "manage",
                 &[i as u64, u64::from(function.code()), u64::from(unit)],
             );
-            return who.manage(self.time.now(), &mut self.net, function, unit);
+            return initiator.manage(self.time.now(), &mut self.net, function, unit);
         }
         let from = self.random.below(BLOCKS);
         let blocks = from..(from + 1 + self.random.below(TRANSFER_MAX)).min(BLOCKS);
-        let ask = match self.random.below(100) {
-            0..40 => self.judge.read(i, unit, blocks),
+        let request = match self.random.below(100) {
+            0..40 => self.checker.read(i, unit, blocks),
             40..75 => {
                 let fua = self.random.below(4) == 0;
-                self.judge.write(i, unit, blocks, fua)
+                self.checker.write(i, unit, blocks, fua)
             }
-            75..80 => self.judge.zero(i, unit, blocks),
-            80..92 if self.scenario.reservations && self.greetings[i][0] == UnitAttentionPhase::Done => {
-                match self.judge.reservation(i, &mut self.random) {
-                    Some(ask) => ask,
+            75..80 => self.checker.zero(i, unit, blocks),
+            80..92
+                if self.scenario.reservations && self.attention_phases[i][0] == UnitAttentionPhase::Done =>
+            {
+                match self.checker.reservation(i, &mut self.random) {
+                    Some(request) => request,
                     None => return,
                 }
             }
-            _ => self.judge.flush(i, unit),
+            _ => self.checker.flush(i, unit),
         };
-        self.trace.note(self.time.now(), "ask", &[i as u64, ask.token, u64::from(ask.cdb[0])]);
-        self.initiators[i].send(self.time.now(), &mut self.net, ask);
+        self.trace.note(self.time.now(), "submit", &[i as u64, request.token, u64::from(request.cdb[0])]);
+        self.initiators[i].send(self.time.now(), &mut self.net, request);
     }
 
     fn finish_reading_back(&mut self, i: usize) {
-        if self.judge.reader() == Some(i)
+        if self.checker.reader() == Some(i)
             && self.initiators[i].may_send()
-            && let Some(ask) = self.judge.read_reservation(i)
+            && let Some(request) = self.checker.read_reservation(i)
         {
-            self.initiators[i].send(self.time.now(), &mut self.net, ask);
+            self.initiators[i].send(self.time.now(), &mut self.net, request);
         }
     }
 
     /// Injects a random fault.
-    fn accident(&mut self) -> Result<(), Failure> {
-        self.next_accident = self.soon(2_000, 25_000);
+    fn inject_random_fault(&mut self) -> Result<(), Failure> {
+        self.next_fault = self.soon(2_000, 25_000);
         let s = self.scenario;
         match self.random.below(12) {
             0..4 if s.cuts => self.cut_some(),
@@ -468,23 +470,23 @@ impl TargetSim {
         self.summary.crashes += 1;
         let links: Vec<_> = self.net.links().collect();
         for link in links {
-            let heard = self.soon(1, 2_000);
-            self.net.cut(link, heard, self.time.now());
+            let noticed_at = self.soon(1, 2_000);
+            self.net.cut(link, noticed_at, self.time.now());
         }
         let rest = self.soon(500, 20_000) - self.time.now();
         self.node.crash(self.time.now(), power, rest, &mut self.trace);
         if power {
             for (unit, disk) in self.node.disks.iter().enumerate() {
-                self.judge.crashed(unit, BLOCKS, |b, out| disk.medium(b * BLOCK, out))?;
+                self.checker.crashed(unit, BLOCKS, |b, out| disk.medium(b * BLOCK, out))?;
             }
         } else {
             self.time.cancel_all(|_| true);
-            self.judge.killed();
+            self.checker.killed();
         }
         Ok(())
     }
 
-    fn restart_if_due(&mut self, at_once: bool) -> Result<(), Failure> {
-        self.node.restart(self.time.now(), at_once, &mut self.trace).map(|_| ())
+    fn restart_if_due(&mut self, immediately: bool) -> Result<(), Failure> {
+        self.node.restart(self.time.now(), immediately, &mut self.trace).map(|_| ())
     }
 }

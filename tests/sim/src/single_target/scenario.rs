@@ -37,7 +37,7 @@ pub struct Scenario {
 
 const BASELINE: Scenario = Scenario {
     name: "calm",
-    about: "nothing goes wrong: the protocol, the data, task management",
+    about: "no faults: checks the protocol, the data and task management",
     initiators: 3,
     units: 2,
     time: Duration::from_millis(150),
@@ -57,7 +57,7 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "network",
-        about: "links are cut, slow and flip bits",
+        about: "links break, slow down and flip bits",
         cuts: true,
         flips: true,
         stalls: true,
@@ -65,14 +65,14 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "power",
-        about: "the node loses power, disks tear and forget",
+        about: "the node loses power, and disks tear and lose unflushed writes",
         power: true,
         cuts: true,
         ..BASELINE
     },
     Scenario {
         name: "kill",
-        about: "the target is killed and started again",
+        about: "the target is killed and restarted",
         kills: true,
         cuts: true,
         ..BASELINE
@@ -87,7 +87,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "reservations",
-        about: "persistent reservations under cuts, kills and losses of power",
+        about: "persistent reservations with broken links, kills and power losses",
         initiators: 4,
         reservations: true,
         cuts: true,
@@ -97,7 +97,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "fences",
-        about: "initiators are fenced while they write, disks stall, the target dies",
+        about: "initiators are fenced while they write, disks stall, and the target crashes",
         initiators: 4,
         fences: true,
         reservations: true,
@@ -108,7 +108,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "everything",
-        about: "all of it",
+        about: "all kinds of faults",
         initiators: 4,
         cuts: true,
         flips: true,

@@ -44,16 +44,18 @@ impl LoginDirectory for SimDirectory {
         })
     }
 
-    fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
-        match &who.life {
-            Some(life) if self.fenced.iter().any(|last| life.is_covered_by(last)) => Err(FenceScope::Life),
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope> {
+        match &initiator.life {
+            Some(incarnation) if self.fenced.iter().any(|last| incarnation.is_covered_by(last)) => {
+                Err(FenceScope::Life)
+            }
             _ => Ok(()),
         }
     }
 
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
-        if let Some(place) = self.sessions.get(key) {
-            return RegisterOutcome::OnThread(place.thread);
+        if let Some(location) = self.sessions.get(key) {
+            return RegisterOutcome::OnThread(location.thread);
         }
         self.last_tsih = self.last_tsih.checked_add(1).unwrap_or(1);
         let tsih = self.last_tsih;

@@ -14,7 +14,7 @@ struct Cache<'a>(&'a FaultDevice, &'a Pool);
 
 impl Channel for Cache<'_> {
     fn submit(&self, request: Request) {
-        panic!("{request:?} on the short way");
+        panic!("{request:?} was submitted on the fast path");
     }
 
     fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
@@ -42,8 +42,8 @@ impl FastPathUnits for FastPathLuns<'_> {
         lend: bool,
     ) -> Option<FastRead> {
         let unit = iscsi::lun::decode(lun).ok().filter(|_| self.random.below(2) == 0)? as usize;
-        let place = self.sessions.get(&session)?.places.get(unit)?;
-        place.try_fast_read(self.now, &Cache(&self.units[unit].disk, self.pool), cdb, len, lend)
+        let nexus_lun = self.sessions.get(&session)?.places.get(unit)?;
+        nexus_lun.try_fast_read(self.now, &Cache(&self.units[unit].disk, self.pool), cdb, len, lend)
     }
 
     fn write(&mut self, _: SessionId, _: u64, _: &[u8; 16], _: &[u8]) -> bool {
@@ -55,9 +55,9 @@ impl Target {
     /// Processes what a connection has received. Mutations apply only to the slow path.
     pub(super) fn look_at(&mut self, id: ConnId) {
         let Target { now, sessions, units, pool, random, entropy, directory, .. } = self;
-        let mut near = FastPathLuns { now: *now, sessions, units, pool, random };
+        let mut luns = FastPathLuns { now: *now, sessions, units, pool, random };
         let mut cx = MachineContext { now: *now, pool, entropy, directory };
-        if self.mutation.is_some() || self.machine.pump_fast_path(&mut cx, id, &mut near, 64 * 1024) {
+        if self.mutation.is_some() || self.machine.pump_fast_path(&mut cx, id, &mut luns, 64 * 1024) {
             machine!(self, pump, id);
         }
     }

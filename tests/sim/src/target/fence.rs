@@ -19,21 +19,23 @@ impl Target {
         }
         let text = fenced.iter().map(|l| format!("{l}\n")).collect::<String>().into_bytes();
         // The fence state is stored after the LUNs' states.
-        let place = self.units.len();
-        let kept = self.durable[place] == text;
-        if !kept && !self.persisting.iter().any(|p| p.bytes == text) {
+        let index = self.units.len();
+        let persisted = self.durable[index] == text;
+        if !persisted && !self.persisting.iter().any(|p| p.bytes == text) {
             let at = self.now + Duration::from_micros(100 + self.random.below(3000));
             let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
-            self.persisting.push(PendingStateWrite { at, key: 0, unit: place, bytes: text });
+            self.persisting.push(PendingStateWrite { at, key: 0, unit: index, bytes: text });
         }
-        let theirs = |life: &Option<NodeIncarnation>| life.as_ref().is_some_and(|l| l.is_covered_by(last));
+        let is_fenced = |incarnation: &Option<NodeIncarnation>| {
+            incarnation.as_ref().is_some_and(|l| l.is_covered_by(last))
+        };
         let sessions: Vec<SessionId> =
-            self.machine.sessions().filter(|s| theirs(&s.life)).map(|s| s.id).collect();
+            self.machine.sessions().filter(|s| is_fenced(&s.life)).map(|s| s.id).collect();
         for &session in &sessions {
             machine!(self, close_session, session, CloseMode::Cut);
         }
         let tasks: Vec<u64> =
-            self.tasks.iter().filter(|(_, t)| theirs(&t.life)).map(|(&key, _)| key).collect();
+            self.tasks.iter().filter(|(_, t)| is_fenced(&t.life)).map(|(&key, _)| key).collect();
         for key in &tasks {
             let Some(running) = self.tasks.get_mut(key).filter(|t| !t.task.settles()) else { continue };
             running.aborted = true;
@@ -41,12 +43,12 @@ impl Target {
                 self.finish_aborted(*key);
             }
         }
-        let over = sessions.is_empty() && tasks.is_empty();
-        kept && (over || self.mutation == Some(Mutation::FenceTooEarly))
+        let is_drained = sessions.is_empty() && tasks.is_empty();
+        persisted && (is_drained || self.mutation == Some(Mutation::FenceTooEarly))
     }
 }
 
 /// Parses the persisted fence state.
-pub(super) fn restore(kept: &[u8]) -> Vec<NodeIncarnation> {
-    String::from_utf8_lossy(kept).lines().filter_map(|line| line.parse().ok()).collect()
+pub(super) fn restore(persisted: &[u8]) -> Vec<NodeIncarnation> {
+    String::from_utf8_lossy(persisted).lines().filter_map(|line| line.parse().ok()).collect()
 }

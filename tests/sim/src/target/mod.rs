@@ -194,19 +194,19 @@ impl Target {
             if let Some(state) = durable.get(i).filter(|s| !s.is_empty())
                 && let Err(e) = lu.restore(state)
             {
-                crate::fail!("unit {i} does not take its own persistent state: {e}");
+                crate::fail!("LUN {i} cannot restore its own persistent state: {e}");
             }
             let channel = match disk.open(&context) {
                 Ok(channel) if config.mutation == Some(Mutation::ForgetLosses) => channel,
                 Ok(channel) => {
-                    let (news, volatile) = (disk.clone(), disk.features().volatile_cache);
+                    let (error_source, volatile) = (disk.clone(), disk.features().volatile_cache);
                     Arc::new(WriteLossTracker::default()).guard(
                         channel,
                         volatile,
-                        Some(Box::new(move || news.news())),
+                        Some(Box::new(move || error_source.news())),
                     )
                 }
-                Err(e) => crate::fail!("no channel to disk {i}: {e}"),
+                Err(e) => crate::fail!("cannot open a channel to disk {i}: {e}"),
             };
             units.push(SimLun { lu, channel, disk: disk.clone() });
         }
@@ -216,7 +216,7 @@ impl Target {
                 config: config.clone(),
                 sessions: BTreeMap::new(),
                 last_tsih: 0,
-                fenced: durable.get(units.len()).map_or_else(Vec::new, |kept| fence::restore(kept)),
+                fenced: durable.get(units.len()).map_or_else(Vec::new, |persisted| fence::restore(persisted)),
             },
             entropy: SeededRandom::new(seed ^ 0x656e_7472),
             random: SeededRandom::new(seed ^ 0x676c_7565),
@@ -324,9 +324,9 @@ impl Target {
         if self.machine.next_deadline() <= now {
             machine!(self, tick);
         }
-        for turn in 0.. {
-            if turn > 100_000 {
-                crate::fail!("the target is busy for ever at one point in time");
+        for iteration in 0.. {
+            if iteration > 100_000 {
+                crate::fail!("the target is in an endless loop without time advancing");
             }
             let mut any = self.completions(trace);
             any |= self.persisted(trace);
@@ -348,7 +348,7 @@ impl Target {
             * (base::limits::COMMANDS_PER_SESSION_MAX + base::limits::IMMEDIATE_COMMANDS_PER_SESSION_MAX)
                 as usize;
         if self.tasks.len() > limit {
-            crate::fail!("{} tasks of {} sessions", self.tasks.len(), self.sessions.len());
+            crate::fail!("too many tasks: {} for {} sessions", self.tasks.len(), self.sessions.len());
         }
         Ok(())
     }
@@ -447,14 +447,14 @@ impl Target {
 
     fn session_up(&mut self, id: SessionId) {
         let Some(info) = self.machine.session(id) else { return };
-        let (key, life) = (Arc::clone(&info.key), info.life.clone());
+        let (key, incarnation) = (Arc::clone(&info.key), info.life.clone());
         self.next += 1;
         let initiator = scsi::InitiatorPort { name: key.initiator.to_string(), isid: key.isid };
         let target = scsi::TargetPort { name: key.target.clone(), portal_group: key.portal_group };
         let nexus =
             Nexus { id: NexusId(self.next), initiator: Arc::new(initiator), target: Arc::new(target) };
-        let places = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
-        self.sessions.insert(id, Session { nexus, life, places });
+        let nexus_luns = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
+        self.sessions.insert(id, Session { nexus, life: incarnation, places: nexus_luns });
     }
 
     fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: Command) {
@@ -462,15 +462,15 @@ impl Target {
         let Some(state) = self.sessions.get_mut(&session) else {
             return machine!(self, task_aborted, id);
         };
-        let life = state.life.clone();
+        let incarnation = state.life.clone();
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
-        let Some(place) = state.places.get_mut(unit) else {
+        let Some(nexus_lun) = state.places.get_mut(unit) else {
             let reply = scsi::no_such_lun(&command, &inventory);
             return machine!(self, task_done, id, reply);
         };
         let again = matches!(self.mutation, Some(Mutation::DropUnitAttention | Mutation::SkipReservations));
         let retry = again.then(|| copy(&command));
-        let task = Task::new(place, command, &inventory);
+        let task = Task::new(nexus_lun, command, &inventory);
         self.next += 1;
         let key = self.next;
         self.by_id.insert(id, key);
@@ -480,7 +480,7 @@ impl Target {
             task,
             aborted: false,
             busy: false,
-            life,
+            life: incarnation,
             session,
             retry,
             tried: SessionId(0),
@@ -585,9 +585,9 @@ impl Target {
             _ => None,
         };
         let unit = r.unit;
-        let place = session.and_then(|s| self.sessions.get_mut(&s)).and_then(|s| s.places.get_mut(unit));
-        let Some(place) = place else { return false };
-        r.task = Task::new(place, command, &AllLuns(&self.units));
+        let nexus_lun = session.and_then(|s| self.sessions.get_mut(&s)).and_then(|s| s.places.get_mut(unit));
+        let Some(nexus_lun) = nexus_lun else { return false };
+        r.task = Task::new(nexus_lun, command, &AllLuns(&self.units));
         true
     }
 
@@ -598,8 +598,8 @@ impl Target {
             && let [buf] = &mut bufs[..]
             && self.random.below(8) == 0
         {
-            let mine = buf.to_vec();
-            if let Some(other) = self.swapped.replace(mine).filter(|o| o.len() == buf.len()) {
+            let data = buf.to_vec();
+            if let Some(other) = self.swapped.replace(data).filter(|o| o.len() == buf.len()) {
                 buf.copy_from_slice(&other);
             }
         }

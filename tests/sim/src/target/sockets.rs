@@ -59,12 +59,12 @@ impl Target {
             c.sending = batch;
         }
         let Some(c) = self.conns.get_mut(&link) else { return true };
-        let room = net.room(link, LinkSide::Callee);
-        if room == 0 {
+        let capacity = net.room(link, LinkSide::Callee);
+        if capacity == 0 {
             return false;
         }
         let Some(batch) = c.sending.take() else { return false };
-        let bytes = partial_io::gather(&batch, room, &mut self.random);
+        let bytes = partial_io::gather(&batch, capacity, &mut self.random);
         let n = net.send(self.now, link, LinkSide::Callee, &bytes);
         if self.mutation == Some(Mutation::CompleteTwice) && n == batch.total && self.random.below(50) == 0 {
             net.send(self.now, link, LinkSide::Callee, &bytes);

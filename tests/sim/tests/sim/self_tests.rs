@@ -11,10 +11,10 @@ const SEEDS: u64 = 800;
 /// Both disks fail and the outdated one returns first; a resync source fails one write from its peer and one of its own.
 #[test]
 fn regression_seeds_pass() {
-    let scenario = AnyScenario::by_name("cluster-replica").expect("a scenario");
+    let scenario = AnyScenario::by_name("cluster-replica").expect("the scenario exists");
     assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
     // The last holder of a lock is fenced, and releases the lock before the master learns of the fencing.
-    let scenario = AnyScenario::by_name("cluster-volumes").expect("a scenario");
+    let scenario = AnyScenario::by_name("cluster-volumes").expect("the scenario exists");
     assert_eq!(first_failure(scenario, [6133], None), None);
     // A volume's lock is granted to a node that has begun to leave.
     assert_eq!(first_failure(scenario, [7103], None), None);
@@ -50,14 +50,14 @@ fn a_seed_replays_exactly_and_another_does_not() {
 
 #[test]
 fn a_failing_seed_replays_exactly() {
-    let wrongs = [
+    let cases = [
         ("power", AnyMutation::Target(target::Mutation::AckFlushEarly)),
         ("host-power", AnyMutation::Host(host::Mutation::HideLoss)),
     ];
-    for (name, wrong) in wrongs {
+    for (name, mutation) in cases {
         let plan = AnyScenario::by_name(name).unwrap();
-        let first = first_failure(plan, 0..SEEDS, Some(wrong)).unwrap();
-        let again = one(plan, first.seed, Some(wrong), false).unwrap_err();
+        let first = first_failure(plan, 0..SEEDS, Some(mutation)).unwrap();
+        let again = one(plan, first.seed, Some(mutation), false).unwrap_err();
         assert_eq!(first, again);
     }
 }
@@ -65,31 +65,31 @@ fn a_failing_seed_replays_exactly() {
 #[test]
 fn a_failing_schedule_shrinks_and_replays() {
     let plan = AnyScenario::by_name("cluster-everything").unwrap();
-    let wrong = Some(AnyMutation::Cluster(cluster::Mutation::TimeoutIsSuccess));
-    let failed = first_failure(plan, 0..SEEDS, wrong).unwrap();
-    let small = shrink(plan, wrong, &failed).unwrap();
-    let words: Vec<String> = small.schedule.0.iter().map(ScheduledFault::words).collect();
-    let left = words.len();
+    let mutation = Some(AnyMutation::Cluster(cluster::Mutation::TimeoutIsSuccess));
+    let failed = first_failure(plan, 0..SEEDS, mutation).unwrap();
+    let small = shrink(plan, mutation, &failed).unwrap();
+    let descriptions: Vec<String> = small.schedule.0.iter().map(ScheduledFault::words).collect();
+    let left = descriptions.len();
     // The failure needs a hung fence device and a fault that separates a node from the others.
-    assert!((2..=6).contains(&left) && left < small.before, "{words:?}");
+    assert!((2..=6).contains(&left) && left < small.before, "{descriptions:?}");
     let text = small.schedule.to_string().parse().unwrap();
-    let again = scheduled(plan, failed.seed, wrong, Some(text), false).unwrap_err();
+    let again = scheduled(plan, failed.seed, mutation, Some(text), false).unwrap_err();
     assert_eq!(again.failure, small.failure);
 }
 
-/// Asserts that some seed detects `mutation` with a failure that contains `says`. With other seeds, another check may trigger
+/// Asserts that some seed detects `mutation` with a failure that contains `expected`. With other seeds, another check may trigger
 /// first.
-fn is_found(name: &str, mutation: AnyMutation, says: &str) {
-    let scenario = AnyScenario::by_name(name).expect("the scenario is one of ours");
+fn is_found(name: &str, mutation: AnyMutation, expected: &str) {
+    let scenario = AnyScenario::by_name(name).expect("the scenario exists");
     let mut first = 0;
     while let Some(failed) = first_failure(scenario, first..SEEDS, Some(mutation)) {
         println!("{mutation:?}: {name}, seed {}: {}", failed.seed, failed.failure);
-        if failed.failure.0.contains(says) {
+        if failed.failure.0.contains(expected) {
             return;
         }
         first = failed.seed + 1;
     }
-    panic!("none of {SEEDS} seeds of {name} says {says:?} of {mutation:?}");
+    panic!("none of {SEEDS} seeds of {name} detects {mutation:?} with a failure that contains {expected:?}");
 }
 
 macro_rules! wrong {
@@ -132,59 +132,59 @@ mutations! {
     writes_that_are_lost: target LoseWrite in "calm" says "holds";
     losses_that_are_forgotten: target ForgetLosses in "disk" says "after the crash";
     errors_that_are_swallowed: target SwallowErrors in "disk" says "holds";
-    unit_attentions_that_are_dropped: target DropUnitAttention in "calm" says "no unit attention";
-    reservations_that_do_not_count: target SkipReservations in "reservations" says "in spite of";
+    unit_attentions_that_are_dropped: target DropUnitAttention in "calm" says "instead of unit attention";
+    reservations_that_do_not_count: target SkipReservations in "reservations" says "wrote despite";
     reservations_that_a_crash_takes: target ForgetReservations in "reservations" says "reservations are";
     responses_that_come_twice: target CompleteTwice in "calm" says "StatSN";
     tasks_that_go_on_after_their_abort: target AbortTooEarly in "network" says "holds";
     fences_that_are_confirmed_early: target FenceTooEarly in "fences" says "holds";
     data_of_another_read: target WrongBuffer in "calm" says "holds";
     buffers_that_leak: target LeakBuffers in "calm" says "bytes of buffers";
-    wake_ups_that_are_lost: target LoseWakeup in "calm" says "do not end";
+    wake_ups_that_are_lost: target LoseWakeup in "calm" says "did not finish";
     masters_that_hear_nobody: lvs DeafMaster in "lvs" says "2 masters";
     heals_without_an_announcement: lvs SilentHeal in "lvs" says "the clients still send to";
     weight_0_that_gets_connections: lvs WeightAtLeastOne in "lvs" says "which has weight 0";
-    connections_that_are_not_told: lvs DropSync in "lvs" says "is master, and has None";
-    addresses_that_are_taken_early: lvs TakeEarly in "lvs" says "is master, and has None";
-    fua_that_a_host_drops: host DropFua in "host-calm" says "medium: block";
-    flushes_that_a_host_drops: host SkipFlush in "host-calm" says "medium: block";
+    connections_that_are_not_told: lvs DropSync in "lvs" says "is master, but has None";
+    addresses_that_are_taken_early: lvs TakeEarly in "lvs" says "is master, but has None";
+    fua_that_a_host_drops: host DropFua in "host-calm" says "stable storage: block";
+    flushes_that_a_host_drops: host SkipFlush in "host-calm" says "stable storage: block";
     units_that_are_taken_for_one: host JoinAll in "host-calm" says "holds";
     paths_that_never_come_back: host ForgetPathUp in "host-cuts" says "usable: false";
-    a_wait_without_end: host ForgetPathFailed in "host-replacement" says "has waited for";
+    a_wait_without_end: host ForgetPathFailed in "host-replacement" says "has been waiting for";
     losses_that_a_disk_is_not_told_of: host HideLoss in "host-power" says "holds";
-    ends_of_commands_that_are_lost: host LoseCompletion in "host-calm" says "requests open";
-    buffers_that_the_kernel_keeps: host KeepBatches in "host-cuts" says "requests open";
-    quorum_that_is_forced: cluster ForceQuorum in "cluster-everything" says "two quorate sides";
+    ends_of_commands_that_are_lost: host LoseCompletion in "host-calm" says "requests outstanding";
+    buffers_that_the_kernel_keeps: host KeepBatches in "host-cuts" says "requests outstanding";
+    quorum_that_is_forced: cluster ForceQuorum in "cluster-everything" says "two quorate partitions";
     nodes_that_forget_what_they_stored: cluster ForgetStored in "cluster-everything" says "a view of epoch";
     devices_that_do_not_answer: cluster TimeoutIsSuccess in "cluster-everything" says "still writes";
-    two_nodes_that_shoot_at_once: cluster ShootAtOnce in "cluster-two" says "turned each other off";
+    two_nodes_that_shoot_at_once: cluster ShootAtOnce in "cluster-two" says "powered each other off";
     state_that_is_not_given_up: cluster KeepState in "cluster-two" says "still writes";
     messages_out_of_order: cluster SwapMessages in "cluster-calm" says "was next";
     messages_that_are_lost: cluster LoseMessage in "cluster-calm" says "was next";
-    nodes_that_wait_for_a_slow_one: cluster WaitForSlow in "cluster-one" says "is bad";
+    nodes_that_wait_for_a_slow_one: cluster WaitForSlow in "cluster-one" says "is faulty";
     files_that_are_written_too_early: cluster WriteEarly in "cluster-everything" says "was refused";
-    writes_that_come_after_their_fence: cluster SkipDrain in "cluster-partitions" says "reaches the medium";
-    votes_that_stay_where_a_node_left: cluster KeepVotes in "cluster-leavers" says "left for good";
+    writes_that_come_after_their_fence: cluster SkipDrain in "cluster-partitions" says "reached stable storage";
+    votes_that_stay_where_a_node_left: cluster KeepVotes in "cluster-leavers" says "left permanently";
     switches_that_do_nothing: cluster FalseSwitch in "cluster-alone" says "still writes";
     machines_that_refuse_for_a_node_that_is_there: cluster RefuseForPaused in "cluster-ended" says "was taken over from";
     members_that_act_too_long: cluster ActLate in "cluster-everything" says "was taken over from";
     a_quorum_device_that_is_kept_too_long: cluster LongLease in "cluster-disk" says "hold the quorum device";
     old_slots_that_count: cluster OldSlots in "cluster-last" says "as alive on the quorum disk";
-    storage_that_is_too_slow: cluster SlowStorage in "cluster-budget" says "have not gone on";
-    answers_of_a_node_that_may_not_act: cluster AnswerLate in "cluster-replica" says "do not see one disk";
-    primaries_that_do_not_give_up: cluster KeepPrimary in "cluster-replica" says "refuse each other";
+    storage_that_is_too_slow: cluster SlowStorage in "cluster-budget" says "other nodes have not resumed";
+    answers_of_a_node_that_may_not_act: cluster AnswerLate in "cluster-replica" says "do not see a single disk";
+    primaries_that_do_not_give_up: cluster KeepPrimary in "cluster-replica" says "refused each other";
     replicas_that_lose_writes: cluster LoseCopy in "cluster-replica" says "the disks differ";
-    replicas_that_are_not_told: cluster LoseWord in "cluster-replica" says "not both nodes are primary";
-    locks_that_a_new_master_does_not_hear_of: cluster HideLock in "cluster-volumes" says "which may act, has";
-    locks_that_are_free_too_early: cluster FreeEarly in "cluster-volumes" says "which is not harmless, has";
+    replicas_that_are_not_told: cluster LoseWord in "cluster-replica" says "are not both primary";
+    locks_that_a_new_master_does_not_hear_of: cluster HideLock in "cluster-volumes" says "which has a valid lease, holds";
+    locks_that_are_free_too_early: cluster FreeEarly in "cluster-volumes" says "which is not fenced, holds";
     value_blocks_that_are_lost: cluster LoseValue in "cluster-volumes" says "was written last";
     requests_that_end_twice: cluster AnswerTwice in "cluster-volumes" says "request";
-    locks_that_stay: cluster LoseUnlock in "cluster-volumes" says "still wait";
+    locks_that_stay: cluster LoseUnlock in "cluster-volumes" says "are still waiting";
     groups_that_are_changed_as_they_were: cluster KeepGroup in "cluster-volumes" says "seqno";
-    texts_that_count_before_they_are_there: cluster CommitAtOnce in "cluster-volumes" says "who reads the disks finds";
+    texts_that_count_before_they_are_there: cluster CommitAtOnce in "cluster-volumes" says "a metadata scan found";
     texts_that_are_written_without_a_lock: cluster WriteUnlocked in "cluster-volumes" says "without its lock";
-    users_who_do_not_wait_for_a_change: cluster SkipSuspend in "cluster-volumes" says "writes data of";
+    users_who_do_not_wait_for_a_change: cluster SkipSuspend in "cluster-volumes" says "wrote data of";
     volumes_that_are_active_twice: cluster ActivateBusy in "cluster-volumes" says "that is active on";
-    tables_that_stay_as_they_were: cluster SkipReload in "cluster-volumes" says "has not heard of it";
+    tables_that_stay_as_they_were: cluster SkipReload in "cluster-volumes" says "has stale tables";
     errors_that_a_host_hides: host HideErrors in "host-replacement" says "holds";
 }

@@ -37,13 +37,13 @@ enum ClientRequest {
 pub(super) struct ReplicaClients {
     registers: BTreeMap<u64, BlockRegister>,
     /// The outstanding requests, with the node of each.
-    asked: BTreeMap<u64, (usize, ClientRequest)>,
+    outstanding: BTreeMap<u64, (usize, ClientRequest)>,
     /// The writes that were never acknowledged since the last handshake, with the node of each.
     lost: BTreeMap<u64, usize>,
     /// The logical clock of the history, which counts the clients' actions.
     clock: u64,
     is_durable: bool,
-    answers: Rc<CompletionCollector>,
+    completions: Rc<CompletionCollector>,
     /// `only_write` stops the clients' reads, and `rest` then stops all their requests.
     pub only_write: bool,
     pub rest: bool,
@@ -65,11 +65,11 @@ impl ReplicaClients {
     pub fn new(is_durable: bool) -> ReplicaClients {
         ReplicaClients {
             registers: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
             lost: BTreeMap::new(),
             clock: 0,
             is_durable,
-            answers: Rc::default(),
+            completions: Rc::default(),
             only_write: false,
             rest: false,
             answered: [0; 2],
@@ -78,13 +78,13 @@ impl ReplicaClients {
 
     /// Whether no request is outstanding.
     pub fn are_served(&self) -> bool {
-        self.asked.is_empty()
+        self.outstanding.is_empty()
     }
 
     /// Marks the outstanding requests of a node that lost power as lost.
     pub fn forget(&mut self, node: usize) {
         let lost = &mut self.lost;
-        self.asked.retain(|name, (of, _)| *of != node || lost.insert(*name, node).is_some());
+        self.outstanding.retain(|id, (of, _)| *of != node || lost.insert(*id, node).is_some());
     }
 
     /// Called at a handshake. From now on, a disk's data either stays or is overwritten by resync before any client reads it.
@@ -94,7 +94,7 @@ impl ReplicaClients {
 
     /// Whether `value` is an unacknowledged write of the other node.
     fn is_open(&self, value: u64, reader: usize) -> bool {
-        let writer = self.asked.get(&value).map(|(writer, _)| writer).or_else(|| self.lost.get(&value));
+        let writer = self.outstanding.get(&value).map(|(writer, _)| writer).or_else(|| self.lost.get(&value));
         writer.is_some_and(|&writer| writer != reader)
     }
 
@@ -102,7 +102,7 @@ impl ReplicaClients {
     pub fn has_read(&mut self, block: u64, value: u64, begin: u64) -> Result<(), Failure> {
         let register = self.registers.entry(block).or_default();
         let legal = register.read(value, begin, self.clock);
-        legal.map_err(|why| Failure(format!("users do not see one disk: block {block}: {why}")))
+        legal.map_err(|reason| Failure(format!("clients do not see a single disk: block {block}: {reason}")))
     }
 
     /// Checks a block's final on-disk value against the history.
@@ -115,25 +115,27 @@ impl ReplicaClients {
     pub fn check(&self) -> Result<(), Failure> {
         self.registers.iter().try_for_each(|(block, register)| {
             let legal = register.check();
-            legal.map_err(|why| Failure(format!("users do not see one disk: block {block}: {why}")))
+            legal.map_err(|reason| {
+                Failure(format!("clients do not see a single disk: block {block}: {reason}"))
+            })
         })
     }
 
-    fn answered(&mut self, name: u64, request: &Request, is_connected: bool) -> Result<(), Failure> {
+    fn answered(&mut self, id: u64, request: &Request, is_connected: bool) -> Result<(), Failure> {
         self.clock += 1;
-        let Some((node, asked)) = self.asked.remove(&name) else {
-            return Err(Failure(format!("a second answer to {request:?}")));
+        let Some((node, kind)) = self.outstanding.remove(&id) else {
+            return Err(Failure(format!("{request:?} completed twice")));
         };
         if request.result.is_err() {
             // It is unknown whether the failed write took effect.
-            self.lost.insert(name, node);
+            self.lost.insert(id, node);
             return Ok(());
         }
         self.answered[node] += 1;
-        match asked {
+        match kind {
             ClientRequest::Write(blocks) => {
                 for block in blocks {
-                    self.registers.entry(block).or_default().record_write_success(name, self.clock, true);
+                    self.registers.entry(block).or_default().record_write_success(id, self.clock, true);
                 }
                 Ok(())
             }
@@ -141,7 +143,7 @@ impl ReplicaClients {
                 let bytes = request.bufs.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat();
                 blocks.iter().zip(bytes.chunks(BLOCK as usize)).try_for_each(|(&block, bytes)| {
                     if bytes[8..] != bytes[..bytes.len() - 8] {
-                        return Err(Failure(format!("block {block} has parts of two writes")));
+                        return Err(Failure(format!("block {block} contains parts of two writes")));
                     }
                     let value = first(bytes);
                     let is_seen = !(is_connected && self.is_open(value, node));
@@ -167,7 +169,7 @@ impl ReplicaSim {
         let most = if self.random.one_in(20) { 400_000 } else { 12_000 };
         let after = self.random.time(us(0), us(most));
         cluster.plan(after, ReplicaEvent::User(node));
-        let open = self.users.asked.values().filter(|(of, _)| *of == node).count();
+        let open = self.users.outstanding.values().filter(|(of, _)| *of == node).count();
         // The I/O gate is closed unless the node is primary.
         let is_open = self.nodes[node].state().role == Role::Primary && !self.is_new;
         if self.users.rest || !is_open || open >= IN_FLIGHT_MAX {
@@ -175,24 +177,26 @@ impl ReplicaSim {
         }
         let users = &mut self.users;
         users.clock += 1;
-        let name = users.clock;
+        let id = users.clock;
         let first = self.random.below(blocks().end);
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
         let all: Vec<u64> = (first..first + count).collect();
         let len = (count * BLOCK) as usize;
-        let (mut request, asked) = if !users.only_write && self.random.one_in(2) {
-            (Request::read(place(first), Bufs::from_iter([Buf::zeroed(len)])), ClientRequest::Read(all, name))
+        let (mut request, kind) = if !users.only_write && self.random.one_in(2) {
+            (Request::read(place(first), Bufs::from_iter([Buf::zeroed(len)])), ClientRequest::Read(all, id))
         } else {
             for block in &all {
-                users.registers.entry(*block).or_default().record_write_start(name, name, false);
+                users.registers.entry(*block).or_default().record_write_start(id, id, false);
             }
-            let bytes = Buf::copy_of(&name.to_le_bytes().repeat(len / 8));
+            let bytes = Buf::copy_of(&id.to_le_bytes().repeat(len / 8));
             let request = Request::write(place(first), Bufs::from_iter([bytes]), users.is_durable);
             (request, ClientRequest::Write(all))
         };
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: user {name} asks: {asked:?}"));
-        request.push_frame(users.answers.clone(), name);
-        users.asked.insert(name, (node, asked));
+        cluster
+            .trace
+            .say(cluster.time.now(), format_args!("replica {node}: client request {id} submitted: {kind:?}"));
+        request.push_frame(users.completions.clone(), id);
+        users.outstanding.insert(id, (node, kind));
         self.nodes[node].call(cluster.time.now(), |r, cx| r.submit(cx, 0, request));
     }
 
@@ -205,12 +209,13 @@ impl ReplicaSim {
         result: Result<(), IoError>,
     ) {
         request.complete(result);
-        for (name, request) in self.users.answers.take() {
-            let what = request.bufs.first().map_or(0, |bytes| first(bytes));
-            let said = format_args!("replica {node}: user {name} has {:?}, {what}", request.result);
-            cluster.trace.say(cluster.time.now(), said);
+        for (id, request) in self.users.completions.take() {
+            let value = request.bufs.first().map_or(0, |bytes| first(bytes));
+            let line =
+                format_args!("replica {node}: client request {id} completed: {:?}, {value}", request.result);
+            cluster.trace.say(cluster.time.now(), line);
             let is_connected = self.nodes[node].state().connection >= ConnectionState::Connected;
-            let legal = self.users.answered(name, &request, is_connected);
+            let legal = self.users.answered(id, &request, is_connected);
             cluster.check(legal);
         }
     }

@@ -73,7 +73,7 @@ impl ReplicaSim {
             && !cluster.net.carry(now, NODES[from], NODES[1 - from], 0, &mut self.random).is_empty()
     }
 
-    fn may_meet(&mut self, cluster: &ClusterSim, node: usize) -> bool {
+    fn can_connect_now(&mut self, cluster: &ClusterSim, node: usize) -> bool {
         let state = self.nodes[node].state();
         self.is_awake(cluster, node)
             && self.nodes[node].live.as_mut().is_some_and(|live| {
@@ -84,7 +84,7 @@ impl ReplicaSim {
     }
 
     pub fn meet_soon(&mut self, cluster: &mut ClusterSim) {
-        if !self.is_meeting && self.may_meet(cluster, 0) && self.may_meet(cluster, 1) {
+        if !self.is_meeting && self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1) {
             self.is_meeting = true;
             let after = self.random.time(us(1000), us(60_000));
             cluster.plan(after, ReplicaEvent::Meet);
@@ -93,7 +93,7 @@ impl ReplicaSim {
 
     pub fn meet(&mut self, cluster: &mut ClusterSim) {
         self.is_meeting = false;
-        let ready = self.may_meet(cluster, 0) && self.may_meet(cluster, 1);
+        let ready = self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1);
         if !(ready && self.carries(cluster, 0) && self.carries(cluster, 1)) {
             return;
         }
@@ -116,7 +116,7 @@ impl ReplicaSim {
             return;
         };
         (live.greets, live.line) = (None, Some(line));
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: connected by {line}"));
+        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: connection {line} established"));
         self.nodes[node].call(cluster.time.now(), |r, cx| r.connected(cx, agreement(node == 0)));
     }
 
@@ -125,7 +125,7 @@ impl ReplicaSim {
         let Some(number) = self.nodes[from].live.as_ref().and_then(|live| live.line) else { return };
         let Some(line) = self.lines.get_mut(&number) else { return };
         let data = matches!(wire, SocketKind::Data(..));
-        cluster.trace.say(cluster.time.now(), format_args!("replica {from}: says {wire:?}"));
+        cluster.trace.say(cluster.time.now(), format_args!("replica {from}: sends {wire:?}"));
         let late = self.random.time(us(20), us(400));
         let last = &mut line.arrivals[to][usize::from(data)];
         *last = (cluster.time.now() + late).max(*last);
@@ -176,7 +176,7 @@ impl ReplicaSim {
             .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, line }));
         self.leave_line(Some(line), node);
         if was_connected {
-            cluster.trace.say(now, format_args!("replica {node}: ends {line}"));
+            cluster.trace.say(now, format_args!("replica {node}: closes connection {line}"));
             self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
         }
     }
@@ -213,14 +213,14 @@ impl ReplicaSim {
             return;
         }
         live.listened = now;
-        let (line, heard) = (live.line.or(live.greets), live.heard);
+        let (line, last_reply) = (live.line.or(live.greets), live.heard);
         let other = self.nodes[1 - node].live.as_ref().and_then(|other| other.line.or(other.greets));
-        let answers = other == line && self.is_awake(cluster, 1 - node);
-        if answers && self.carries(cluster, node) && self.carries(cluster, 1 - node) {
+        let peer_replies = other == line && self.is_awake(cluster, 1 - node);
+        if peer_replies && self.carries(cluster, node) && self.carries(cluster, 1 - node) {
             if let Some(live) = &mut self.nodes[node].live {
                 live.heard = now;
             }
-        } else if now.since(heard) > PING_TIMEOUT {
+        } else if now.since(last_reply) > PING_TIMEOUT {
             self.close_peer_link(cluster, node);
         }
     }

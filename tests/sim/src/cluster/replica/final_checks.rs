@@ -12,7 +12,7 @@ const RECOVERY_TIMEOUT: u64 = 60 * S;
 
 impl ReplicaSim {
     /// Whether both nodes are primary, connected and up to date.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.nodes.iter().all(|node| {
             let state = node.state();
             (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
@@ -38,12 +38,12 @@ impl ReplicaSim {
 }
 
 impl ClusterSim {
-    fn until_replicas(&mut self, what: &str, is_so: impl Fn(&ReplicaSim) -> bool) -> Result<(), Failure> {
+    fn until_replicas(&mut self, what: &str, condition: impl Fn(&ReplicaSim) -> bool) -> Result<(), Failure> {
         let end = self.now() + RECOVERY_TIMEOUT;
-        while !self.pair.as_ref().is_none_or(|pair| is_so(pair)) {
+        while !self.pair.as_ref().is_none_or(|pair| condition(pair)) {
             if self.now() >= end {
                 let states = self.pair.as_ref().map(|pair| pair.nodes.each_ref().map(|node| node.state()));
-                fail!("{} s after the last accident {what}: {states:?}", RECOVERY_TIMEOUT / S);
+                fail!("{} s after the last fault, {what}: {states:?}", RECOVERY_TIMEOUT / S);
             }
             self.talk_for(100 * MS)?;
         }
@@ -52,12 +52,12 @@ impl ClusterSim {
 
     /// Waits until both nodes are in sync and serve their clients.
     pub(in crate::cluster) fn replicas_go_on(&mut self) -> Result<(), Failure> {
-        self.until_replicas("not both nodes are primary", ReplicaSim::is_whole)?;
+        self.until_replicas("the nodes are not both primary", ReplicaSim::is_healthy)?;
         if let Some(pair) = &mut self.pair {
             pair.users.answered = [0; 2];
         }
-        self.until_replicas("not all users are served", |pair| {
-            pair.users.answered.iter().all(|&answers| answers >= 5)
+        self.until_replicas("not all clients are being served", |pair| {
+            pair.users.answered.iter().all(|&completions| completions >= 5)
         })?;
         self.pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
     }
@@ -76,7 +76,7 @@ impl ClusterSim {
         if let Some(pair) = &mut self.pair {
             pair.users.rest = true;
         }
-        self.until_replicas("requests have no answer", |pair| pair.users.are_served())?;
+        self.until_replicas("some client I/O has not completed", |pair| pair.users.are_served())?;
         self.talk_for(200 * MS)?;
         self.pair.as_mut().map_or(Ok(()), |pair| pair.compare())
     }

@@ -162,9 +162,9 @@ impl ReplicaSim {
 
     fn happen(&mut self, cluster: &mut ClusterSim, event: ReplicaEvent) {
         match event {
-            ReplicaEvent::Mail { node, incarnation, mail } => {
+            ReplicaEvent::Mail { node, incarnation, mail: message } => {
                 if cluster.machines[&NODES[node]].incarnation == incarnation {
-                    self.open_mail(cluster, node, mail);
+                    self.open_mail(cluster, node, message);
                 }
             }
             ReplicaEvent::Meet => self.meet(cluster),
@@ -223,33 +223,33 @@ impl ClusterSim {
     }
 
     /// Handles a group event on a node, and queues it for the listener thread.
-    pub(super) fn replica_hears(&mut self, id: NodeId, news: GroupEvent) {
+    pub(super) fn replica_hears(&mut self, id: NodeId, event: GroupEvent) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
-        match news {
+        match event {
             GroupEvent::Active { .. } => self.machine(id).post.acts = true,
             GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
                 self.machine(id).post.acts = false;
             }
             _ => {}
         }
-        self.post(node, ListenerMessage::News(news));
+        self.post(node, ListenerMessage::News(event));
     }
 
     /// Queues a message for a node's listener thread, which processes messages in order.
-    fn post(&mut self, node: usize, mail: ListenerMessage) {
+    fn post(&mut self, node: usize, message: ListenerMessage) {
         let late = self.random.time(us(20), us(3000));
         let now = self.time.now();
-        let machine = self.machine(NODES[node]);
-        machine.post.last = machine.post.last.max(now + late);
-        let (at, incarnation) = (machine.post.last, machine.incarnation);
-        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Mail { node, incarnation, mail }));
+        let host = self.machine(NODES[node]);
+        host.post.last = host.post.last.max(now + late);
+        let (at, incarnation) = (host.post.last, host.incarnation);
+        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Mail { node, incarnation, mail: message }));
     }
 
     /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.
     fn may_act(&self, node: usize) -> bool {
-        let machine = &self.machines[&NODES[node]];
-        let until = machine.node.as_ref().and_then(ClusterNode::acts_until).filter(|_| machine.post.acts);
+        let host = &self.machines[&NODES[node]];
+        let until = host.node.as_ref().and_then(ClusterNode::acts_until).filter(|_| host.post.acts);
         self.mutation == Some(Mutation::AnswerLate)
-            || until.is_some_and(|until| machine.when(until) > self.now())
+            || until.is_some_and(|until| host.when(until) > self.now())
     }
 }

@@ -11,9 +11,7 @@ use replicator_cluster::{
 use replicator_kit::{InjectedFaults, SimReplica, create};
 use replicator_ondisk::{MetadataLayout, Superblock};
 use replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
-use replicator_peer::{
-    AdminAction, DisconnectReason, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent as Told,
-};
+use replicator_peer::{AdminAction, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent as Told};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState};
 use world::disk::InFlightPolicy;
 use world::{FaultConfig, FaultDevice, RandomExt, SkewedClock};
@@ -50,7 +48,7 @@ impl InjectedFaults for LoseWrites {
 pub(super) struct RunningReplica {
     pub machine: SimReplica<LoseWrites>,
     pub guard: ResourceGuard,
-    referee: ReplicaArbiter,
+    arbiter: ReplicaArbiter,
     /// The established connection, the connection in handshake, and when the peer last replied.
     pub line: Option<u32>,
     pub greets: Option<u32>,
@@ -58,7 +56,7 @@ pub(super) struct RunningReplica {
     /// When the peer was last pinged.
     pub listened: Mono,
     /// When the guard was last polled.
-    looked: Mono,
+    polled_at: Mono,
     has_failed: bool,
 }
 
@@ -91,8 +89,8 @@ impl ReplicaNode {
     /// Returns when the node's next timer expires, in simulation time.
     pub fn due(&self) -> Mono {
         let Some(live) = &self.live else { return Mono::NEVER };
-        let own = live.machine.next_due().unwrap_or(Mono::NEVER).min(live.referee.due());
-        let guard = if live.guard.waits() { live.looked + RECHECK_INTERVAL } else { Mono::NEVER };
+        let own = live.machine.next_due().unwrap_or(Mono::NEVER).min(live.arbiter.due());
+        let guard = if live.guard.waits() { live.polled_at + RECHECK_INTERVAL } else { Mono::NEVER };
         self.clock.global(own).min(guard).min(live.listens_at())
     }
 
@@ -128,21 +126,21 @@ impl ReplicaSim {
         let mut live = RunningReplica {
             machine,
             guard: ResourceGuard::default(),
-            referee: ReplicaArbiter::default(),
+            arbiter: ReplicaArbiter::default(),
             line: None,
             greets: None,
             heard: now,
             listened: now,
-            looked: now,
+            polled_at: now,
             has_failed: false,
         };
         live.guard.set_repromote(0, true);
         live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
         // The node's state from its previous run may be stale.
         live.machine.call(local, ReplicatedResource::give_up);
-        let acts = live.referee.register_resource(local, NAME, NODES[1 - node]);
+        let actions = live.arbiter.register_resource(local, NAME, NODES[1 - node]);
         own.live = Some(live);
-        self.carry_out(cluster, node, acts);
+        self.execute_actions(cluster, node, actions);
         let after = self.random.time(us(100), us(5000));
         cluster.plan(after, ReplicaEvent::User(node));
     }
@@ -167,17 +165,17 @@ impl ReplicaSim {
         }
         let mut moved = live.machine.process_completions(local);
         let outputs = live.machine.drain();
-        let mut acts = Vec::new();
-        if live.referee.due() <= local {
+        let mut actions = Vec::new();
+        if live.arbiter.due() <= local {
             let state = live.machine.resource.state(0).unwrap_or(UNCONFIGURED_STATE);
-            acts = live.referee.tick(local, |_| awaits_cluster_verdict(&[(0, state)]));
+            actions = live.arbiter.tick(local, |_| awaits_cluster_verdict(&[(0, state)]));
             moved = true;
         }
         moved |= !outputs.is_empty();
         for output in outputs {
             self.put(cluster, node, output);
         }
-        self.carry_out(cluster, node, acts);
+        self.execute_actions(cluster, node, actions);
         self.listen(cluster, node);
         self.poll_guard(cluster, node);
         moved
@@ -188,17 +186,17 @@ impl ReplicaSim {
         let now = cluster.time.now();
         let state = self.nodes[node].state();
         let Some(live) = &mut self.nodes[node].live else { return };
-        if !live.guard.waits() || now < live.looked + RECHECK_INTERVAL {
+        if !live.guard.waits() || now < live.polled_at + RECHECK_INTERVAL {
             return;
         }
-        live.looked = now;
+        live.polled_at = now;
         if cluster.may_act(node) {
             let held = live.guard.take_held_replies();
-            let returns = live.guard.promotable_volumes(&[(0, state)]);
+            let promotable = live.guard.promotable_volumes(&[(0, state)]);
             for (request, result) in held {
                 self.finish(cluster, node, request, result);
             }
-            if !returns.is_empty() {
+            if !promotable.is_empty() {
                 self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
             }
         }
@@ -217,19 +215,19 @@ impl ReplicaSim {
                     self.finish(cluster, node, request, result);
                 }
             }
-            EngineAction::HangUp(why) => {
-                cluster.trace.say(cluster.time.now(), format_args!("replica {node}: hangs up: {why:?}"));
-                if !matches!(&why, DisconnectReason::Broken(why) if why.contains("the disk failed")) {
-                    cluster.check(Err(Failure(format!("the nodes refuse each other: {why:?}"))));
-                }
+            EngineAction::HangUp(reason) => {
+                cluster
+                    .trace
+                    .say(cluster.time.now(), format_args!("replica {node}: disconnects: {reason:?}"));
+                cluster.check(Err(Failure(format!("the nodes refused each other: {reason:?}"))));
                 self.close_peer_link(cluster, node);
             }
-            EngineAction::Event { event, .. } => self.told(cluster, node, &event),
-            other => unreachable!("{other:?} is for the disk"),
+            EngineAction::Event { event, .. } => self.handle_event(cluster, node, &event),
+            other => unreachable!("{other:?} must be handled by the disk"),
         }
     }
 
-    fn told(&mut self, cluster: &mut ClusterSim, node: usize, event: &Told) {
+    fn handle_event(&mut self, cluster: &mut ClusterSim, node: usize, event: &Told) {
         let now = cluster.time.now();
         cluster.trace.say(now, format_args!("replica {node}: {event:?}"));
         match event {
@@ -265,30 +263,30 @@ impl ReplicaSim {
     }
 
     /// The group's listener thread processes a message.
-    pub fn open_mail(&mut self, cluster: &mut ClusterSim, node: usize, mail: ListenerMessage) {
+    pub fn open_mail(&mut self, cluster: &mut ClusterSim, node: usize, message: ListenerMessage) {
         let state = self.nodes[node].state();
         let local = self.nodes[node].clock.local(cluster.time.now());
         let Some(live) = &mut self.nodes[node].live else { return };
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: hears {mail:?}"));
-        let (acts, ends) = match mail {
+        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: receives {message:?}"));
+        let (actions, ends) = match message {
             ListenerMessage::Apart if awaits_cluster_verdict(&[(0, state)]) => {
-                (live.referee.report_peer_lost(local, NAME), false)
+                (live.arbiter.report_peer_lost(local, NAME), false)
             }
             ListenerMessage::Apart => (Vec::new(), false),
-            ListenerMessage::News(news) => {
-                (live.referee.hear(local, &news), matches!(news, GroupEvent::Ended { .. }))
+            ListenerMessage::News(event) => {
+                (live.arbiter.hear(local, &event), matches!(event, GroupEvent::Ended { .. }))
             }
         };
-        self.carry_out(cluster, node, acts);
+        self.execute_actions(cluster, node, actions);
         if ends {
             cluster.with(NODES[node], |n, cx| n.part(cx, GROUP));
         }
     }
 
-    fn carry_out(&mut self, cluster: &mut ClusterSim, node: usize, acts: Vec<ArbiterAction>) {
-        for act in acts {
-            match act {
-                ArbiterAction::DeliverVerdict(_, word) => self.apply_verdict(cluster, node, word),
+    fn execute_actions(&mut self, cluster: &mut ClusterSim, node: usize, actions: Vec<ArbiterAction>) {
+        for action in actions {
+            match action {
+                ArbiterAction::DeliverVerdict(_, verdict) => self.apply_verdict(cluster, node, verdict),
                 // A message that is not accepted is sent again later.
                 ArbiterAction::Say(bytes) => {
                     cluster.with(NODES[node], |n, cx| n.send(cx, GROUP, &bytes).is_ok());
@@ -301,18 +299,18 @@ impl ReplicaSim {
     }
 
     /// Applies a verdict as the engine does before it replies to the listener thread.
-    fn apply_verdict(&mut self, cluster: &mut ClusterSim, node: usize, word: ClusterVerdict) {
+    fn apply_verdict(&mut self, cluster: &mut ClusterSim, node: usize, verdict: ClusterVerdict) {
         let now = cluster.time.now();
-        let word = match (word, cluster.mutation) {
+        let verdict = match (verdict, cluster.mutation) {
             (ClusterVerdict::Harmless, Some(Mutation::LoseWord)) => return,
             (ClusterVerdict::GiveUp(_) | ClusterVerdict::Withdraw(_), Some(Mutation::KeepPrimary)) => {
                 ClusterVerdict::Harmless
             }
-            (word, _) => word,
+            (verdict, _) => verdict,
         };
-        cluster.trace.say(now, format_args!("replica {node}: is told {word:?}"));
+        cluster.trace.say(now, format_args!("replica {node}: verdict {verdict:?}"));
         if let Some(live) = &mut self.nodes[node].live {
-            live.guard.apply_verdict(word, true);
+            live.guard.apply_verdict(verdict, true);
         }
         loop {
             let state = self.nodes[node].state();

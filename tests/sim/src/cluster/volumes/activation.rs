@@ -39,19 +39,20 @@ impl VolumeSim {
         cluster: &mut ClusterSim,
         node: NodeId,
         at: usize,
-        told: ClientEvent,
+        event: ClientEvent,
     ) {
-        let who = ClientId::Activation(at);
+        let client = ClientId::Activation(at);
         let before = self.nodes.get_mut(&node).and_then(|live| live.activations[at].take());
-        let after = match (before, told) {
+        let after = match (before, event) {
             (None, ClientEvent::Turn) => {
-                self.turn(cluster, node, who, 100_000);
-                let wish = (Mode::Pr, Flags::NONE);
-                let lock = if self.rests { None } else { self.lock(cluster, (node, who), VG_LOCK, wish) };
+                self.turn(cluster, node, client, 100_000);
+                let request = (Mode::Pr, Flags::NONE);
+                let lock =
+                    if self.rests { None } else { self.lock(cluster, (node, client), VG_LOCK, request) };
                 lock.map(|lock| Activation { step: ActivationStep::Locks, group: Some(lock), volume: None })
             }
             (None, _) => None,
-            (Some(activation), told) => self.step_activation(cluster, (node, who), activation, &told),
+            (Some(activation), event) => self.step_activation(cluster, (node, client), activation, &event),
         };
         if let Some(live) = self.nodes.get_mut(&node) {
             live.activations[at] = after;
@@ -61,23 +62,23 @@ impl VolumeSim {
     fn step_activation(
         &mut self,
         cluster: &mut ClusterSim,
-        (node, who): (NodeId, ClientId),
+        (node, client): (NodeId, ClientId),
         mut activation: Activation,
-        told: &ClientEvent,
+        event: &ClientEvent,
     ) -> Option<Activation> {
-        match (activation.step, told) {
+        match (activation.step, event) {
             (ActivationStep::Locks, ClientEvent::Granted(..)) => {
                 activation.step = ActivationStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
-                cluster.soon(after, VolumeEvent::Read { node, incarnation: live.incarnation, who });
+                cluster.soon(after, VolumeEvent::Read { node, incarnation: live.incarnation, who: client });
             }
             (ActivationStep::Reads, ClientEvent::Read) => {
                 let found = self.disks.read();
                 let volumes: Vec<Uuid> = found.group.lvs.iter().map(|lv| lv.uuid).collect();
                 let chosen = (!volumes.is_empty()).then(|| self.random.pick(&volumes));
                 let lock = chosen.and_then(|uuid| {
-                    let wish = (Mode::Ex, Flags::NOQUEUE);
-                    Some((uuid, self.lock(cluster, (node, who), &uuid.to_string(), wish)?))
+                    let request = (Mode::Ex, Flags::NOQUEUE);
+                    Some((uuid, self.lock(cluster, (node, client), &uuid.to_string(), request)?))
                 });
                 (activation.step, activation.volume) = (ActivationStep::LocksVolume, lock);
                 if lock.is_none() {
@@ -89,11 +90,11 @@ impl VolumeSim {
                 self.end_activation(cluster, node, &mut activation);
             }
             (ActivationStep::LocksVolume, ClientEvent::Granted(..)) => {
-                self.activate(cluster, (node, who), &mut activation);
+                self.activate(cluster, (node, client), &mut activation);
             }
             (ActivationStep::LocksVolume, ClientEvent::Refused) => {
                 if cluster.mutation == Some(Mutation::ActivateBusy) {
-                    self.activate(cluster, (node, who), &mut activation);
+                    self.activate(cluster, (node, client), &mut activation);
                 } else {
                     activation.volume = None;
                     self.end_activation(cluster, node, &mut activation);
@@ -101,21 +102,21 @@ impl VolumeSim {
             }
             (ActivationStep::Uses(left), ClientEvent::Turn) => {
                 let (volume, _) = activation.volume?;
-                let is_there = self.nodes.get(&node)?.engine.tables.contains_key(&volume);
-                if left == 0 || self.rests || !is_there {
+                let is_active = self.nodes.get(&node)?.engine.tables.contains_key(&volume);
+                if left == 0 || self.rests || !is_active {
                     activation.step = ActivationStep::Ends;
-                    self.turn(cluster, node, who, 1000);
+                    self.turn(cluster, node, client, 1000);
                 } else {
                     activation.step = ActivationStep::Uses(left - 1);
                     self.write_data(cluster, node, volume);
-                    self.turn(cluster, node, who, 12_000);
+                    self.turn(cluster, node, client, 12_000);
                 }
             }
             (ActivationStep::Ends, ClientEvent::Turn) => {
                 let (volume, _) = activation.volume?;
                 let live = self.nodes.get_mut(&node)?;
                 if live.flying.values().any(|flying| *flying == Some(volume)) {
-                    self.turn(cluster, node, who, 2000);
+                    self.turn(cluster, node, client, 2000);
                 } else {
                     live.engine.tables.remove(&volume);
                     self.end_activation(cluster, node, &mut activation);
@@ -125,7 +126,7 @@ impl VolumeSim {
                 activation.group.take_if(|group| group == lock);
                 activation.volume.take_if(|(_, volume)| volume == lock);
                 if activation.group.is_none() && activation.volume.is_none() {
-                    self.turn(cluster, node, who, 100_000);
+                    self.turn(cluster, node, client, 100_000);
                     return None;
                 }
             }
@@ -138,7 +139,7 @@ impl VolumeSim {
     fn activate(
         &mut self,
         cluster: &mut ClusterSim,
-        (node, who): (NodeId, ClientId),
+        (node, client): (NodeId, ClientId),
         activation: &mut Activation,
     ) {
         let Some((volume, _)) = activation.volume else { return };
@@ -151,22 +152,22 @@ impl VolumeSim {
         }
         self.activations += 1;
         activation.step = ActivationStep::Uses(5 + self.random.below(80));
-        self.turn(cluster, node, who, 1000);
+        self.turn(cluster, node, client, 1000);
         if let Some(group) = activation.group {
             self.unlock(cluster, node, group, None);
         }
     }
 
     fn is_active_elsewhere(&self, cluster: &ClusterSim, node: NodeId, volume: Uuid) -> Result<(), Failure> {
-        let is_fenced = |life: &base::NodeIncarnation| cluster.devices.refuses(life);
+        let is_fenced = |incarnation: &base::NodeIncarnation| cluster.devices.refuses(incarnation);
         if self.nodes.get(&node).and_then(|live| live.life.as_ref()).is_some_and(is_fenced) {
             // The node was paused and does not yet know that others hold its locks. None of its writes reach the storage.
             return Ok(());
         }
         for (other, live) in self.nodes.iter().filter(|(_, live)| live.engine.tables.contains_key(&volume)) {
-            let writes = live.life.as_ref().is_some_and(|life| !cluster.devices.refuses(life));
+            let writes = live.life.as_ref().is_some_and(|incarnation| !cluster.devices.refuses(incarnation));
             if writes {
-                fail!("node {node} activates a volume exclusively that is active on node {other}");
+                fail!("node {node} exclusively activated a volume that is active on node {other}");
             }
         }
         Ok(())

@@ -52,21 +52,21 @@ pub(super) struct Command {
     found: Option<Rc<ParsedMetadata>>,
     next: Option<VolumeGroup>,
     /// The last request that was sent to all nodes.
-    question: Option<u64>,
+    request_id: Option<u64>,
     commit: Option<MetadataCommit>,
     /// The writes in flight.
     open: BTreeSet<u64>,
     /// The new metadata has been committed.
-    is_made: bool,
+    is_committed: bool,
 }
 
 impl VolumeSim {
-    pub fn go_on_with_command(&mut self, cluster: &mut ClusterSim, node: NodeId, told: ClientEvent) {
+    pub fn go_on_with_command(&mut self, cluster: &mut ClusterSim, node: NodeId, event: ClientEvent) {
         let command = self.nodes.get_mut(&node).and_then(|live| live.command.take());
-        let command = match (command, told) {
+        let command = match (command, event) {
             (None, ClientEvent::Turn) => self.begin_command(cluster, node),
             (None, _) => None,
-            (Some(command), told) => self.step_command(cluster, node, command, &told),
+            (Some(command), event) => self.step_command(cluster, node, command, &event),
         };
         if let Some(live) = self.nodes.get_mut(&node) {
             live.command = command;
@@ -84,10 +84,10 @@ impl VolumeSim {
             locks: vec![lock],
             found: None,
             next: None,
-            question: None,
+            request_id: None,
             commit: None,
             open: BTreeSet::new(),
-            is_made: false,
+            is_committed: false,
         })
     }
 
@@ -97,9 +97,9 @@ impl VolumeSim {
         cluster: &mut ClusterSim,
         node: NodeId,
         mut command: Command,
-        told: &ClientEvent,
+        event: &ClientEvent,
     ) -> Option<Command> {
-        match (command.step, told) {
+        match (command.step, event) {
             (CommandStep::Locks, ClientEvent::Granted(value)) => {
                 command.step = CommandStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
@@ -109,19 +109,20 @@ impl VolumeSim {
                 );
                 let seqno = self.disks.read().group.seqno;
                 if value.is_some_and(|value| value != u64::from(seqno)) {
-                    let text =
-                        format!("the value block of {VG_LOCK} says seqno {value:?}, and the disks {seqno}");
+                    let text = format!(
+                        "the value block of {VG_LOCK} has seqno {value:?}, but the disks have {seqno}"
+                    );
                     cluster.check(Err(Failure(text)));
                 }
             }
             (CommandStep::Reads, ClientEvent::Read) => {
                 let found = self.read_group(cluster, node);
-                let (next, gone) = self.plan(&found.group);
+                let (next, removed) = self.plan(&found.group);
                 (command.next, command.found) = (next, Some(found));
-                match gone {
-                    Some(gone) if command.next.is_some() => {
-                        let wish = (Mode::Ex, Flags::NOQUEUE);
-                        match self.lock(cluster, (node, ClientId::Command), &gone, wish) {
+                match removed {
+                    Some(removed) if command.next.is_some() => {
+                        let request = (Mode::Ex, Flags::NOQUEUE);
+                        match self.lock(cluster, (node, ClientId::Command), &removed, request) {
                             Some(lock) => {
                                 (command.step, _) = (CommandStep::LocksVolume, command.locks.push(lock));
                             }
@@ -137,11 +138,11 @@ impl VolumeSim {
                 command.locks.pop();
                 self.end_command(cluster, node, &mut command);
             }
-            (CommandStep::Suspends, ClientEvent::Turn) if command.question.is_none() => {
+            (CommandStep::Suspends, ClientEvent::Turn) if command.request_id.is_none() => {
                 self.suspend(cluster, node, &mut command);
             }
-            (CommandStep::Suspends, ClientEvent::Answered(question, true))
-                if command.question == Some(*question) =>
+            (CommandStep::Suspends, ClientEvent::Answered(request_id, true))
+                if command.request_id == Some(*request_id) =>
             {
                 self.commit(cluster, node, &mut command);
             }
@@ -151,13 +152,13 @@ impl VolumeSim {
                     self.write_more(cluster, node, &mut command);
                 }
             }
-            (CommandStep::Reloads, ClientEvent::Turn) if command.question.is_none() => {
-                self.ask_to_reload(cluster, node, &mut command);
+            (CommandStep::Reloads, ClientEvent::Turn) if command.request_id.is_none() => {
+                self.request_reload(cluster, node, &mut command);
             }
-            (CommandStep::Reloads, ClientEvent::Answered(question, true))
-                if command.question == Some(*question) =>
+            (CommandStep::Reloads, ClientEvent::Answered(request_id, true))
+                if command.request_id == Some(*request_id) =>
             {
-                if command.is_made {
+                if command.is_committed {
                     let legal = self.all_have(cluster, &command);
                     cluster.check(legal);
                     self.changes += 1;
@@ -195,21 +196,21 @@ impl VolumeSim {
         let name =
             names.get(self.random.below(names.len().max(1) as u64) as usize).copied().unwrap_or("none");
         let what = self.random.below(10);
-        let mut occasion = ChangeContext::new(&mut self.random, 1, "web1");
+        let mut context = ChangeContext::new(&mut self.random, 1, "web1");
         let next: ChangeResult = match what {
-            _ if names.len() < 2 => create(group, &CreateLv::linear(group, size), &mut occasion),
+            _ if names.len() < 2 => create(group, &CreateLv::linear(group, size), &mut context),
             0..3 if names.len() < VOLUMES_MAX => {
                 let layout = if what == 0 {
                     LvLayout::Striped { stripes: 2, stripe_size: 128 }
                 } else {
                     LvLayout::LINEAR
                 };
-                create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, &mut occasion)
+                create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, &mut context)
             }
             0..6 => {
                 let (is_added, choice) = (true, PvSelection::all(group));
-                let wish = ExtendLv { name, size, is_added, stripes: None, choice, allocation: None };
-                extend(group, &wish, &mut occasion)
+                let request = ExtendLv { name, size, is_added, stripes: None, choice, allocation: None };
+                extend(group, &request, &mut context)
             }
             6..8 => reduce(group, name, 1, None),
             _ => {
@@ -227,16 +228,16 @@ impl VolumeSim {
         let is_same = |lv: &&LogicalVolume| next.lvs.iter().any(|other| other == *lv);
         let changed = found.group.lvs.iter().filter(|lv| !is_same(lv));
         let volumes = changed.map(|lv| lv.uuid.to_string()).collect();
-        command.question =
+        command.request_id =
             self.ask(cluster, node, &VolumeTask::Suspend { group: next.uuid.to_string(), volumes });
     }
 
     /// Sends a request to all nodes. Returns `None` if it must be retried shortly.
     fn ask(&mut self, cluster: &mut ClusterSim, node: NodeId, task: &VolumeTask) -> Option<u64> {
-        let asked = self.nodes.get_mut(&node)?.everywhere.ask(task);
-        match asked {
-            Ok((number, act)) => {
-                self.say_everywhere(cluster, node, act);
+        let result = self.nodes.get_mut(&node)?.everywhere.ask(task);
+        match result {
+            Ok((number, action)) => {
+                self.say_everywhere(cluster, node, action);
                 Some(number)
             }
             Err(_) => {
@@ -258,7 +259,7 @@ impl VolumeSim {
                 (command.step, command.commit) = (CommandStep::Writes, Some(commit));
                 self.write_more(cluster, node, command);
             }
-            Err(_) => self.ask_to_reload(cluster, node, command),
+            Err(_) => self.request_reload(cluster, node, command),
         }
     }
 
@@ -271,8 +272,8 @@ impl VolumeSim {
                 .extend(std::iter::from_fn(|| Some(commit.next_step()).filter(|w| !w.is_empty())).flatten());
         }
         if writes.is_empty() {
-            command.is_made = true;
-            return self.ask_to_reload(cluster, node, command);
+            command.is_committed = true;
+            return self.request_reload(cluster, node, command);
         }
         for write in writes {
             // Split large writes in two.
@@ -288,16 +289,16 @@ impl VolumeSim {
         }
     }
 
-    fn ask_to_reload(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+    fn request_reload(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         command.step = CommandStep::Reloads;
         let Some(found) = &command.found else { return };
-        command.question =
+        command.request_id =
             self.ask(cluster, node, &VolumeTask::Reload { group: found.group.uuid.to_string() });
     }
 
     fn end_command(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         command.step = CommandStep::Unlocks;
-        let seqno = command.next.as_ref().filter(|_| command.is_made).map(|next| next.seqno.into());
+        let seqno = command.next.as_ref().filter(|_| command.is_committed).map(|next| next.seqno.into());
         for (at, lock) in command.locks.clone().into_iter().enumerate().rev() {
             self.unlock(cluster, node, lock, seqno.filter(|_| at == 0));
         }
@@ -312,14 +313,14 @@ impl VolumeSim {
             return Ok(());
         }
         for (node, live) in &self.nodes {
-            if live.life.as_ref().is_none_or(|life| cluster.devices.refuses(life)) {
+            if live.life.as_ref().is_none_or(|incarnation| cluster.devices.refuses(incarnation)) {
                 continue;
             }
             for (volume, table) in &live.engine.tables {
                 let now = group.lvs.iter().find(|lv| lv.uuid == *volume).map(extents);
                 if now.as_ref() != Some(table) {
                     let seqno = group.seqno;
-                    fail!("the change to seqno {seqno} ended well, and node {node} has not heard of it");
+                    fail!("the change to seqno {seqno} succeeded, but node {node} has stale tables");
                 }
             }
         }

@@ -71,12 +71,12 @@ impl VolumeSim {
     }
 
     pub fn call(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
-        let there = self.nodes.get(&peer).map(|live| live.incarnation);
+        let peer_incarnation = self.nodes.get(&peer).map(|live| live.incarnation);
         let is_awake = cluster.machines[&peer].paused <= cluster.now();
         let reaches = self.carries(cluster, node, peer) && self.carries(cluster, peer, node);
         let line = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        let Some(incarnation) = there.filter(|_| is_awake && reaches) else {
+        let Some(incarnation) = peer_incarnation.filter(|_| is_awake && reaches) else {
             live.calls.remove(&peer);
             let is_member = live.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
             if is_member {
@@ -91,22 +91,24 @@ impl VolumeSim {
         self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stuck: None });
         let after = self.random.time(us(50), us(5000));
         cluster.soon(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, line });
-        self.meet(cluster, node, peer, line);
+        self.establish(cluster, node, peer, line);
     }
 
     /// The called node accepts the connection.
     pub fn accept(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
         if self.lines.all.contains_key(&line) {
-            self.meet(cluster, node, peer, line);
+            self.establish(cluster, node, peer, line);
         }
     }
 
-    fn meet(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
+    fn establish(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
         if let Some(old) = self.nodes.get(&node).and_then(|live| live.links.get(&peer)).copied() {
             self.end(cluster, node, peer);
             self.break_line(cluster, old);
         }
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: connected to {peer} by {line}"));
+        cluster
+            .trace
+            .say(cluster.time.now(), format_args!("{node}: connection {line} to {peer} established"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
         live.links.insert(peer, line);
         let unsent = live.unsent.remove(&peer).unwrap_or_default();
@@ -154,8 +156,9 @@ impl VolumeSim {
         let end = line.end(to);
         let Some(frame) = line.flight[end].pop_front() else { return };
         cluster.note("frame", &[u64::from(from.0), u64::from(to.0), frame.len() as u64]);
-        if let Some(Err(why)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame)) {
-            cluster.check(Err(Failure(format!("node {to} cannot read what node {from} sent: {why}"))));
+        if let Some(Err(error)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame))
+        {
+            cluster.check(Err(Failure(format!("node {to} cannot parse a frame from node {from}: {error}"))));
         }
         if self.nodes.get(&to).is_some_and(|live| !live.dlm.can_accept_frames(from)) {
             self.end(cluster, to, from);
@@ -175,9 +178,9 @@ impl VolumeSim {
 
     /// Breaks all connections of a node.
     pub fn leave_lines(&mut self, cluster: &mut ClusterSim, node: NodeId) {
-        let its = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
-        let its: Vec<u64> = its.map(|(number, _)| *number).collect();
-        its.into_iter().for_each(|number| self.break_line(cluster, number));
+        let affected = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
+        let affected: Vec<u64> = affected.map(|(number, _)| *number).collect();
+        affected.into_iter().for_each(|number| self.break_line(cluster, number));
     }
 
     pub fn notice(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
@@ -187,7 +190,7 @@ impl VolumeSim {
     }
 
     fn end(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: the connection to {peer} ended"));
+        cluster.trace.say(cluster.time.now(), format_args!("{node}: the connection to {peer} closed"));
         if let Some(live) = self.nodes.get_mut(&node) {
             live.links.remove(&peer);
             live.unsent.remove(&peer);
@@ -201,14 +204,14 @@ impl VolumeSim {
 
     /// Corrupts a frame if a mutation calls for it.
     fn distort(&mut self, mutation: Option<Mutation>, frame: Vec<u8>) -> Vec<u8> {
-        let Some(wrong) = mutation else { return frame };
-        if !matches!(wrong, Mutation::HideLock | Mutation::LoseValue | Mutation::LoseUnlock) {
+        let Some(bug) = mutation else { return frame };
+        if !matches!(bug, Mutation::HideLock | Mutation::LoseValue | Mutation::LoseUnlock) {
             return frame;
         }
         let mut other = wire::head(ha_dlm::lockspace_id(LOCKSPACE), wire::epoch(&frame).unwrap_or_default());
         for message in wire::messages(&frame) {
             let Ok(mut message) = message else { return frame.clone() };
-            match (wrong, &mut message) {
+            match (bug, &mut message) {
                 (Mutation::HideLock, Message::Lock { mode: Some(mode), .. }) => *mode = Mode::Nl,
                 (Mutation::LoseValue, Message::Unlock { value, .. }) => *value = None,
                 (Mutation::LoseUnlock, Message::Unlock { .. }) if self.random.one_in(30) => continue,

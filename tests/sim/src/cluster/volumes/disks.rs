@@ -83,7 +83,8 @@ impl SharedDisks {
         let (mut sectors, mut pvs, mut targets) = (Vec::new(), Vec::new(), Vec::new());
         for device in 0..PVS {
             let plan = PvLayout { metadata_bytes: AREA_BYTES, alignment: 64 << 10, ..PvLayout::default() };
-            let label = Label::plan(Uuid::random(random), DISK_BYTES, &plan).expect("there is room");
+            let label = Label::plan(Uuid::random(random), DISK_BYTES, &plan)
+                .expect("the disk is large enough for a PV");
             let mut disk = BTreeMap::from([(label.sector, label.encode())]);
             for &area in &label.metadata {
                 disk.insert(area.offset / SECTOR_BYTES, AreaHeader::default().encode(&area));
@@ -92,10 +93,11 @@ impl SharedDisks {
             pvs.push(NewPv::of(&label, &format!("/dev/disk{device}")));
             sectors.push(disk);
         }
-        let wish = CreateGroup { extent_size: EXTENT_SIZE, is_clustered: true, ..CreateGroup::new("vg") };
-        let group = create_group(&wish, &pvs, &mut ChangeContext::new(random, 1, "web1")).expect("it can be");
+        let request = CreateGroup { extent_size: EXTENT_SIZE, is_clustered: true, ..CreateGroup::new("vg") };
+        let group = create_group(&request, &pvs, &mut ChangeContext::new(random, 1, "web1"))
+            .expect("the volume group is valid");
         let text = text_for(&group, &CreationInfo::default(), &targets);
-        let mut commit = MetadataCommit::new(&text, targets).expect("it fits");
+        let mut commit = MetadataCommit::new(&text, targets).expect("the text fits into the metadata area");
         loop {
             let writes = commit.next_step();
             if writes.is_empty() {
@@ -127,10 +129,10 @@ impl SharedDisks {
         }
         let (old, new) = (self.found.group.seqno, found.group.seqno);
         if new <= old {
-            fail!("the group's seqno was {old}, and the disks have another text with {new}");
+            fail!("the volume group's seqno was {old}, but the disks have a different text with seqno {new}");
         }
         if !self.begun.contains(&found.text) {
-            fail!("the disks have a text that nobody wrote, with seqno {new}");
+            fail!("the disks have a text with seqno {new} that no node wrote");
         }
         self.begun.clear();
         self.found = Rc::new(found);
@@ -161,18 +163,18 @@ fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
 fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<ParsedMetadata, Failure> {
     let devices: Vec<Option<FoundPv>> = sectors.iter().map(scan).collect();
     let survey = AssembledGroups::of(&devices);
-    let is_wrong =
+    let is_corrupt =
         |fault: &AreaFault| !matches!(fault, AreaFault::Stale { .. } | AreaFault::Unfinished { .. });
     let of_groups = survey.groups.iter().flat_map(|group| &group.findings);
-    if let Some(wrong) = survey.lost.iter().chain(of_groups).find(|finding| is_wrong(&finding.what)) {
-        fail!("who reads the disks finds on disk {}: {}", wrong.at.device, wrong.what);
+    if let Some(problem) = survey.lost.iter().chain(of_groups).find(|finding| is_corrupt(&finding.what)) {
+        fail!("a metadata scan found a problem on disk {}: {}", problem.at.device, problem.what);
     }
     let [found] = &survey.groups[..] else {
-        fail!("who reads the disks finds {} groups", survey.groups.len());
+        fail!("a metadata scan found {} volume groups", survey.groups.len());
     };
     let group = found.group.clone();
-    let dispatch_data_packet =
+    let owned_extents =
         |lv: &LogicalVolume| extents(lv).into_iter().map(|at| (at, lv.uuid)).collect::<Vec<_>>();
-    let owners = group.lvs.iter().flat_map(dispatch_data_packet).collect();
+    let owners = group.lvs.iter().flat_map(owned_extents).collect();
     Ok(ParsedMetadata { text: found.text.clone(), targets: found.targets(&devices), owners, group })
 }

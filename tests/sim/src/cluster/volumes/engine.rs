@@ -70,8 +70,8 @@ impl VolumeSim {
         if cluster.mutation == Some(Mutation::SkipReload) {
             return self.end_task(cluster, node);
         }
-        let lies = |volume: Uuid| found.group.lvs.iter().find(|lv| lv.uuid == volume).map(extents);
-        engine.tables.retain(|volume, table| match lies(*volume) {
+        let extents_of = |volume: Uuid| found.group.lvs.iter().find(|lv| lv.uuid == volume).map(extents);
+        engine.tables.retain(|volume, table| match extents_of(*volume) {
             Some(extents) => {
                 *table = extents;
                 true
@@ -86,10 +86,10 @@ impl VolumeSim {
     fn end_task(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         live.engine.begun = None;
-        let Some((asker, task)) = live.engine.tasks.pop_front() else { return };
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: has done {task:?}"));
-        if let Some(act) = asker.and_then(|asker| live.everywhere.done(asker, Ok(()))) {
-            self.say_everywhere(cluster, node, act);
+        let Some((requester, task)) = live.engine.tasks.pop_front() else { return };
+        cluster.trace.say(cluster.time.now(), format_args!("{node}: finished {task:?}"));
+        if let Some(action) = requester.and_then(|requester| live.everywhere.done(requester, Ok(()))) {
+            self.say_everywhere(cluster, node, action);
         }
         self.work(cluster, node);
     }

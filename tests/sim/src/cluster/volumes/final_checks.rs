@@ -16,24 +16,24 @@ impl VolumeSim {
     /// Describes any work that has not finished yet.
     fn rest(&mut self) -> Option<String> {
         if let Some((token, own)) = self.locks.all.first_key_value() {
-            return Some(format!("lock {token} is there: {own:?}"));
+            return Some(format!("lock {token} still exists: {own:?}"));
         }
         for (node, live) in &mut self.nodes {
             let counts = live.dlm.lockspace(LOCKSPACE).map(|space| Lockspace::counts(space));
             let (locks, own, _) = counts.unwrap_or_default();
             if locks + own > 0 {
-                return Some(format!("node {node} knows of {locks} locks"));
+                return Some(format!("node {node} still has {locks} locks"));
             }
             let (.., change) = live.dlm.list().into_iter().next()?;
             if change.sequence.0 != change.sequence.1 || !change.fencing.is_empty() {
-                return Some(format!("node {node} has not ended its recovery: {change:?}"));
+                return Some(format!("node {node} has not finished its recovery: {change:?}"));
             }
             if !live.engine.rests() || !live.flying.is_empty() {
-                return Some(format!("requests of node {node} wait: {:?}", live.engine.tasks));
+                return Some(format!("node {node} has pending requests: {:?}", live.engine.tasks));
             }
             let is_busy = live.command.is_some() || live.activations.iter().any(Option::is_some);
             if is_busy || live.others.iter().any(Option::is_some) {
-                return Some(format!("a user of node {node} is not done"));
+                return Some(format!("a client of node {node} has not finished"));
             }
         }
         None
@@ -45,8 +45,9 @@ impl VolumeSim {
             return String::new();
         };
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
-        let why = |node: NodeId| self.ask_locks(cluster, node, |space, now| space.why(now, name.as_bytes()));
-        nodes.into_iter().map(why).map(|why| format!("; {why:?}")).collect()
+        let explanation =
+            |node: NodeId| self.ask_locks(cluster, node, |space, now| space.why(now, name.as_bytes()));
+        nodes.into_iter().map(explanation).map(|explanation| format!("; {explanation:?}")).collect()
     }
 }
 
@@ -58,18 +59,23 @@ impl ClusterSim {
         let end = self.now() + PROGRESS_TIMEOUT;
         while self.volumes.as_ref().is_some_and(|v| v.changes.min(v.activations) < PROGRESS_MIN) {
             if self.now() >= end {
-                let why = self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
-                fail!("{} s after the last accident users of volumes still wait{why}", PROGRESS_TIMEOUT / S);
+                let explanation =
+                    self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                fail!(
+                    "{} s after the last fault, volume clients are still waiting{explanation}",
+                    PROGRESS_TIMEOUT / S
+                );
             }
             self.talk_for(100 * MS)?;
         }
         self.volumes.iter_mut().for_each(|volumes| volumes.rests = true);
         let end = self.now() + PROGRESS_TIMEOUT;
-        while let Some(what) = self.volumes.as_mut().and_then(|volumes| volumes.rest()) {
+        while let Some(pending) = self.volumes.as_mut().and_then(|volumes| volumes.rest()) {
             if self.now() >= end {
-                let why = self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
+                let explanation =
+                    self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
                 fail!(
-                    "{} s after the last users of volumes began something they still wait: {what}{why}",
+                    "{} s after they stopped starting new work, volume clients are still waiting: {pending}{explanation}",
                     PROGRESS_TIMEOUT / S
                 );
             }

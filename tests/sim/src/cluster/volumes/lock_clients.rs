@@ -20,25 +20,31 @@ pub(super) struct LockClient {
 }
 
 impl VolumeSim {
-    pub fn go_on_with_other(&mut self, cluster: &mut ClusterSim, node: NodeId, at: usize, told: ClientEvent) {
-        let who = ClientId::Other(at);
+    pub fn go_on_with_other(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        at: usize,
+        event: ClientEvent,
+    ) {
+        let client = ClientId::Other(at);
         let lock = self.nodes.get(&node).and_then(|live| live.others[at].as_ref()).map(|other| other.lock);
-        match (lock, told) {
+        match (lock, event) {
             (None, ClientEvent::Turn) => {
-                self.turn(cluster, node, who, 60_000);
+                self.turn(cluster, node, client, 60_000);
                 if self.rests {
                     return;
                 }
                 let name = format!("other{}", self.random.below(LOCK_NAMES));
                 let mode = self.random.pick(&[Mode::Cr, Mode::Pr, Mode::Pr, Mode::Pw, Mode::Ex, Mode::Ex]);
                 let flags = if self.random.one_in(3) { Flags::NOQUEUE } else { Flags::NONE };
-                let lock = self.lock(cluster, (node, who), &name, (mode, flags));
+                let lock = self.lock(cluster, (node, client), &name, (mode, flags));
                 if let Some(live) = self.nodes.get_mut(&node) {
                     live.others[at] = lock.map(|lock| LockClient { lock });
                 }
             }
             // Hold the lock for a while.
-            (Some(_), ClientEvent::Granted(..)) => self.turn(cluster, node, who, 30_000),
+            (Some(_), ClientEvent::Granted(..)) => self.turn(cluster, node, client, 30_000),
             (Some(lock), ClientEvent::Turn) => {
                 let value = self.number();
                 self.unlock(cluster, node, lock, Some(value));
@@ -47,7 +53,7 @@ impl VolumeSim {
                 if let Some(live) = self.nodes.get_mut(&node) {
                     live.others[at] = None;
                 }
-                self.turn(cluster, node, who, 60_000);
+                self.turn(cluster, node, client, 60_000);
             }
             _ => {}
         }

@@ -33,12 +33,12 @@ pub(super) struct RunningNode {
     pub calls: BTreeSet<NodeId>,
     pub unsent: BTreeMap<NodeId, Vec<Vec<u8>>>,
     /// The messages waiting to be sent to the groups.
-    words: VecDeque<(NodeThread, Vec<u8>)>,
+    outbox: VecDeque<(NodeThread, Vec<u8>)>,
     is_joined: bool,
     /// The writes in flight. Data writes carry their volume.
     pub flying: BTreeMap<u64, Option<Uuid>>,
     /// Whether each thread was told to release its state and has not done so yet.
-    gives_up: [bool; 2],
+    must_release: [bool; 2],
     /// Whether each thread will get no more events after that, because its node is leaving the cluster.
     ends: [bool; 2],
     pub command: Option<Command>,
@@ -60,8 +60,8 @@ impl VolumeSim {
         let incarnation = cluster.machines[&node].incarnation;
         self.locks.forget(node, false);
         let mut dlm = Dlm::new(node);
-        if let Err(why) = dlm.join(LOCKSPACE, 0) {
-            cluster.check(Err(crate::Failure(format!("node {node}: {why}"))));
+        if let Err(error) = dlm.join(LOCKSPACE, 0) {
+            cluster.check(Err(crate::Failure(format!("node {node}: {error}"))));
         }
         let live = RunningNode {
             incarnation,
@@ -72,10 +72,10 @@ impl VolumeSim {
             links: BTreeMap::new(),
             calls: BTreeSet::new(),
             unsent: BTreeMap::new(),
-            words: VecDeque::new(),
+            outbox: VecDeque::new(),
             is_joined: false,
             flying: BTreeMap::new(),
-            gives_up: [false; 2],
+            must_release: [false; 2],
             ends: [false; 2],
             command: None,
             activations: Default::default(),
@@ -85,8 +85,8 @@ impl VolumeSim {
         self.nodes.insert(node, live);
         cluster.soon(LEASE_CHECK_INTERVAL, VolumeEvent::Look { node, incarnation });
         let all = [ClientId::Command].into_iter().chain((0..ACTIVATIONS).map(ClientId::Activation));
-        for who in all.chain((0..CLIENTS_PER_NODE).map(ClientId::Other)) {
-            self.turn(cluster, node, who, 20_000);
+        for client in all.chain((0..CLIENTS_PER_NODE).map(ClientId::Other)) {
+            self.turn(cluster, node, client, 20_000);
         }
     }
 
@@ -97,25 +97,26 @@ impl VolumeSim {
     }
 
     /// Schedules a client's next step within `most` microseconds.
-    pub fn turn(&mut self, cluster: &mut ClusterSim, node: NodeId, who: ClientId, most: u64) {
+    pub fn turn(&mut self, cluster: &mut ClusterSim, node: NodeId, client: ClientId, most: u64) {
         let after = self.random.time(us(10), us(most));
         let number = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        live.turns.insert(who, number);
-        cluster.soon(after, VolumeEvent::Turn { node, incarnation: live.incarnation, who, number });
+        live.turns.insert(client, number);
+        cluster.soon(after, VolumeEvent::Turn { node, incarnation: live.incarnation, who: client, number });
     }
 
-    pub fn has_turn(&mut self, node: NodeId, who: ClientId, number: u64) {
-        if self.nodes.get(&node).is_some_and(|live| live.turns.get(&who) == Some(&number)) {
-            self.told.push_back((node, who, ClientEvent::Turn));
+    pub fn has_turn(&mut self, node: NodeId, client: ClientId, number: u64) {
+        if self.nodes.get(&node).is_some_and(|live| live.turns.get(&client) == Some(&number)) {
+            self.told.push_back((node, client, ClientEvent::Turn));
         }
     }
 
     /// A node has joined the lockspace. If it is the only member, the value blocks are lost.
     fn joined(&mut self, cluster: &ClusterSim, node: NodeId) {
         let knows = |(other, live): (&NodeId, &RunningNode)| {
-            let life = live.life.as_ref().filter(|_| live.is_joined && *other != node);
-            life.is_some_and(|life| !self.is_over(cluster, (*other, live.incarnation, life)))
+            let incarnation = live.life.as_ref().filter(|_| live.is_joined && *other != node);
+            incarnation
+                .is_some_and(|incarnation| !self.is_over(cluster, (*other, live.incarnation, incarnation)))
         };
         if !self.nodes.iter().any(knows) {
             self.locks.forget_values();
@@ -142,9 +143,9 @@ impl VolumeSim {
         &mut self,
         cluster: &ClusterSim,
         node: NodeId,
-        ask: impl FnOnce(&mut Lockspace, Mono) -> T,
+        query: impl FnOnce(&mut Lockspace, Mono) -> T,
     ) -> Option<T> {
-        self.call_locks(cluster, node, |dlm, now| dlm.lockspace(LOCKSPACE).map(|space| ask(space, now)))?
+        self.call_locks(cluster, node, |dlm, now| dlm.lockspace(LOCKSPACE).map(|space| query(space, now)))?
     }
 
     pub fn look(&mut self, cluster: &mut ClusterSim, node: NodeId) {
@@ -160,62 +161,62 @@ impl VolumeSim {
     }
 
     /// Delivers a group event to a thread.
-    pub fn hear(&mut self, cluster: &mut ClusterSim, node: NodeId, thread: NodeThread, news: &GroupEvent) {
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: {thread:?} hears {news:?}"));
+    pub fn hear(&mut self, cluster: &mut ClusterSim, node: NodeId, thread: NodeThread, event: &GroupEvent) {
+        cluster.trace.say(cluster.time.now(), format_args!("{node}: {thread:?} receives {event:?}"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        if let GroupEvent::Active { life, .. } = news {
-            live.life = Some(life.clone());
+        if let GroupEvent::Active { life: incarnation, .. } = event {
+            live.life = Some(incarnation.clone());
         }
-        live.ends[thread as usize] |= matches!(news, GroupEvent::Ended { .. });
+        live.ends[thread as usize] |= matches!(event, GroupEvent::Ended { .. });
         if thread == NodeThread::Volumes {
-            let acts = live.everywhere.hear(news);
-            acts.into_iter().for_each(|act| self.carry_out(cluster, node, act));
+            let actions = live.everywhere.hear(event);
+            actions.into_iter().for_each(|action| self.execute_action(cluster, node, action));
             return;
         }
-        self.call_locks(cluster, node, |dlm, now| dlm.handle_group_event(now, &thread.group(), news));
-        if let (GroupEvent::Members(members), Some(Mutation::FreeEarly)) = (news, cluster.mutation) {
-            for life in &members.feared {
-                let early = GroupEvent::Harmless(life.clone());
+        self.call_locks(cluster, node, |dlm, now| dlm.handle_group_event(now, &thread.group(), event));
+        if let (GroupEvent::Members(members), Some(Mutation::FreeEarly)) = (event, cluster.mutation) {
+            for incarnation in &members.feared {
+                let early = GroupEvent::Harmless(incarnation.clone());
                 self.call_locks(cluster, node, |dlm, now| {
                     dlm.handle_group_event(now, &thread.group(), &early);
                 });
             }
         }
         self.connect_to_members(cluster, node);
-        if matches!(news, GroupEvent::Ended { .. }) {
+        if matches!(event, GroupEvent::Ended { .. }) {
             // Release even if the thread had no locks to lose.
-            self.nodes.get_mut(&node).into_iter().for_each(|live| live.gives_up[thread as usize] = true);
+            self.nodes.get_mut(&node).into_iter().for_each(|live| live.must_release[thread as usize] = true);
             self.settle(cluster);
             self.release(cluster, node);
         }
     }
 
-    fn carry_out(&mut self, cluster: &mut ClusterSim, node: NodeId, act: BroadcastAction) {
+    fn execute_action(&mut self, cluster: &mut ClusterSim, node: NodeId, action: BroadcastAction) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        match act {
-            BroadcastAction::Send(bytes) => live.words.push_back((NodeThread::Volumes, bytes)),
-            BroadcastAction::RunTask(asker, task) => {
-                live.engine.tasks.push_back((asker, task));
+        match action {
+            BroadcastAction::Send(bytes) => live.outbox.push_back((NodeThread::Volumes, bytes)),
+            BroadcastAction::RunTask(requester, task) => {
+                live.engine.tasks.push_back((requester, task));
                 self.work(cluster, node);
             }
-            BroadcastAction::Answered(number, troubles) => {
+            BroadcastAction::Answered(number, errors) => {
                 self.told.push_back((
                     node,
                     ClientId::Command,
-                    ClientEvent::Answered(number, troubles.is_empty()),
+                    ClientEvent::Answered(number, errors.is_empty()),
                 ));
             }
             BroadcastAction::GiveUp(_) => {
                 live.engine = VolumeEngine::default();
-                live.gives_up[NodeThread::Volumes as usize] = true;
+                live.must_release[NodeThread::Volumes as usize] = true;
                 self.release(cluster, node);
             }
         }
     }
 
     /// Sends a node's message to all nodes that have volumes.
-    pub fn say_everywhere(&mut self, cluster: &mut ClusterSim, node: NodeId, act: BroadcastAction) {
-        self.carry_out(cluster, node, act);
+    pub fn say_everywhere(&mut self, cluster: &mut ClusterSim, node: NodeId, action: BroadcastAction) {
+        self.execute_action(cluster, node, action);
     }
 
     /// Processes outputs and client events until none are left.
@@ -226,10 +227,10 @@ impl VolumeSim {
             for node in nodes {
                 moved |= self.drain(cluster, node);
             }
-            while let Some((node, who, told)) = self.told.pop_front() {
+            while let Some((node, client, event)) = self.told.pop_front() {
                 moved = true;
                 if self.nodes.contains_key(&node) {
-                    self.tell(cluster, node, who, told);
+                    self.tell(cluster, node, client, event);
                 }
             }
             if !moved {
@@ -243,10 +244,10 @@ impl VolumeSim {
         while let Some(live) = self.nodes.get_mut(&node) {
             if let Some((to, frame)) = live.dlm.poll_frame() {
                 self.send(cluster, node, to, frame);
-            } else if let Some((_, word)) = live.dlm.poll_broadcast() {
-                live.words.push_back((NodeThread::Locks, word));
+            } else if let Some((_, message)) = live.dlm.poll_broadcast() {
+                live.outbox.push_back((NodeThread::Locks, message));
             } else if let Some((_, event)) = live.dlm.poll_event() {
-                self.hear_event(cluster, node, event);
+                self.handle_dlm_event(cluster, node, event);
             } else {
                 break;
             }
@@ -259,10 +260,10 @@ impl VolumeSim {
     /// Sends the queued group messages for as long as the node accepts them.
     fn say(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         while let Some(live) = self.nodes.get_mut(&node) {
-            let Some((thread, word)) = live.words.pop_front() else { return };
-            let said = cluster.with(node, |n, cx| n.send(cx, &thread.group(), &word));
-            if said == Some(Err(GroupSendError::Full)) {
-                live.words.push_front((thread, word));
+            let Some((thread, message)) = live.outbox.pop_front() else { return };
+            let result = cluster.with(node, |n, cx| n.send(cx, &thread.group(), &message));
+            if result == Some(Err(GroupSendError::Full)) {
+                live.outbox.push_front((thread, message));
                 cluster.soon(us(1000), VolumeEvent::Say { node, incarnation: live.incarnation });
                 return;
             }
@@ -270,7 +271,7 @@ impl VolumeSim {
         }
     }
 
-    fn hear_event(&mut self, cluster: &mut ClusterSim, node: NodeId, event: Heard) {
+    fn handle_dlm_event(&mut self, cluster: &mut ClusterSim, node: NodeId, event: Heard) {
         match event {
             Heard::Done(done) => self.done(cluster, node, &done),
             Heard::Joined => self.joined(cluster, node),
@@ -279,7 +280,7 @@ impl VolumeSim {
                 cluster.check(legal);
                 let Some(live) = self.nodes.get_mut(&node) else { return };
                 live.is_joined = false;
-                live.gives_up[NodeThread::Locks as usize] = true;
+                live.must_release[NodeThread::Locks as usize] = true;
                 (live.command, live.activations, live.others) = Default::default();
                 let unsent = std::mem::take(&mut live.unsent);
                 let all: Vec<ClientId> = live.turns.keys().copied().collect();
@@ -287,12 +288,13 @@ impl VolumeSim {
                 for peer in unsent.into_keys() {
                     self.call_locks(cluster, node, |dlm, now| dlm.handle_connection_closed(now, peer));
                 }
-                all.into_iter().for_each(|who| self.turn(cluster, node, who, 20_000));
+                all.into_iter().for_each(|client| self.turn(cluster, node, client, 20_000));
                 self.release(cluster, node);
             }
-            Heard::Deadlock(circle) => {
-                cluster
-                    .check(Err(crate::Failure(format!("nobody waits for each other, but for {circle:?}"))));
+            Heard::Deadlock(cycle) => {
+                cluster.check(Err(crate::Failure(format!(
+                    "a deadlock was reported although there is none: {cycle:?}"
+                ))));
             }
             Heard::Blocks { .. } | Heard::Retired => {}
         }
@@ -303,10 +305,10 @@ impl VolumeSim {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         for thread in [NodeThread::Locks, NodeThread::Volumes] {
             // Active volumes rely on locks.
-            let is_its = |volume: &Option<Uuid>| volume.is_some() || thread == NodeThread::Locks;
+            let is_own = |volume: &Option<Uuid>| volume.is_some() || thread == NodeThread::Locks;
             let relies = thread == NodeThread::Locks && !live.engine.tables.is_empty();
-            if live.gives_up[thread as usize] && !relies && !live.flying.values().any(is_its) {
-                live.gives_up[thread as usize] = false;
+            if live.must_release[thread as usize] && !relies && !live.flying.values().any(is_own) {
+                live.must_release[thread as usize] = false;
                 if thread == NodeThread::Locks {
                     self.locks.forget(node, true);
                 }

@@ -36,7 +36,7 @@ pub(in crate::cluster) enum ClientEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientLockState {
     Asked {
-        is_patient: bool,
+        may_queue: bool,
     },
     Held,
     /// The client has stopped using the lock and requested its release.
@@ -69,7 +69,7 @@ struct ValueBlockHistory {
     /// When a lock was last granted or released.
     used: Mono,
     /// The number of values that may have been forgotten, because the resource was unused for a long time.
-    max_dropped_sequence: usize,
+    forgettable_count: usize,
     /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
     granted: u64,
     late: Option<u64>,
@@ -93,21 +93,21 @@ impl LockModel {
     fn uses(&mut self, now: Mono, name: &str) {
         let values = self.values.entry(name.to_owned()).or_default();
         if now.since(values.used) >= RESOURCE_RETENTION {
-            values.max_dropped_sequence = values.all.len();
+            values.forgettable_count = values.all.len();
         }
         values.used = now;
     }
 
     /// Marks all values as forgotten, because no node is left that could know them.
     pub fn forget_values(&mut self) {
-        self.values.values_mut().for_each(|values| values.max_dropped_sequence = values.all.len());
+        self.values.values_mut().for_each(|values| values.forgettable_count = values.all.len());
     }
 
     /// Marks all of a node's locks as lost. Its pending requests must have completed before.
     pub fn lose(&mut self, node: NodeId) -> Result<(), Failure> {
         for (token, own) in self.all.iter_mut().filter(|(_, own)| own.node == node) {
             if matches!(own.state, ClientLockState::Asked { .. } | ClientLockState::GivenUp) {
-                fail!("node {node} lost its locks, and request {token} for {} has no end", own.name);
+                fail!("node {node} lost its locks, but request {token} for {} never completed", own.name);
             }
             own.state = ClientLockState::Lost;
         }
@@ -136,19 +136,28 @@ impl VolumeSim {
     pub fn lock(
         &mut self,
         cluster: &mut ClusterSim,
-        (node, who): (NodeId, ClientId),
+        (node, client): (NodeId, ClientId),
         name: &str,
         (mode, flags): (Mode, Flags),
     ) -> Option<u64> {
         let token = self.number();
         let live = self.nodes.get(&node)?;
-        let (incarnation, life, now) = (live.incarnation, live.life.clone()?, cluster.time.now());
-        let state = ClientLockState::Asked { is_patient: !flags.has(Flags::NOQUEUE) };
-        let own = ClientLock { node, incarnation, life, who, name: name.to_owned(), mode, id: None, state };
+        let (incarnation, writer, now) = (live.incarnation, live.life.clone()?, cluster.time.now());
+        let state = ClientLockState::Asked { may_queue: !flags.has(Flags::NOQUEUE) };
+        let own = ClientLock {
+            node,
+            incarnation,
+            life: writer,
+            who: client,
+            name: name.to_owned(),
+            mode,
+            id: None,
+            state,
+        };
         self.locks.all.insert(token, own);
         let flags = flags | Flags::VALBLK;
-        let request = LockRequest { name: name.as_bytes(), mode, flags, pid: who.pid(), token };
-        cluster.trace.say(now, format_args!("{node}: {who:?} wants {mode:?} of {name}: {token}"));
+        let request = LockRequest { name: name.as_bytes(), mode, flags, pid: client.pid(), token };
+        cluster.trace.say(now, format_args!("{node}: {client:?} requests {mode:?} on {name}: {token}"));
         match self.ask_locks(cluster, node, |space, now| space.lock(now, &request)) {
             Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
             Some(Ok(LockReply::Waits(id))) => {
@@ -176,21 +185,21 @@ impl VolumeSim {
         let value = value.filter(|_| own.mode.writes());
         let by = (node, own.incarnation, own.life.clone());
         let now = cluster.time.now();
-        cluster.trace.say(now, format_args!("{node}: {token} is given up, {value:?}"));
+        cluster.trace.say(now, format_args!("{node}: releases {token}, {value:?}"));
         let values = self.locks.values.entry(own.name.clone()).or_default();
         values.all.extend(value.filter(|_| !is_over).map(|value| (value, Some(by))));
         if is_over && values.granted == token {
             values.late = value;
         }
         let value = value.map(bytes);
-        let asked = self.ask_locks(cluster, node, |space, now| {
+        let result = self.ask_locks(cluster, node, |space, now| {
             space.unlock(now, id, Flags::VALBLK, token, value.as_ref())
         });
-        match asked {
+        match result {
             Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
             Some(Ok(LockReply::Waits(_))) | None => {}
-            Some(Err(why)) => {
-                cluster.check(Err(Failure(format!("node {node} cannot give lock {token} up: {why}"))));
+            Some(Err(error)) => {
+                cluster.check(Err(Failure(format!("node {node} cannot release lock {token}: {error}"))));
             }
         }
     }
@@ -199,19 +208,24 @@ impl VolumeSim {
     pub fn done(&mut self, cluster: &mut ClusterSim, node: NodeId, done: &Completion) {
         let twice = cluster.mutation == Some(Mutation::AnswerTwice) && self.random.one_in(20);
         for _ in 0..=u32::from(twice) {
-            let legal = self.take_end(cluster, node, done);
+            let legal = self.check_completion(cluster, node, done);
             cluster.check(legal);
         }
     }
 
-    fn take_end(&mut self, cluster: &mut ClusterSim, node: NodeId, done: &Completion) -> Result<(), Failure> {
+    fn check_completion(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        done: &Completion,
+    ) -> Result<(), Failure> {
         let (token, now) = (done.token, cluster.time.now());
-        cluster.trace.say(now, format_args!("{node}: {token} is {:?}", done.status));
+        cluster.trace.say(now, format_args!("{node}: {token} completed with {:?}", done.status));
         let Some(own) = self.locks.all.get_mut(&token).filter(|own| own.node == node) else {
-            fail!("node {node} hears of request {token}, which has ended: {:?}", done.status);
+            fail!("node {node} received a second completion for request {token}: {:?}", done.status);
         };
-        let (who, name) = (own.who, own.name.clone());
-        let told = match (own.state, done.status) {
+        let (client, name) = (own.who, own.name.clone());
+        let event = match (own.state, done.status) {
             (ClientLockState::Asked { .. }, LockStatus::Granted) if done.mode == Some(own.mode) => {
                 (own.state, own.id) = (ClientLockState::Held, Some(done.lock));
                 let own = own.clone();
@@ -222,14 +236,14 @@ impl VolumeSim {
                     self.locks.uses(now, &name);
                     self.excludes(cluster, &own)?;
                     if let Some(values) = self.locks.values.get_mut(&name).filter(|_| own.mode > Mode::Cr) {
-                        let came = values.late.take().filter(|late| done.value == Some(bytes(*late)));
-                        values.all.extend(came.map(|late| (late, None)));
+                        let arrived = values.late.take().filter(|late| done.value == Some(bytes(*late)));
+                        values.all.extend(arrived.map(|late| (late, None)));
                         values.granted = token;
                     }
                     ClientEvent::Granted(self.value(cluster, &own, done)?)
                 }
             }
-            (ClientLockState::Asked { is_patient: false }, LockStatus::Again) => {
+            (ClientLockState::Asked { may_queue: false }, LockStatus::Again) => {
                 self.locks.all.remove(&token);
                 ClientEvent::Refused
             }
@@ -237,11 +251,11 @@ impl VolumeSim {
                 self.locks.all.remove(&token);
                 self.locks.uses(now, &name);
                 let values = self.locks.values.entry(name).or_default();
-                let is_its = |by: &mut Option<WriterId>| by.as_ref().is_some_and(|by| by.0 == node);
+                let is_own = |by: &mut Option<WriterId>| by.as_ref().is_some_and(|by| by.0 == node);
                 values
                     .all
                     .iter_mut()
-                    .filter_map(|(_, by)| is_its(by).then_some(by))
+                    .filter_map(|(_, by)| is_own(by).then_some(by))
                     .for_each(|by| *by = None);
                 ClientEvent::Unlocked(token)
             }
@@ -250,11 +264,13 @@ impl VolumeSim {
                 return Ok(());
             }
             (state, status) => {
-                fail!("request {token} of node {node} for {name} was {state:?}, and is {status:?}")
+                fail!(
+                    "request {token} of node {node} for {name} completed with {status:?} in state {state:?}"
+                )
             }
         };
         cluster.note("lock", &[u64::from(node.0), token, done.status as u64]);
-        self.told.push_back((node, who, told));
+        self.told.push_back((node, client, event));
         Ok(())
     }
 
@@ -262,17 +278,17 @@ impl VolumeSim {
     pub fn is_over(
         &self,
         cluster: &ClusterSim,
-        (node, incarnation, life): (NodeId, u64, &NodeIncarnation),
+        (node, incarnation, writer): (NodeId, u64, &NodeIncarnation),
     ) -> bool {
-        let machine = &cluster.machines[&node];
-        if cluster.devices.refuses(life) && !cluster.may_use_locks(node) {
+        let host = &cluster.machines[&node];
+        if cluster.devices.refuses(writer) && !cluster.may_use_locks(node) {
             return true;
         }
-        if machine.node.is_none() || machine.incarnation != incarnation {
+        if host.node.is_none() || host.incarnation != incarnation {
             // Wait until its writes in flight have reached the storage.
-            return machine.died.is_none_or(|at| cluster.now() >= at + WRITE_DRAIN_TIME);
+            return host.died.is_none_or(|at| cluster.now() >= at + WRITE_DRAIN_TIME);
         }
-        self.nodes.get(&node).is_some_and(|live| live.life.as_ref().is_some_and(|now| now != life))
+        self.nodes.get(&node).is_some_and(|live| live.life.as_ref().is_some_and(|now| now != writer))
     }
 
     /// Checks that no other client holds an incompatible lock.
@@ -286,14 +302,14 @@ impl VolumeSim {
             let (node, mode, name) = (other.node, other.mode, &own.name);
             if other.state == ClientLockState::Held && cluster.may_use_locks(node) {
                 fail!(
-                    "node {} gets {:?} of {name}, and node {node}, which may act, has {mode:?}",
+                    "node {} was granted {:?} on {name} while node {node}, which has a valid lease, holds {mode:?}",
                     own.node,
                     own.mode
                 );
             }
             if !self.is_over(cluster, (node, other.incarnation, &other.life)) {
                 fail!(
-                    "node {} gets {:?} of {name}, and node {node}, which is not harmless, has {mode:?}",
+                    "node {} was granted {:?} on {name} while node {node}, which is not fenced, holds {mode:?}",
                     own.node,
                     own.mode
                 );
@@ -321,27 +337,27 @@ impl VolumeSim {
                 return Ok(Some(read));
             }
             let is_lost =
-                |(node, incarnation, life): &WriterId| self.is_over(cluster, (*node, *incarnation, life));
+                |(node, incarnation, writer): &WriterId| self.is_over(cluster, (*node, *incarnation, writer));
             if !by.as_ref().is_some_and(is_lost) {
                 break;
             }
             least -= 1;
         }
-        if read == 0 && least <= values.max_dropped_sequence {
+        if read == 0 && least <= values.forgettable_count {
             return Ok(None);
         }
         let last = values.all.last().map_or(0, |last| last.0);
         fail!(
-            "node {} reads {read} in the value block of {}, and {last} was written last",
+            "node {} read {read} from the value block of {}, but {last} was written last",
             own.node,
             own.name
         )
     }
 
     /// Checks that a writer of metadata holds the volume group's lock, or held it when its node failed.
-    pub fn may_write_texts(&self, cluster: &ClusterSim, life: &NodeIncarnation) -> Result<(), Failure> {
+    pub fn may_write_texts(&self, cluster: &ClusterSim, writer: &NodeIncarnation) -> Result<(), Failure> {
         let has = |own: &ClientLock| {
-            own.life == *life
+            own.life == *writer
                 && own.name == super::commands::VG_LOCK
                 && own.mode == Mode::Ex
                 && own.state != ClientLockState::GivenUp
@@ -350,8 +366,8 @@ impl VolumeSim {
         {
             return Ok(());
         }
-        let runs = cluster.machines[&life.node].node.is_some();
+        let runs = cluster.machines[&writer.node].node.is_some();
         let now = if runs { "runs" } else { "is off" };
-        fail!("node {}, which {now}, writes a text of the group without its lock", life.node)
+        fail!("node {}, which {now}, wrote the volume group's metadata without its lock", writer.node)
     }
 }

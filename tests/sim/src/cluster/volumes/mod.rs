@@ -227,7 +227,9 @@ impl VolumeSim {
             return;
         }
         match event {
-            VolumeEvent::News { node, thread, news, .. } => self.hear(cluster, node, thread, &news),
+            VolumeEvent::News { node, thread, news: group_event, .. } => {
+                self.hear(cluster, node, thread, &group_event);
+            }
             VolumeEvent::Look { node, .. } => self.look(cluster, node),
             VolumeEvent::Say { .. } => {}
             VolumeEvent::Part { node, thread, .. } => {
@@ -242,8 +244,10 @@ impl VolumeSim {
             VolumeEvent::Accept { node, peer, line, .. } => self.accept(cluster, node, peer, line),
             VolumeEvent::Arrive { to, from, line } => self.arrive(cluster, to, from, line),
             VolumeEvent::Notice { node, peer, line } => self.notice(cluster, node, peer, line),
-            VolumeEvent::Turn { node, who, number, .. } => self.has_turn(node, who, number),
-            VolumeEvent::Read { node, who, .. } => self.told.push_back((node, who, ClientEvent::Read)),
+            VolumeEvent::Turn { node, who: client, number, .. } => self.has_turn(node, client, number),
+            VolumeEvent::Read { node, who: client, .. } => {
+                self.told.push_back((node, client, ClientEvent::Read));
+            }
             VolumeEvent::Reload { node, task, .. } => self.reload(cluster, node, task),
             VolumeEvent::Write(write) => self.comes_to_storage(cluster, write),
             VolumeEvent::Land(write) => self.land(cluster, write),
@@ -255,11 +259,11 @@ impl VolumeSim {
     }
 
     /// Delivers an event to a client.
-    fn tell(&mut self, cluster: &mut ClusterSim, node: NodeId, who: ClientId, told: ClientEvent) {
-        match who {
-            ClientId::Command => self.go_on_with_command(cluster, node, told),
-            ClientId::Activation(at) => self.go_on_with_activation(cluster, node, at, told),
-            ClientId::Other(at) => self.go_on_with_other(cluster, node, at, told),
+    fn tell(&mut self, cluster: &mut ClusterSim, node: NodeId, client: ClientId, event: ClientEvent) {
+        match client {
+            ClientId::Command => self.go_on_with_command(cluster, node, event),
+            ClientId::Activation(at) => self.go_on_with_activation(cluster, node, at, event),
+            ClientId::Other(at) => self.go_on_with_other(cluster, node, at, event),
         }
     }
 }
@@ -303,34 +307,34 @@ impl ClusterSim {
     }
 
     /// Queues a group event for its thread. Returns false if the group belongs to neither thread.
-    pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, news: &GroupEvent) -> bool {
+    pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, group_event: &GroupEvent) -> bool {
         let Some(thread) = NodeThread::of(group) else { return false };
         let late = self.random.time(us(20), us(3000));
         let late = if self.random.one_in(30) { late * 20 } else { late };
         let now = self.time.now();
-        let machine = self.machine(id);
+        let host = self.machine(id);
         if thread == NodeThread::Locks {
-            match news {
-                GroupEvent::Active { .. } => machine.threads.acts = true,
+            match group_event {
+                GroupEvent::Active { .. } => host.threads.acts = true,
                 GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
-                    machine.threads.acts = false;
+                    host.threads.acts = false;
                 }
                 _ => {}
             }
         }
-        let last = &mut machine.threads.last[thread as usize];
+        let last = &mut host.threads.last[thread as usize];
         *last = (now + late).max(*last);
-        let (at, incarnation) = (*last, machine.incarnation);
-        let event = VolumeEvent::News { node: id, incarnation, thread, news: news.clone() };
+        let (at, incarnation) = (*last, host.incarnation);
+        let event = VolumeEvent::News { node: id, incarnation, thread, news: group_event.clone() };
         self.time.at(at, ClusterEvent::Volumes(event));
         true
     }
 
     /// Returns when a node's lease expires, on its own clock.
     fn acts_until(&self, id: NodeId) -> Mono {
-        let machine = &self.machines[&id];
-        let until = machine.node.as_ref().and_then(ha_node::Node::acts_until);
-        until.filter(|_| machine.threads.acts).unwrap_or(Mono::ZERO)
+        let host = &self.machines[&id];
+        let until = host.node.as_ref().and_then(ha_node::Node::acts_until);
+        until.filter(|_| host.threads.acts).unwrap_or(Mono::ZERO)
     }
 
     /// Whether a node's lease is valid now.

@@ -38,10 +38,10 @@ impl VolumeSim {
     pub fn write(&mut self, cluster: &mut ClusterSim, node: NodeId, bytes: WritePayload) -> Option<u64> {
         let number = self.number();
         let live = self.nodes.get_mut(&node)?;
-        let life = live.life.clone()?;
+        let writer = live.life.clone()?;
         let volume = if let WritePayload::Data { volume, .. } = &bytes { Some(*volume) } else { None };
         live.flying.insert(number, volume);
-        let write = InFlightWrite { node, incarnation: live.incarnation, life, number, bytes };
+        let write = InFlightWrite { node, incarnation: live.incarnation, life: writer, number, bytes };
         let after = self.random.time(us(10), us(900));
         cluster.soon(after, VolumeEvent::Write(write));
         Some(number)
@@ -52,8 +52,8 @@ impl VolumeSim {
         if cluster.devices.refuses(&write.life) {
             let after = self.random.time(us(10), us(200));
             cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: false });
-            let what = write.life;
-            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, what });
+            let subject = write.life;
+            cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, what: subject });
             return;
         }
         let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
@@ -64,30 +64,30 @@ impl VolumeSim {
 
     pub fn land(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
         cluster.reached(&write.life);
-        let InFlightWrite { node, incarnation, life, number, bytes } = write;
+        let InFlightWrite { node, incarnation, life: writer, number, bytes } = write;
         let legal = match bytes {
             WritePayload::Text { device, offset, bytes } => {
-                let has_lock = self.may_write_texts(cluster, &life);
+                let has_lock = self.may_write_texts(cluster, &writer);
                 has_lock.and_then(|()| self.disks.write(device, offset, &bytes))
             }
-            WritePayload::Data { volume, extent } => self.may_write_there(node, volume, extent),
+            WritePayload::Data { volume, extent } => self.check_extent_owner(node, volume, extent),
         };
         cluster.check(legal);
         let after = self.random.time(us(10), us(200));
         cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: true });
     }
 
-    fn may_write_there(&self, node: NodeId, volume: Uuid, (pv, extent): Extent) -> Result<(), Failure> {
+    fn check_extent_owner(&self, node: NodeId, volume: Uuid, (pv, extent): Extent) -> Result<(), Failure> {
         let disks = self.disks.read();
         let owner = disks.owner((pv, extent));
         if owner == Some(volume) {
             return Ok(());
         }
         let name = |uuid| disks.group.lvs.iter().find(|lv| lv.uuid == uuid).map(|lv| lv.name.clone());
-        let whose = owner.and_then(name).unwrap_or_else(|| "nobody".into());
-        let what = name(volume).unwrap_or_else(|| "a volume that is gone".into());
+        let owner_name = owner.and_then(name).unwrap_or_else(|| "no volume".into());
+        let subject = name(volume).unwrap_or_else(|| "a removed volume".into());
         Err(Failure(format!(
-            "node {node} writes data of {what} to extent {extent} of disk {pv}: {whose} has it"
+            "node {node} wrote data of {subject} to extent {extent} of disk {pv}, which belongs to {owner_name}"
         )))
     }
 

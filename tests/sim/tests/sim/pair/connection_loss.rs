@@ -11,7 +11,7 @@ use super::pattern;
 use super::target_end::{TargetEnd, far};
 
 /// Writes and reads back, retrying whatever is lost, and then logs out.
-fn story(cut_after: Option<u64>) -> u64 {
+fn write_and_read_back(cut_after: Option<u64>) -> u64 {
     let mut c = config();
     c.settings.session.max_burst_len = 1024;
     c.settings.session.first_burst_len = 512;
@@ -30,7 +30,7 @@ fn story(cut_after: Option<u64>) -> u64 {
         if writes.iter().all(|t| good(&r, t)) {
             for (token, data) in reads.iter().zip(&data) {
                 if good(&r, token) {
-                    assert!(r.good(*token) == *data, "after a cut at {cut_after:?}");
+                    assert!(r.good(*token) == *data, "wrong data after a cut at {cut_after:?}");
                 }
             }
             if reads.iter().all(|t| good(&r, t)) {
@@ -43,15 +43,15 @@ fn story(cut_after: Option<u64>) -> u64 {
             }
         }
     }
-    panic!("it never came back after a cut at {cut_after:?}: {:?}", r.actions);
+    panic!("the session did not recover after a cut at {cut_after:?}: {:?}", r.actions);
 }
 
 #[test]
 fn connection_loss_at_any_byte_loses_no_acknowledged_data() {
-    let whole = story(None);
-    assert!(whole > 8000, "{whole}");
-    for at in 1..whole {
-        story(Some(at));
+    let total_bytes = write_and_read_back(None);
+    assert!(total_bytes > 8000, "{total_bytes}");
+    for at in 1..total_bytes {
+        write_and_read_back(Some(at));
     }
 }
 
@@ -87,7 +87,7 @@ fn several_connections_carry_one_session() {
     assert!(r.done.contains_key(&token));
     assert_eq!(r.ups(), 2);
     assert_eq!(r.s.info().connections.len(), 3);
-    r.start_volume_handshake();
+    r.clear_unit_attentions();
     r.finish();
 }
 
@@ -162,7 +162,7 @@ fn silent_target_times_out_and_session_recovers() {
     let token = r.write(0, &pattern(1, 4096));
     r.wait(Duration::from_secs(11));
     assert!(
-        matches!(r.actions.last(), Some(SessionAction::Down { why }) if why.contains("no answer to a ping"))
+        matches!(r.actions.last(), Some(SessionAction::Down { why: reason }) if reason.contains("no reply to a ping"))
     );
     assert!(matches!(r.done[&token].outcome, CommandOutcome::Lost { .. }));
     r.wait(Duration::from_secs(130));
@@ -171,7 +171,7 @@ fn silent_target_times_out_and_session_recovers() {
     r.stalled = false;
     r.wait(Duration::from_secs(21));
     assert_eq!((r.ups(), r.s.info().stats.recoveries), (2, 1));
-    r.start_volume_handshake();
+    r.clear_unit_attentions();
     r.finish();
 }
 
@@ -211,7 +211,7 @@ fn initiator_logs_in_again_after_target_closes_session() {
             assert_eq!(r.s.info().stats.logout_rsp_pdus, 1);
         }
         assert!(r.done.contains_key(&waits));
-        r.start_volume_handshake();
+        r.clear_unit_attentions();
         // The session must not keep retrying if the target was removed after it closed the session.
         let id = r.far.m.sessions().next().unwrap().id;
         far!(r.far, r.now, close_session, id, how);

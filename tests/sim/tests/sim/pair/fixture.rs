@@ -141,7 +141,7 @@ impl PairFixture {
                         ended: false,
                         rearm_far: true,
                     };
-                    assert!(self.sockets.insert(conn, socket).is_none(), "a connection's number came twice");
+                    assert!(self.sockets.insert(conn, socket).is_none(), "a connection ID was used twice");
                     if self.refuse {
                         near!(self, connect_failed, conn, "connection refused");
                     } else {
@@ -153,16 +153,20 @@ impl PairFixture {
                 SessionAction::Close(conn) => {
                     self.open -= 1;
                     let socket = self.sockets.get_mut(&conn).unwrap();
-                    assert!(!socket.closed, "closed twice");
+                    assert!(!socket.closed, "the connection was closed twice");
                     socket.closed = true;
                 }
                 SessionAction::Completed { token, completed } => {
-                    assert!(self.ended.is_none(), "a command after the end");
+                    assert!(self.ended.is_none(), "a command completed after the session ended");
                     assert!(self.done.insert(token, completed).is_none(), "command {token} completed twice");
                 }
                 SessionAction::Ended(end) => {
-                    assert_eq!(self.done.len() as u64, self.submitted, "commands were left over");
-                    assert!(self.ended.replace(end).is_none(), "ended twice");
+                    assert_eq!(
+                        self.done.len() as u64,
+                        self.submitted,
+                        "the session ended with outstanding commands"
+                    );
+                    assert!(self.ended.replace(end).is_none(), "the session ended twice");
                 }
                 other => self.actions.push(other),
             }
@@ -215,15 +219,15 @@ impl PairFixture {
             socket.receiving = near!(self, take_rx, conn);
         }
         let socket = self.sockets.get_mut(&conn).unwrap();
-        let over = socket.ended && socket.to_initiator.is_empty();
-        if socket.receiving.is_some() && !self.stalled && (over || !socket.to_initiator.is_empty()) {
+        let at_eof = socket.ended && socket.to_initiator.is_empty();
+        if socket.receiving.is_some() && !self.stalled && (at_eof || !socket.to_initiator.is_empty()) {
             let mut batch = socket.receiving.take().unwrap();
-            let room = batch.staging.len() + batch.direct.as_ref().map_or(0, |d| d.len());
-            assert!(room > 0, "no room to receive into");
-            let n = socket.to_initiator.len().min(room);
+            let capacity = batch.staging.len() + batch.direct.as_ref().map_or(0, |d| d.len());
+            assert!(capacity > 0, "the receive batch has no capacity");
+            let n = socket.to_initiator.len().min(capacity);
             let n = self.size(n);
             let socket = self.sockets.get_mut(&conn).unwrap();
-            if n == 0 && !over {
+            if n == 0 && !at_eof {
                 socket.receiving = Some(batch);
                 return any;
             }
@@ -287,8 +291,8 @@ impl PairFixture {
 
     /// Runs until no more progress is possible without advancing the time.
     pub fn turn(&mut self) {
-        for turns in 0.. {
-            assert!(turns < 1_000_000, "busy for ever");
+        for iterations in 0.. {
+            assert!(iterations < 1_000_000, "endless loop without time advancing");
             if self.s.next_deadline() <= self.now {
                 near!(self, tick);
             }
@@ -315,8 +319,8 @@ impl PairFixture {
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         self.turn();
-        for turns in 0.. {
-            assert!(turns < 100_000, "timers without end");
+        for iterations in 0.. {
+            assert!(iterations < 100_000, "timers keep expiring");
             let due = self.s.next_deadline().min(self.far.m.next_deadline());
             if due > until {
                 break;
@@ -349,7 +353,7 @@ impl PairFixture {
     /// Returns a command's result.
     pub fn outcome(&mut self, token: u64) -> &CompletedCommand {
         self.turn();
-        self.done.get(&token).unwrap_or_else(|| panic!("command {token} is not over"))
+        self.done.get(&token).unwrap_or_else(|| panic!("command {token} has not completed"))
     }
 
     /// Asserts that a command completed with GOOD, and returns its data.
@@ -365,7 +369,7 @@ impl PairFixture {
     }
 
     /// Clears the unit attention of a new nexus.
-    pub fn start_volume_handshake(&mut self) {
+    pub fn clear_unit_attentions(&mut self) {
         for lun in 0..2 {
             let token = self.submit(lun, [0; 16], CommandData::None);
             let outcome = &self.outcome(token).outcome;
@@ -383,7 +387,7 @@ impl PairFixture {
     pub fn up(&mut self) {
         self.turn();
         assert_eq!(self.ups(), 1, "{:?} {:?}", self.ended, self.actions);
-        self.start_volume_handshake();
+        self.clear_unit_attentions();
     }
 
     /// Logs out, and asserts that no connection or command is left.

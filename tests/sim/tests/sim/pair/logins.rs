@@ -164,7 +164,9 @@ fn follows_redirections_and_remembers_the_permanent_ones() {
     r.far.dir.elsewhere = [(3260, redirect(3261, false)), (3261, redirect(3260, true))].into();
     r.wait(Duration::from_secs(60));
     assert_eq!(r.connects.len(), 9);
-    assert!(matches!(failed(r), LoginFailure::Protocol(why) if why.contains("more than 8 redirections")));
+    assert!(
+        matches!(failed(r), LoginFailure::Protocol(reason) if reason.contains("more than 8 consecutive redirections"))
+    );
 }
 
 #[test]

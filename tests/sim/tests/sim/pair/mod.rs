@@ -29,7 +29,7 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
         let w = r.write(i as u64 * 4096, &data);
         r.good(w);
         let read = r.read(i as u64 * 4096, len);
-        assert!(r.good(read) == data, "{len} bytes came back changed");
+        assert!(r.good(read) == data, "a read of {len} bytes returned different data");
     }
     near!(r, logout);
     r.turn();
@@ -45,7 +45,7 @@ fn session_recovers_after_connection_loss() {
     r.cut_off_all();
     r.wait(Duration::from_secs(1));
     assert_eq!(r.ups(), 2);
-    r.start_volume_handshake();
+    r.clear_unit_attentions();
     r.finish();
 }
 

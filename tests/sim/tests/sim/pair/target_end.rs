@@ -41,9 +41,9 @@ impl target_session::LoginDirectory for Directory {
     fn visible_targets(&self, _: &LoginInitiator) -> Vec<TargetListing> {
         self.listing.clone()
     }
-    fn login(&self, who: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
-        if let Some(no) = self.refuse.as_ref().or(self.elsewhere.get(&who.local.port())) {
-            return Err(no.clone());
+    fn login(&self, initiator: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
+        if let Some(refusal) = self.refuse.as_ref().or(self.elsewhere.get(&initiator.local.port())) {
+            return Err(refusal.clone());
         }
         if target != TARGET {
             return Err(LoginRefusal::NotFound);
@@ -60,15 +60,17 @@ impl target_session::LoginDirectory for Directory {
             max_queue_cmd: self.queue,
         })
     }
-    fn admit(&self, who: &LoginInitiator) -> Result<(), target_session::FenceScope> {
-        match (&who.life, &self.fenced) {
-            (Some(life), Some(last)) if life.is_covered_by(last) => Err(target_session::FenceScope::Life),
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), target_session::FenceScope> {
+        match (&initiator.life, &self.fenced) {
+            (Some(incarnation), Some(last)) if incarnation.is_covered_by(last) => {
+                Err(target_session::FenceScope::Life)
+            }
             _ => Ok(()),
         }
     }
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
-        if let Some(place) = self.sessions.get(key) {
-            return RegisterOutcome::OnThread(place.thread);
+        if let Some(entry) = self.sessions.get(key) {
+            return RegisterOutcome::OnThread(entry.thread);
         }
         self.last_tsih += 1;
         let tsih = self.last_tsih;
@@ -113,7 +115,7 @@ pub struct TargetEnd {
     pub rng: SeededRandom,
     pub context: ChannelContext,
     units: Vec<TestLun>,
-    places: HashMap<SessionId, (NexusId, Vec<ItNexusLun>)>,
+    nexuses: HashMap<SessionId, (NexusId, Vec<ItNexusLun>)>,
     /// Commands wait instead of being run.
     pub hold: bool,
     pub held: Vec<(TaskId, SessionId, u64, scsi::Command)>,
@@ -163,7 +165,7 @@ impl TargetEnd {
                 last_tsih: 0,
             },
             rng: SeededRandom::new(11),
-            places: HashMap::new(),
+            nexuses: HashMap::new(),
             hold: false,
             held: vec![],
             deaf: false,
@@ -217,16 +219,16 @@ impl TargetEnd {
                         }),
                         target: Arc::new(scsi::TargetPort { name: key.target.clone(), portal_group: 1 }),
                     };
-                    let places = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
-                    self.places.insert(session, (nexus.id, places));
+                    let nexus_luns = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
+                    self.nexuses.insert(session, (nexus.id, nexus_luns));
                 }
                 TargetAction::SessionDown { session, .. } => {
-                    if let Some((nexus, _)) = self.places.remove(&session) {
+                    if let Some((nexus, _)) = self.nexuses.remove(&session) {
                         self.units.iter().for_each(|u| u.lu.detach(nexus));
                     }
                 }
                 TargetAction::TasksAborted { .. } => {}
-                TargetAction::Handover { .. } => unreachable!("there is one machine"),
+                TargetAction::Handover { .. } => unreachable!("there is only one state machine"),
             }
         }
         any
@@ -246,12 +248,12 @@ impl TargetEnd {
         self.ran.push(command.cdb.to_vec());
         let inventory = TestLuns(&self.units);
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
-        let place = self.places.get_mut(&session).and_then(|(_, places)| places.get_mut(unit));
-        let Some(place) = place else {
+        let entry = self.nexuses.get_mut(&session).and_then(|(_, nexus_luns)| nexus_luns.get_mut(unit));
+        let Some(entry) = entry else {
             let reply = scsi::no_such_lun(&command, &inventory);
             return far!(self, now, task_done, id, reply);
         };
-        let mut task = scsi::Task::new(place, command, &inventory);
+        let mut task = scsi::Task::new(entry, command, &inventory);
         let mut input = TaskInput::Start;
         let reply: ScsiReply = loop {
             let waker = || -> scsi::Waker { Box::new(|| {}) };
