@@ -174,13 +174,18 @@ mod tests {
         };
         let error = text(&latin1("")).unwrap_err();
         assert_eq!((error.line, error.column), (3, 7), "{error}");
-        assert!(error.message.starts_with("the byte 0xfc (ü in ISO-8859-1) is no UTF-8: save"), "{error}");
+        assert!(error.message.starts_with("byte 0xfc (ü in ISO-8859-1) is not valid UTF-8; save"), "{error}");
         let error = text(&latin1(" encoding=\"utf-8\"")).unwrap_err();
-        assert!(error.message.contains("is no UTF-8, as its first line says it is: save"), "{error}");
+        assert!(
+            error
+                .message
+                .contains("is not valid UTF-8, although the first line declares that encoding; save"),
+            "{error}"
+        );
         let error = text(&latin1(" encoding=\"koi8-r\"")).unwrap_err();
         assert_eq!(
             (error.line, error.message.as_str()),
-            (1, "the encoding \"koi8-r\" is not known here: save it as UTF-8")
+            (1, "unsupported encoding \"koi8-r\"; save the file as UTF-8")
         );
         assert!(text(&[0xff, 0xfe, 0, 0xd8, 0, 0xd8]).is_err());
         for odd in [

@@ -233,32 +233,32 @@ mod tests {
         };
         let output = text("vg0", &contention);
         for part in [
-            "vg0 is held as EX by process 7 (backup) on node 2, which is lost and not fenced yet, for ",
-            "vg0 is waited for as PR by process 7 (backup) on node 3, for ",
-            "before: the fencing of node 2.",
-            "Node 1 decides",
+            "vg0 is held as EX by process 7 (backup) on node 2, which has failed and is not fenced yet, for ",
+            "vg0 is requested as PR by process 7 (backup) on node 3, waiting for ",
+            "Grants are blocked pending the fencing of node 2.",
+            "Its master is node 1.",
         ] {
             assert!(output.contains(part), "{output}");
         }
         let mut space = LockspaceWaits { lockspace: "clvmd".into(), ..LockspaceWaits::default() };
-        assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  Nobody waits for anything.\n");
+        assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  No requests are waiting.\n");
         space.waits_for.clone_from(&contention.waits_for);
         (space.contended, space.silent) = (vec![("vg0".into(), contention.clone())], vec![4]);
         space.deadlocks =
             vec![api::EventLogEntry { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
         let output = explained(&space, 100);
         for part in [
-            "\n  Recovery waits for the fencing of node 2.\n  Node 4 does not answer",
+            "\n  Recovery is waiting for the fencing of node 2.\n  Node 4 is not responding",
             "\n  vg0:\n    vg0 is held as EX by process 7",
-            "\n  3.0 s ago, a deadlock: a?b.\n",
+            "\n  3.0 s ago: deadlock: a?b.\n",
         ] {
             assert!(output.contains(part), "{output}");
         }
         contention.holders.clear();
-        assert!(text("vg0", &contention).starts_with("vg0 is waited for as PR by process 7"));
+        assert!(text("vg0", &contention).starts_with("vg0 is requested as PR by process 7"));
         contention = ResourceContention { waiters: Vec::new(), waits_for: Vec::new(), ..contention };
-        assert!(text("vg0", &contention).starts_with("Nobody has vg0"));
+        assert!(text("vg0", &contention).starts_with("vg0 has no holders or waiters"));
         let partial = text("vg0", &ResourceContention { is_partial: true, ..contention });
-        assert!(partial.starts_with("Node 1 decides on it, and does not answer"), "{partial}");
+        assert!(partial.starts_with("Its master, node 1, is not responding"), "{partial}");
     }
 }

@@ -11,40 +11,40 @@ use tool::{ExitError, Terminal, arguments};
 
 use crate::service::{find, services};
 
-/// Checks the services of a cluster.conf, without a cluster and without running anything.
+/// Check the services in a cluster.conf without a cluster and without running any agents
 #[derive(Debug, Parser)]
 #[command(
     name = "rg_test",
     version,
-    after_help = "Exit code 1: the file has problems, or lacks the service."
+    after_help = "Exit code 1: the file has errors, or does not define the service."
 )]
 struct RgTestArgs {
     #[command(subcommand)]
     mode: RgTestMode,
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum RgTestMode {
-    /// show resources, trees and failover domains as they are read
+    /// Show the parsed resources, resource trees and failover domains
     Test(RgTestOperands),
-    /// show what a start or a stop would do, step by step
+    /// Show the steps of a start or stop without running them
     Noop(RgTestOperands),
 }
 
 #[derive(Debug, Args)]
 struct RgTestOperands {
-    /// a cluster.conf
+    /// Path of the cluster.conf to check
     file: PathBuf,
-    /// what to pretend, with noop
+    /// Operation to simulate with noop
     #[arg(requires_all = ["kind", "name"])]
     operation: Option<NoopOperation>,
-    /// service or vm; pacemaker's groups, clones and primitives are services
+    /// Service type: service or vm; use service for Pacemaker-style groups, clones and primitives
     #[arg(value_parser = ["service", "vm"], hide_possible_values = true)]
     kind: Option<String>,
-    /// its name
+    /// Service name
     name: Option<String>,
 }
 
@@ -56,24 +56,26 @@ enum NoopOperation {
 
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match arguments::<RgTestArgs>(args, t) {
+    let result = match arguments::<RgTestArgs>(args, t) {
         Ok(RgTestArgs { mode: RgTestMode::Test(RgTestOperands { operation: Some(_), .. }), .. }) => {
-            Err("agents are not run; `rg_test noop` shows what they would be asked".into())
+            Err("running agents is not supported; use `rg_test noop` to show which operations would run"
+                .into())
         }
-        Ok(RgTestArgs { mode: RgTestMode::Test(wanted) | RgTestMode::Noop(wanted), json }) => {
-            show(&wanted, json, t)
+        Ok(RgTestArgs { mode: RgTestMode::Test(operands) | RgTestMode::Noop(operands), json }) => {
+            show(&operands, json, t)
         }
         Err(code) => return code,
     };
-    t.end("rg_test", done.map(|()| 0))
+    t.end("rg_test", result.map(|()| 0))
 }
 
-fn show(wanted: &RgTestOperands, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn show(operands: &RgTestOperands, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if !as_json {
         t.complain("Running in test mode.\n");
     }
-    let (rm, mut all) = services(&wanted.file, as_json, t)?;
-    let (Some(operation), Some(kind), Some(name)) = (wanted.operation, &wanted.kind, &wanted.name) else {
+    let (rm, mut all) = services(&operands.file, as_json, t)?;
+    let (Some(operation), Some(kind), Some(name)) = (operands.operation, &operands.kind, &operands.name)
+    else {
         if as_json {
             all["services"] = rm.services.iter().map(|service| service_json(&rm, service)).collect();
             all["domains"] = rm.domains.iter().map(|domain| domain_json(&rm, domain)).collect();
@@ -82,20 +84,21 @@ fn show(wanted: &RgTestOperands, as_json: bool, t: &mut Terminal<'_>) -> Result<
         t.print(&listing(&rm));
         return Ok(());
     };
-    let whole = format!("{kind}:{name}");
-    let service = &rm.services[find(&rm, if rm.names.contains_key(&whole) { &whole } else { name })?];
-    let (word, doing, noun, sequence) = match operation {
+    let qualified_name = format!("{kind}:{name}");
+    let service =
+        &rm.services[find(&rm, if rm.names.contains_key(&qualified_name) { &qualified_name } else { name })?];
+    let (verb, progressive, noun, sequence) = match operation {
         NoopOperation::Start => ("start", "Starting", "Start", &service.start),
         NoopOperation::Stop => ("stop", "Stopping", "Stop", &service.stop),
     };
     let steps: Vec<String> =
         sequence.flat().into_iter().map(|index| label(&rm, &rm.resources[index])).collect();
     if as_json {
-        (all["service"], all["operation"], all["steps"]) = (json!(service.name), json!(word), json!(steps));
+        (all["service"], all["operation"], all["steps"]) = (json!(service.name), json!(verb), json!(steps));
         return Ok(t.json(&all)?);
     }
-    let steps: String = steps.iter().map(|step| format!("[{word}] {step}\n")).collect();
-    t.print(&format!("{doing} {name}...\n{steps}{noun} of {name} complete\n"));
+    let steps: String = steps.iter().map(|step| format!("[{verb}] {step}\n")).collect();
+    t.print(&format!("{progressive} {name}...\n{steps}{noun} of {name} complete\n"));
     Ok(())
 }
 
@@ -138,7 +141,7 @@ fn definition(definition: &ResourceDefinition) -> String {
             (" unique", kind.unique.contains(&name)),
             (" required", kind.required.contains(&name)),
         ];
-        let flags: String = flags.iter().filter(|(_, holds)| *holds).map(|(flag, _)| *flag).collect();
+        let flags: String = flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| *flag).collect();
         text += &match (given, kind.inherited.iter().find(|(inherited, _)| *inherited == name)) {
             (Some((_, value)), _) if flags.is_empty() => format!("  {name} = {value}\n"),
             (Some((_, value)), _) => format!("  {name} = {value} [{flags} ]\n"),
@@ -197,7 +200,7 @@ fn domain(rm: &Rm, domain: &FailoverDomain) -> String {
         ("Restricted ", domain.restricted),
         ("No Failback", domain.nofailback),
     ];
-    let flags: String = flags.iter().filter(|(_, holds)| *holds).map(|(flag, _)| *flag).collect();
+    let flags: String = flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| *flag).collect();
     let mut text = format!(
         "Failover domain: {}\nFlags: {}\n",
         domain.name,

@@ -21,7 +21,7 @@ use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 /// Counts the addresses that this process has used. They are not reused, because a lock manager listens until the process exits.
 static ADDRESSES_USED: AtomicU32 = AtomicU32::new(1);
 
-fn life(node: NodeId) -> NodeIncarnation {
+fn incarnation_of(node: NodeId) -> NodeIncarnation {
     NodeIncarnation { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
@@ -30,23 +30,23 @@ fn life(node: NodeId) -> NodeIncarnation {
 struct TotalOrder {
     place: u64,
     groups: BTreeMap<String, BTreeMap<NodeId, Sender<GroupEvent>>>,
-    /// The nodes that are lost but have not been told.
+    /// The nodes that are lost but have not been notified.
     lost: Vec<(NodeId, Sender<GroupEvent>)>,
     feared: BTreeSet<NodeId>,
 }
 
 impl TotalOrder {
-    fn publish(&self, group: &str, news: &GroupEvent) {
+    fn publish(&self, group: &str, event: &GroupEvent) {
         for member in self.groups.get(group).into_iter().flat_map(BTreeMap::values) {
             // A member that has left receives nothing.
-            drop(member.send(news.clone()));
+            drop(member.send(event.clone()));
         }
     }
 
     fn regroup(&mut self, group: &str, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
         let all = self.groups[group].keys().copied().collect();
-        let feared = self.feared.iter().copied().map(life).collect();
+        let feared = self.feared.iter().copied().map(incarnation_of).collect();
         self.publish(
             group,
             &GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }),
@@ -70,13 +70,13 @@ struct MockGroupMember {
 }
 
 impl GroupMember for MockGroupMember {
-    fn next(&self, patience: Duration) -> Option<GroupEvent> {
-        let news = lock(&self.news).recv_timeout(patience).ok();
-        if matches!(news, Some(GroupEvent::Active { .. })) {
+    fn next(&self, timeout: Duration) -> Option<GroupEvent> {
+        let event = lock(&self.news).recv_timeout(timeout).ok();
+        if matches!(event, Some(GroupEvent::Active { .. })) {
             // On a loaded machine, activation can arrive well after the join. Every test gets that gap.
             std::thread::sleep(Duration::from_millis(20));
         }
-        news
+        event
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), GroupSendError> {
@@ -102,16 +102,17 @@ impl Cluster for Node {
     }
 
     fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError> {
-        let (me, (tell, news), mut order) = (self.me, channel(), lock(&self.order));
-        order.groups.entry(group.to_owned()).or_default().insert(me, tell.clone());
-        order.regroup(group, vec![life(me)], Vec::new());
-        tell.send(GroupEvent::Active { life: life(me), epoch: Epoch(1) })
+        let (me, (sender, event), mut order) = (self.me, channel(), lock(&self.order));
+        order.groups.entry(group.to_owned()).or_default().insert(me, sender.clone());
+        order.regroup(group, vec![incarnation_of(me)], Vec::new());
+        sender
+            .send(GroupEvent::Active { life: incarnation_of(me), epoch: Epoch(1) })
             .map_err(|_| ClusterError::Exiting)?;
         let (order, has_released) = (Arc::clone(&self.order), Arc::clone(&self.has_released));
         Ok(Arc::new(MockGroupMember {
             me,
             group: group.to_owned(),
-            news: Mutex::new(news),
+            news: Mutex::new(event),
             order,
             has_released,
         }))
@@ -120,7 +121,7 @@ impl Cluster for Node {
     fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
         Ok(HandshakeParams {
             key: ClusterKey([1; 32]),
-            own: NodeIdentity { life: life(self.me), name: format!("node{}", self.me) },
+            own: NodeIdentity { life: incarnation_of(self.me), name: format!("node{}", self.me) },
             peer: (peer, format!("node{peer}")),
             ended: None,
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -177,7 +178,10 @@ impl Nodes {
     /// Notifies a lost node of its eviction.
     pub fn evict(&self, node: u32) {
         for (_, member) in lock(&self.order).lost.iter().filter(|(lost, _)| lost.0 == node) {
-            drop(member.send(GroupEvent::Evicted { why: "the others went on without it".into() }));
+            drop(
+                member
+                    .send(GroupEvent::Evicted { why: "the other nodes continued without this node".into() }),
+            );
         }
     }
 
@@ -190,6 +194,9 @@ impl Nodes {
     pub fn fence(&self, node: u32) {
         let mut order = lock(&self.order);
         order.feared.remove(&NodeId(node));
-        order.groups.keys().for_each(|group| order.publish(group, &GroupEvent::Harmless(life(NodeId(node)))));
+        order
+            .groups
+            .keys()
+            .for_each(|group| order.publish(group, &GroupEvent::Harmless(incarnation_of(NodeId(node)))));
     }
 }

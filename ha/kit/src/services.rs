@@ -35,7 +35,7 @@ struct ConfGenerator {
     random: SeededRandom,
     mix: ServiceMix,
     text: String,
-    made: Vec<GeneratedService>,
+    services: Vec<GeneratedService>,
     /// A counter for unique names.
     serial: usize,
 }
@@ -46,7 +46,7 @@ pub fn random(seed: u64, mix: ServiceMix) -> String {
         random: SeededRandom::new(seed),
         mix,
         text: String::new(),
-        made: Vec::new(),
+        services: Vec::new(),
         serial: 0,
     };
     let is_opt_in = w.one_in(8);
@@ -116,13 +116,14 @@ impl ConfGenerator {
         .concat();
         if index > 0 && self.one_in(3) {
             let first = self.below(index);
-            attributes += &format!(" depend=\"{}\"", self.made[first].names[0]);
+            attributes += &format!(" depend=\"{}\"", self.services[first].names[0]);
             attributes += &self.maybe(2, "depend_mode", &["hard", "soft"]);
         }
         self.line(format!("</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"));
         self.branches(2);
         self.line("</service>".into());
-        self.made.push(GeneratedService { names: vec![format!("service:s{index}")], is_promotable: false });
+        self.services
+            .push(GeneratedService { names: vec![format!("service:s{index}")], is_promotable: false });
     }
 
     fn branches(&mut self, depth: usize) {
@@ -178,7 +179,7 @@ impl ConfGenerator {
             if is_clone { "</clone>" } else { "" }
         ));
         names.truncate(if is_clone { 1 } else { names.len() });
-        self.made.push(GeneratedService { names, is_promotable });
+        self.services.push(GeneratedService { names, is_promotable });
     }
 
     fn primitive(&mut self, id: &str, is_promotable: bool) {
@@ -190,13 +191,13 @@ impl ConfGenerator {
             self.maybe(25, "target-role", &["Stopped"]),
             self.hold(15, "is-managed", "0"),
         ];
-        let answers = ["restart", "ignore", "stop", "standby", "fence", "block"];
-        let answer = self.maybe(3, "on-fail", &answers[..5 + usize::from(self.mix.holds)]);
-        let mut ops = format!("<op name=\"monitor\" interval=\"10s\"{answer}/>");
+        let policies = ["restart", "ignore", "stop", "standby", "fence", "block"];
+        let on_fail = self.maybe(3, "on-fail", &policies[..5 + usize::from(self.mix.holds)]);
+        let mut ops = format!("<op name=\"monitor\" interval=\"10s\"{on_fail}/>");
         ops += &format!("<op name=\"stop\"{}/>", self.hold(6, "on-fail", "block"));
         if is_promotable {
-            let answer = self.maybe(2, "on-fail", &["demote"]);
-            ops += &format!("<op name=\"monitor\" interval=\"9s\" role=\"Promoted\"{answer}/>");
+            let on_fail = self.maybe(2, "on-fail", &["demote"]);
+            ops += &format!("<op name=\"monitor\" interval=\"9s\" role=\"Promoted\"{on_fail}/>");
         }
         self.line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
     }
@@ -204,14 +205,17 @@ impl ConfGenerator {
     /// Returns an attribute that refers to `service`, or occasionally to one of its members, possibly followed by an attribute
     /// for the promoted role.
     fn side(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
-        let member = if self.one_in(5) { self.below(self.made[service].names.len()) } else { 0 };
-        let role =
-            if self.made[service].is_promotable { self.maybe(2, role, &[promoted]) } else { String::new() };
-        format!(" {name}=\"{}\"{role}", self.made[service].names[member])
+        let member = if self.one_in(5) { self.below(self.services[service].names.len()) } else { 0 };
+        let role = if self.services[service].is_promotable {
+            self.maybe(2, role, &[promoted])
+        } else {
+            String::new()
+        };
+        format!(" {name}=\"{}\"{role}", self.services[service].names[member])
     }
 
     fn constraints(&mut self, is_opt_in: bool) {
-        let count = self.made.len();
+        let count = self.services.len();
         for service in 0..count {
             for _ in 0..self.below(3) + if is_opt_in { 2 } else { 0 } {
                 let (side, node) =

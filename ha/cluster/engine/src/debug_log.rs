@@ -139,7 +139,7 @@ mod tests {
         let fenced =
             NodeEvent::Fenced { node: NodeId(3), incarnation: Some(Incarnation(7)), epoch: Epoch(4) };
         let logged = line(&NodeOutput::Event(fenced));
-        assert_eq!(logged.as_deref(), Some("fenced: node 3, start 7 until epoch 4, is harmless"));
+        assert_eq!(logged.as_deref(), Some("fenced: node 3 is fenced (incarnation 7 up to epoch 4)"));
         assert_eq!(line(&NodeOutput::Log("[TOTEM] entering GATHER state".into())), None);
         assert_eq!(line(&NodeOutput::Event(NodeEvent::Left)), None);
     }

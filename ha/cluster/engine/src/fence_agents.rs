@@ -384,9 +384,9 @@ mod tests {
         let colours = agents.script("printf '\\033[31mred\\033]0;title\\007\\r\\n\\nend'", long);
         assert_eq!(colours, Ok((Some(0), "red]0;title; end".into())));
         let message = agents.script("sleep 600", Duration::from_millis(50)).unwrap_err();
-        assert!(message.contains("no end within"), "{message}");
+        assert!(message.contains("timed out after"), "{message}");
         let message = agents.script("exec cat /dev/zero", long).unwrap_err();
-        assert!(message.contains("said more than"), "{message}");
+        assert!(message.contains("killed because its output exceeded"), "{message}");
 
         let metadata_script = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
                     </parameters><actions><action name='metadata'/></actions></resource-agent>\nX";
@@ -428,7 +428,8 @@ mod tests {
         let message = power_off(off, true).unwrap_err().to_string();
         assert_eq!(
             message,
-            "fence_port only cuts web3 off, which may run: make sure that it is off, then say so: fence_ack_manual web3"
+            "fence_port only cuts web3 off, so that node may still be running; make sure that it is powered off, then run \
+             `fence_ack_manual web3`"
         );
         power_off(off, false).unwrap();
         power_off(&format!("{off}{reboot}"), true).unwrap();
@@ -449,7 +450,7 @@ mod tests {
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
         let message = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
-        assert!(message.contains("no end within"), "a metadata timeout must fail the on action: {message}");
+        assert!(message.contains("timed out after"), "a metadata timeout must fail the on action: {message}");
         assert_eq!(agents.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
         assert!(

@@ -44,12 +44,12 @@ impl World {
             let Some(output) = node.poll_output() else { return };
             match &output {
                 NodeOutput::Persist { number, .. } => node.persisted(&mut cx, *number),
-                NodeOutput::Run(run) => node.device_done(&mut cx, run.id, Err("there is none".into())),
+                NodeOutput::Run(run) => node.device_done(&mut cx, run.id, Err("no fence device".into())),
                 _ => {}
             }
             self.report.follow(NodeId(1), NOW, &output);
         }
-        panic!("this never ends");
+        panic!("the node produces output in an endless loop");
     }
 
     fn pass(&mut self, time: Duration) {
@@ -65,7 +65,7 @@ impl World {
             let (node, _, mut cx) = self.cx();
             node.tick(&mut cx);
         }
-        panic!("time does not pass");
+        panic!("the node's deadlines do not advance");
     }
 }
 
@@ -106,24 +106,24 @@ pub fn fuzz_state(state: &[u8]) {
     let mut world = World::alone(1, incarnation, stored, mark);
     let (node, report, cx) = world.cx();
     assert!(node.view().is_some_and(|v| v.id.epoch > epoch), "no view after epoch {epoch}");
-    let said = explain(&cx, node, Some(NodeId(1)));
-    assert!(!said.is_empty() && report.cluster(node).generation > epoch.0);
+    let lines = explain(&cx, node, Some(NodeId(1)));
+    assert!(!lines.is_empty() && report.cluster(node).generation > epoch.0);
 }
 
 /// Deserializes a request body, if it is a valid `T`, and checks that it survives a round trip.
 fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Option<T> {
     let read: T = serde_json::from_value(body.clone()).ok()?;
-    let again = serde_json::to_value(&read).and_then(serde_json::from_value);
-    assert_eq!(again.ok().as_ref(), Some(&read), "written and read again");
+    let decoded = serde_json::to_value(&read).and_then(serde_json::from_value);
+    assert_eq!(decoded.ok().as_ref(), Some(&read), "the request must survive a round trip");
     Some(read)
 }
 
 /// Sends each JSON line of `input`, as every request type that it matches, to the first node of a one- or two-node cluster.
 /// Nothing may panic, and the node must stay in its view.
 pub fn fuzz_api_requests(input: &[u8]) {
-    let questions: Vec<Value> =
+    let requests: Vec<Value> =
         input.split(|&b| b == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
-    if questions.is_empty() {
+    if requests.is_empty() {
         return;
     }
     let mut world = World::alone(
@@ -132,7 +132,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
         PersistedMembership::default(),
         StartupRecord::default(),
     );
-    for body in questions.iter().take(16) {
+    for body in requests.iter().take(16) {
         let (node, _, mut cx) = world.cx();
         let find = |node: &Node, name: &str| node.conf().node_named(name).map(|n| n.id);
         if let Some(ExpectedVotesRequest { votes }) = read(body) {
@@ -142,7 +142,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
         if let Some(ClusterQuery { node: Some(name) }) = read(body) {
             explain(&cx, node, find(node, &name));
         }
-        if let Some(id) = read::<NodeRequest>(body).and_then(|whom| find(node, &whom.node)) {
+        if let Some(id) = read::<NodeRequest>(body).and_then(|request| find(node, &request.node)) {
             // With no other member present, the request can succeed only for a node that is already due to be fenced.
             let wanted = node.victims(&cx).iter().any(|victim| victim.node == id);
             assert_eq!(node.fence(&mut cx, id).is_ok(), wanted);

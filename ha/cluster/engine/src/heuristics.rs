@@ -147,21 +147,21 @@ mod tests {
         }
     }
 
-    /// A program that, once started, stays stuck in the kernel for `looks` polls.
+    /// A program that, once started, stays stuck in the kernel for `polls_left` polls.
     struct Stuck {
-        begun: bool,
-        looks: u32,
+        started: bool,
+        polls_left: u32,
     }
 
     impl HeuristicProgram for Stuck {
         fn run(&mut self, _: Instant) -> Option<bool> {
-            self.begun = true;
-            (self.looks == 0).then_some(true)
+            self.started = true;
+            (self.polls_left == 0).then_some(true)
         }
 
         fn is_hung(&mut self) -> bool {
-            let held = self.begun && self.looks > 0;
-            self.looks -= u32::from(held);
+            let held = self.started && self.polls_left > 0;
+            self.polls_left -= u32::from(held);
             held
         }
     }
@@ -176,7 +176,7 @@ mod tests {
                 stop.send(()).unwrap();
             }
         };
-        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { begun: false, looks: 2 }, &stopped, report);
+        poll((EXIT_POLL_INTERVAL, 5), &mut Stuck { started: false, polls_left: 2 }, &stopped, report);
         assert_eq!(reported.into_inner(), [5, 1, 1, 0]);
     }
 }

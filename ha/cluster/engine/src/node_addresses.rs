@@ -168,7 +168,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn places(conf: &ClusterConf, facing: &str) -> NodeAddresses {
+    fn resolve(conf: &ClusterConf, facing: &str) -> NodeAddresses {
         let mut resolved = NodeAddresses::find(conf, None);
         resolved.replace_loopback_address(conf, NodeId(1), |_| Some(ip(facing)));
         resolved
@@ -177,10 +177,10 @@ mod tests {
     #[test]
     fn loopback_node_address_is_replaced_or_reported() {
         let conf = conf(&["127.0.1.1", "192.168.7.2", "192.168.7.3"]);
-        let found = places(&conf, "192.168.7.1");
+        let found = resolve(&conf, "192.168.7.1");
         assert_eq!((found.addresses[&NodeId(1)][0].ip(), found.problems.len()), (ip("192.168.7.1"), 0));
         for unusable in ["192.168.7.2", "127.0.0.1"] {
-            let found = places(&conf, unusable);
+            let found = resolve(&conf, unusable);
             let message = found.local_address_error(NodeId(1)).unwrap().to_string();
             assert!(found.addresses[&NodeId(1)].is_empty() && message.contains("127.0.1.1"), "{message}");
         }
@@ -188,11 +188,11 @@ mod tests {
 
     #[test]
     fn loopback_peer_is_reported_unless_all_nodes_are_local() {
-        let found = places(&conf(&["192.168.7.1", "127.0.1.1"]), "192.168.7.1");
+        let found = resolve(&conf(&["192.168.7.1", "127.0.1.1"]), "192.168.7.1");
         assert!(
             found.local_address_error(NodeId(1)).is_none() && found.local_address_error(NodeId(2)).is_some()
         );
         let all = ["127.0.0.1", "127.0.0.2"];
-        assert!(places(&conf(&all), "127.0.0.1").problems.is_empty(), "all nodes are on one host");
+        assert!(resolve(&conf(&all), "127.0.0.1").problems.is_empty(), "all nodes are on one host");
     }
 }

@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(names.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
         assert_eq!(names.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
         let error = names.find("web1", SHORT).unwrap_err().to_string();
-        assert!(error.contains("has not answered"), "{error}");
+        assert!(error.contains("name resolution timed out"), "{error}");
         let lookup_count = names.known().1;
         assert!(names.find("web1", SHORT).is_err());
         assert_eq!(names.known().1, lookup_count, "only one lookup may be in flight");

@@ -374,7 +374,7 @@ mod tests {
             "the stored name must match earlier releases"
         );
         let later = VERSION_0.replace("{\"life", "{\"version\":2,\"life");
-        assert!(read(later.as_bytes()).unwrap_err().to_string().contains("a later release wrote it"));
+        assert!(read(later.as_bytes()).unwrap_err().to_string().contains("written by a newer release"));
     }
 
     #[test]
@@ -395,15 +395,15 @@ mod tests {
             read(text.as_bytes()).map(|(incarnation, ..)| incarnation)
         };
         assert_eq!(state(7, "[]", "[]").unwrap(), 2);
-        for damaged in [state(u64::MAX, "[]", "[]"), state(7, "[9]", "[]"), state(7, "[]", "[9]")] {
-            assert!(damaged.unwrap_err().to_string().contains("it is damaged"));
+        for corrupt in [state(u64::MAX, "[]", "[]"), state(7, "[9]", "[]"), state(7, "[]", "[9]")] {
+            assert!(corrupt.unwrap_err().to_string().contains("the file is corrupt"));
         }
         let inner = r#"{"format":2,"bytes":[]}"#;
         let mark = r#"{"last":"both","falls":0}"#;
         let text = format!(
             r#"{{"version":1,"life":1,"epoch":7,"knowledge":{inner},"views":{inner},"mark":{mark}}}"#
         );
-        assert!(read(text.as_bytes()).unwrap_err().to_string().contains("a later release"));
+        assert!(read(text.as_bytes()).unwrap_err().to_string().contains("written by a newer release"));
     }
 
     #[test]
@@ -429,7 +429,7 @@ mod tests {
         let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
         let (state_dir, moved_dir) = (dir.path().join("cluster"), dir.path().join("away"));
         std::fs::rename(&state_dir, &moved_dir).unwrap();
-        std::fs::write(&state_dir, "no folder").unwrap();
+        std::fs::write(&state_dir, "not a directory").unwrap();
         write.put(1, number(7));
         while write.last_error().is_none() {
             std::thread::sleep(RETRY_DELAY_RANGE.0);

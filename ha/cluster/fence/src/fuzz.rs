@@ -40,7 +40,7 @@ struct World {
     cx: Cx,
     honest: [Fence; 2],
     /// Undelivered broadcasts in total order.
-    said: VecDeque<(NodeId, Vec<u8>)>,
+    broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     /// Whether devices currently succeed.
     works: bool,
     /// Whether the faulty member supplied a joining node's state, which that node has no way to verify.
@@ -52,7 +52,8 @@ impl World {
     fn new(late: bool) -> World {
         let cx = Cx { now: Mono::from_nanos(1_000_000_000), unix: 1_700_000_000 };
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
-        let mut world = World { cx, honest, said: VecDeque::new(), works: true, has_untrusted_state: false };
+        let mut world =
+            World { cx, honest, broadcasts: VecDeque::new(), works: true, has_untrusted_state: false };
         let standing = |id: u32, epoch| match (late, id, epoch) {
             (false, ..) | (true, _, 1) | (true, 2, _) => MemberStanding::Fresh,
             _ => MemberStanding::Continuing,
@@ -73,7 +74,7 @@ impl World {
             if epoch == 1 {
                 let hello =
                     FenceBroadcast::Hello { epoch: Epoch(1), incarnation: Incarnation(1), gone: Vec::new() };
-                world.said.push_back((FAULTY_NODE, hello.encode()));
+                world.broadcasts.push_back((FAULTY_NODE, hello.encode()));
             }
             // The state that a joining node receives comes from the fuzz input.
             if !late || epoch == 1 {
@@ -91,24 +92,27 @@ impl World {
             for n in 0..self.honest.len() {
                 while let Some(output) = self.honest[n].poll_output() {
                     count += 1;
-                    assert!(count < OUTPUTS_MAX, "this never ends: {output:?}");
+                    assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
                     match output {
-                        FenceOutput::Broadcast(bytes) => self.said.push_back((self.honest[n].me, bytes)),
+                        FenceOutput::Broadcast(bytes) => {
+                            self.broadcasts.push_back((self.honest[n].me, bytes))
+                        }
                         FenceOutput::Run { id, .. } => {
-                            let result = if self.works { Ok(()) } else { Err("it says no".to_owned()) };
+                            let result =
+                                if self.works { Ok(()) } else { Err("the device failed".to_owned()) };
                             self.honest[n].device_done(self.cx, id, result);
                         }
                         _ => {}
                     }
                 }
             }
-            while let Some((from, bytes)) = self.said.pop_front() {
+            while let Some((from, bytes)) = self.broadcasts.pop_front() {
                 for fence in self.honest.iter_mut().filter(|f| f.view.is_some()) {
-                    let ignorant = fence.shared.is_none();
+                    let lacked_state = fence.shared.is_none();
                     fence.delivered(self.cx, from, &bytes);
                     let state = matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
                     self.has_untrusted_state |=
-                        from == FAULTY_NODE && state && ignorant && fence.shared.is_some();
+                        from == FAULTY_NODE && state && lacked_state && fence.shared.is_some();
                 }
             }
             if count == before {
@@ -120,13 +124,16 @@ impl World {
     fn check(&self) {
         let [one, two] = &self.honest;
         if let (Some(a), Some(b), false) = (&one.shared, &two.shared, self.has_untrusted_state) {
-            assert_eq!(a, b, "what is agreed is the same everywhere");
+            assert_eq!(a, b, "the members disagree on the shared state");
         }
         for fence in &self.honest {
             let Some(shared) = &fence.shared else { continue };
             let sizes =
                 [shared.members.len(), shared.victims.len(), shared.powered_off.len(), shared.seen.len()];
-            assert!(sizes.iter().all(|&n| n <= 2 * NODES_MAX), "it grows: {sizes:?}");
+            assert!(
+                sizes.iter().all(|&n| n <= 2 * NODES_MAX),
+                "the shared state grows without bound: {sizes:?}"
+            );
             assert!(shared.history.len() <= HISTORY_MAX && fence.jobs.len() <= 2 * NODES_MAX);
         }
     }
@@ -154,23 +161,23 @@ pub fn fuzz(input: &[u8]) {
             0 | 1 => {
                 let (bytes, after) = after.split_at(len.min(after.len()));
                 rest = after;
-                let word = FenceBroadcast::decode(bytes);
-                if let Some(word) = &word {
+                let message = FenceBroadcast::decode(bytes);
+                if let Some(message) = &message {
                     assert_eq!(
-                        FenceBroadcast::decode(&word.encode()).as_ref(),
-                        Some(word),
-                        "written and read again"
+                        FenceBroadcast::decode(&message.encode()).as_ref(),
+                        Some(message),
+                        "the message must survive a round trip"
                     );
                 }
-                if word.is_none() {
+                if message.is_none() {
                     // First let the work finish that would happen anyway.
                     world.settle();
                 }
                 let before = [0, 1].map(|n: usize| world.honest[n].shared.clone());
-                world.said.push_back((FAULTY_NODE, bytes.to_vec()));
+                world.broadcasts.push_back((FAULTY_NODE, bytes.to_vec()));
                 world.settle();
                 let after = [0, 1].map(|n: usize| world.honest[n].shared.clone());
-                assert!(word.is_some() || before == after, "noise moved something");
+                assert!(message.is_some() || before == after, "an invalid message changed the shared state");
             }
             2 => {
                 world.cx.now = world.cx.now + Duration::from_millis(len as u64);
@@ -192,7 +199,7 @@ mod tests {
     use crate::state::{AgreedFenceState, MemberIncarnation};
     use crate::{FenceProof, FenceRecord};
 
-    fn words() -> Vec<FenceBroadcast> {
+    fn sample_messages() -> Vec<FenceBroadcast> {
         let member_incarnation = |n| MemberIncarnation { incarnation: Incarnation(n), since: Epoch(1) };
         let (node, epoch) = (NodeId(2), Epoch(1));
         let record = FenceRecord {
@@ -243,11 +250,11 @@ mod tests {
     #[test]
     fn mutated_member_messages_do_not_panic() {
         let mut random = SeededRandom::new(7);
-        let words: Vec<Vec<u8>> = words().iter().map(FenceBroadcast::encode).collect();
+        let sample_messages: Vec<Vec<u8>> = sample_messages().iter().map(FenceBroadcast::encode).collect();
         for round in 0..1000_u64 {
             let mut input = vec![round as u8];
             for _ in 0..12 {
-                let mut bytes = words[random.below(words.len() as u64) as usize].clone();
+                let mut bytes = sample_messages[random.below(sample_messages.len() as u64) as usize].clone();
                 for _ in 0..random.below(3) {
                     let at = random.below(bytes.len() as u64) as usize;
                     bytes[at] = random.below(if round % 4 < 2 { 6 } else { 256 }) as u8;

@@ -64,11 +64,11 @@ impl Pair {
         }
     }
 
-    fn measure(&mut self, what: &str, bytes: usize, times: u32, at_once: u32) {
+    fn measure(&mut self, what: &str, bytes: usize, times: u32, batch_size: u32) {
         let message = vec![7; bytes];
         let (messages, datagrams, start) = (self.messages, self.datagrams, thread_cpu_time_us());
         for _ in 0..times {
-            for _ in 0..at_once {
+            for _ in 0..batch_size {
                 let mut cx = Cx { now: self.now, entropy: &mut self.random };
                 if let Err(error) = self.links[0].send(&mut cx, NodeId(2), &message) {
                     panic!("{error}");
@@ -76,11 +76,11 @@ impl Pair {
             }
             self.settle();
         }
-        assert_eq!(self.messages - messages, u64::from(times * at_once), "all arrive");
-        let each = (thread_cpu_time_us() - start) / f64::from(times * at_once);
+        assert_eq!(self.messages - messages, u64::from(times * batch_size), "all messages must arrive");
+        let each = (thread_cpu_time_us() - start) / f64::from(times * batch_size);
         println!(
-            "{what:36} {each:9.2} us a message, {:6.2} datagrams, {:7.0} MB/s",
-            (self.datagrams - datagrams) as f64 / f64::from(times * at_once),
+            "{what:36} {each:9.2} us per message, {:6.2} datagrams, {:7.0} MB/s",
+            (self.datagrams - datagrams) as f64 / f64::from(times * batch_size),
             bytes as f64 / each
         );
     }
@@ -90,7 +90,7 @@ fn main() {
     let mut pair = Pair::new();
     for _ in 0..2 {
         pair.measure("100 bytes, one at a time", 100, 20_000, 1);
-        pair.measure("100 bytes, 100 at once", 100, 500, 100);
+        pair.measure("100 bytes, in batches of 100", 100, 500, 100);
         pair.measure("1 MiB", 1 << 20, 30, 1);
     }
     let start = thread_cpu_time_us();

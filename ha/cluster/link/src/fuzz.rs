@@ -37,7 +37,7 @@ impl World {
         let mut world = World { now, random, links, recorded: Vec::new() };
         world.carry();
         let up = world.links.iter_mut().all(|l| matches!(l.poll_event(), Some(LinkEvent::Up { .. })));
-        assert!(up, "a handshake without loss");
+        assert!(up, "a lossless handshake must succeed");
         world.links.iter_mut().for_each(|l| while l.poll_event().is_some() {});
         world
     }
@@ -58,12 +58,12 @@ impl World {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let [target, _] = &mut self.links;
         target.handle_datagram(&mut cx, 0, address(2), bytes);
-        let mut answers = 0;
+        let mut replies = 0;
         while target.poll_datagram(&mut cx).is_some() {
-            answers += 1;
-            assert!(answers < REPLIES_MAX, "it never ends to answer");
+            replies += 1;
+            assert!(replies < REPLIES_MAX, "endless reply loop");
         }
-        (answers, std::iter::from_fn(|| target.poll_event()).collect())
+        (replies, std::iter::from_fn(|| target.poll_event()).collect())
     }
 
     /// Whether the two nodes can still exchange a message.
@@ -101,9 +101,12 @@ pub fn fuzz(input: &[u8]) {
             continue;
         }
         if kind % 5 == 4 {
-            let again = world.recorded[len % world.recorded.len()].clone();
-            let (answers, events) = world.hit(&again);
-            assert!(trusted || answers <= 1 && events.is_empty(), "a replay: {answers} answers, {events:?}");
+            let replayed = world.recorded[len % world.recorded.len()].clone();
+            let (replies, events) = world.hit(&replayed);
+            assert!(
+                trusted || replies <= 1 && events.is_empty(),
+                "a replay caused {replies} replies and {events:?}"
+            );
             continue;
         }
         let (bytes, after) = after.split_at(len.min(after.len()));
@@ -114,13 +117,13 @@ pub fn fuzz(input: &[u8]) {
             _ => world.links[1].sealed(bytes),
         };
         trusted |= kind % 5 != 0;
-        let (answers, events) = world.hit(&datagram.unwrap_or_default());
+        let (replies, events) = world.hit(&datagram.unwrap_or_default());
         assert!(
-            trusted || answers == 0 && events.is_empty(),
-            "{answers} answers, {events:?} without the key"
+            trusted || replies == 0 && events.is_empty(),
+            "input without the key caused {replies} replies and {events:?}"
         );
     }
-    assert!(trusted || world.is_whole(), "somebody without the key cut the link");
+    assert!(trusted || world.is_whole(), "a sender without the key broke the link");
 }
 
 #[cfg(test)]

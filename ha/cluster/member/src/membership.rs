@@ -278,21 +278,21 @@ mod tests {
         assert_eq!(names(&membership), Some("c/1/3/7".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: false }));
 
-        membership.end(incarnation("c/1/3/0"), "others went on");
+        membership.end(incarnation("c/1/3/0"), "the others continued");
         let error = membership.for_session().unwrap_err().message;
-        assert!(error.contains("was evicted") && error.contains("others went on"), "{error}");
+        assert!(error.contains("was evicted") && error.contains("the others continued"), "{error}");
         assert_eq!(
             membership.next_action(),
             Some(EvictionAction::Release(incarnation("c/1/3/7"), Duration::ZERO))
         );
         membership.begin(&incarnation("c/1/3/7"));
         assert!(membership.for_session().is_err(), "an ended incarnation must not be reused");
-        membership.end(incarnation("c/1/3/0"), "and again, before it was back");
+        membership.end(incarnation("c/1/3/0"), "evicted again before rejoining");
         assert_eq!(
             membership.next_action(),
             Some(EvictionAction::Release(incarnation("c/1/3/7"), Duration::ZERO))
         );
-        assert_eq!(membership.evicted().unwrap().reason, "others went on");
+        assert_eq!(membership.evicted().unwrap().reason, "the others continued");
         membership.begin(&incarnation("c/1/3/9"));
         assert_eq!(names(&membership), Some("c/1/3/9".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: true }));
@@ -304,7 +304,7 @@ mod tests {
         let membership = Membership::default();
         assert!(!membership.refused(&incarnation("c/1/3/0")));
         membership.begin(&incarnation("c/1/3/7"));
-        assert!(!membership.refused(&incarnation("c/1/2/5")), "an earlier start");
+        assert!(!membership.refused(&incarnation("c/1/2/5")), "an earlier incarnation");
         let mut delays = Vec::new();
         for epoch in [7, 9, 11, 13] {
             let current = incarnation(&format!("c/1/3/{epoch}"));
@@ -322,7 +322,7 @@ mod tests {
         let current = incarnation("c/1/3/15");
         membership.begin(&current);
         assert!(membership.refused(&current));
-        membership.end(incarnation("c/1/3/0"), "others went on");
+        membership.end(incarnation("c/1/3/0"), "the others continued");
         assert!(
             matches!(membership.next_action(), Some(EvictionAction::Release(..))),
             "an eviction supersedes the refusal report"

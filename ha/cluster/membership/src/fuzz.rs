@@ -114,8 +114,8 @@ impl World {
                     self.call(id, |m, _| output = m.poll_output());
                     let Some(output) = output else { break };
                     count += 1;
-                    assert!(count < OUTPUTS_MAX, "this never ends: {output:?}");
-                    self.obey(id, output);
+                    assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
+                    self.execute(id, output);
                 }
             }
             while let Some((from, to, bytes)) = self.wire.pop_front() {
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    fn obey(&mut self, id: NodeId, output: MembershipOutput) {
+    fn execute(&mut self, id: NodeId, output: MembershipOutput) {
         match output {
             // Drop the messages to the faulty member.
             MembershipOutput::Send { to, bytes } if to != FAULTY_NODE || self.third.is_some() => {
@@ -137,7 +137,7 @@ impl World {
                 assert_eq!(
                     encode_views(&decode_views(&stored.views)),
                     stored.views,
-                    "read and written again"
+                    "the stored views must survive a round trip"
                 );
                 self.call(id, |m, cx| m.persisted(cx, number));
             }
@@ -179,11 +179,11 @@ impl World {
             }
             self.settle();
         }
-        panic!("time does not pass");
+        panic!("the nodes' deadlines do not advance");
     }
 
     /// Returns the externally visible state of the correct nodes.
-    fn sight(&self) -> Vec<(usize, usize, Option<View>)> {
+    fn snapshot(&self) -> Vec<(usize, usize, Option<View>)> {
         self.honest.iter().map(|h| (h.views, h.delivered.len(), h.machine.view().cloned())).collect()
     }
 
@@ -206,7 +206,7 @@ impl World {
         let members = |h: &CorrectNode| h.machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
         assert_eq!(members(one), Some(BTreeSet::from([1, 2].map(NodeId))), "{:?}", one.machine.view());
         assert_eq!(one.machine.view(), two.machine.view());
-        assert_eq!(one.delivered, two.delivered, "one order");
+        assert_eq!(one.delivered, two.delivered, "both nodes must deliver in the same order");
         assert_eq!(one.delivered.last(), Some(&(NodeId(2), b"last".to_vec())));
     }
 }
@@ -232,7 +232,7 @@ fn leads(wire: &MembershipMessage) -> bool {
 pub fn fuzz(input: &[u8]) {
     let mut world = World::new();
     assert!(
-        world.sight().iter().all(|(.., v)| v.as_ref().is_some_and(|v| v.quorate && v.members.len() == 3))
+        world.snapshot().iter().all(|(.., v)| v.as_ref().is_some_and(|v| v.quorate && v.members.len() == 3))
     );
     world.third = None;
     let (mut rest, mut led) = (input, false);
@@ -248,15 +248,15 @@ pub fn fuzz(input: &[u8]) {
                     assert_eq!(
                         MembershipMessage::decode(&wire.encode()).as_ref(),
                         Some(wire),
-                        "written and read again"
+                        "the message must survive a round trip"
                     );
                     led |= leads(wire);
                 }
-                let before = world.sight();
+                let before = world.snapshot();
                 world.call(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, FAULTY_NODE, bytes));
                 let followed = world.settle();
                 if wire.is_none() {
-                    assert!(followed == 0 && world.sight() == before, "noise moved something");
+                    assert!(followed == 0 && world.snapshot() == before, "an invalid message had an effect");
                 }
             }
             2 => world.pass(Duration::from_millis(len as u64 % 2048)),
@@ -284,13 +284,13 @@ mod tests {
     use crate::wire::{AcceptedView, EntryBody, Install, InstalledView, LogEntry, Promise, StatusRow};
 
     /// Returns one message of every kind, as the third member could send it during and after the first view.
-    fn words() -> Vec<MembershipMessage> {
+    fn sample_messages() -> Vec<MembershipMessage> {
         let at = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
-        let lives: Vec<_> = (1..=3).map(|id| (NodeId(id), Incarnation(1))).collect();
+        let incarnations: Vec<_> = (1..=3).map(|id| (NodeId(id), Incarnation(1))).collect();
         let (first, ballot) = (at(1, 1), at(2, 3));
-        let attempt = AcceptedView { view: first, members: lives.clone(), lost: Vec::new(), cut: 0 };
+        let attempt = AcceptedView { view: first, members: incarnations.clone(), lost: Vec::new(), cut: 0 };
         let promise = Promise {
-            held: Some(InstalledView { view: first, members: lives.clone(), have: 3 }),
+            held: Some(InstalledView { view: first, members: incarnations.clone(), have: 3 }),
             attempts: vec![attempt.clone()],
             past: vec![attempt],
             knowledge: vec![1, 2],
@@ -299,7 +299,7 @@ mod tests {
         };
         let member =
             |&(id, incarnation): &_| Member { id, incarnation, standing: MemberStanding::Continuing };
-        let members = lives.iter().map(member).collect();
+        let members = incarnations.iter().map(member).collect();
         let view = View { id: ballot, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
         let install = Install {
             view,
@@ -312,7 +312,7 @@ mod tests {
             node: FAULTY_NODE,
             incarnation: Incarnation(1),
             version: 90,
-            reaches: lives[..2].to_vec(),
+            reaches: incarnations[..2].to_vec(),
             holds: Some(first),
             settled: true,
             leaves: false,
@@ -326,7 +326,7 @@ mod tests {
         let join = entry(EntryBody::Join("other".into()));
         vec![
             MembershipMessage::Rows(vec![row]),
-            MembershipMessage::Propose { ballot, members: lives },
+            MembershipMessage::Propose { ballot, members: incarnations },
             MembershipMessage::Refuse { ballot: at(2, 1), promised: Epoch(5) },
             MembershipMessage::Promise { ballot: at(2, 1), promise },
             MembershipMessage::Install(install),
@@ -340,7 +340,7 @@ mod tests {
         ]
     }
 
-    fn say(input: &mut Vec<u8>, to: u8, bytes: &[u8]) {
+    fn push_message(input: &mut Vec<u8>, to: u8, bytes: &[u8]) {
         input.push(to);
         input.extend((bytes.len() as u16).to_le_bytes());
         input.extend(bytes);
@@ -349,16 +349,16 @@ mod tests {
     #[test]
     fn corrupted_member_messages_do_not_panic() {
         let mut random = SeededRandom::new(5);
-        let words: Vec<Vec<u8>> = words().iter().map(MembershipMessage::encode).collect();
+        let sample_messages: Vec<Vec<u8>> = sample_messages().iter().map(MembershipMessage::encode).collect();
         for round in 0..400_u64 {
             let mut input = Vec::new();
             for _ in 0..12 {
-                let mut bytes = words[random.below(words.len() as u64) as usize].clone();
+                let mut bytes = sample_messages[random.below(sample_messages.len() as u64) as usize].clone();
                 for _ in 0..random.below(3) {
                     let at = random.below(bytes.len() as u64) as usize;
                     bytes[at] = random.below(if round % 2 == 0 { 6 } else { 256 }) as u8;
                 }
-                say(&mut input, random.below(2) as u8, &bytes);
+                push_message(&mut input, random.below(2) as u8, &bytes);
                 if random.below(3) == 0 {
                     input.extend([2 + random.below(3) as u8, random.below(256) as u8, 0]);
                 }

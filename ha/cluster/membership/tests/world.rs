@@ -31,14 +31,14 @@ impl QuorumJudge for Majority {
 
 enum SimEvent {
     Message { from: NodeId, to: NodeId, link: u64, bytes: Vec<u8> },
-    Persisted { node: NodeId, life: u64, number: u64, stored: PersistedMembership },
+    Persisted { node: NodeId, incarnation: u64, number: u64, stored: PersistedMembership },
     Up { node: NodeId, peer: NodeId, link: u64 },
     Down { node: NodeId, peer: NodeId },
 }
 
 struct Node {
     machine: Option<Membership>,
-    life: u64,
+    incarnation: u64,
     stored: PersistedMembership,
     /// When the node's latest write will complete.
     written: Mono,
@@ -80,7 +80,7 @@ impl World {
         let node = |id| {
             let node = Node {
                 machine: None,
-                life: 0,
+                incarnation: 0,
                 stored: PersistedMembership::default(),
                 written: Mono::ZERO,
                 links: BTreeMap::new(),
@@ -131,11 +131,11 @@ impl World {
         let mut judge = Majority(nodes);
         let now = self.time.now();
         let node = self.nodes.get_mut(&id).unwrap();
-        node.life += 1;
+        node.incarnation += 1;
         let config = MembershipConfig {
             nodes,
             me: id,
-            incarnation: Incarnation(node.life),
+            incarnation: Incarnation(node.incarnation),
             weight: 1,
             stored: node.stored.clone(),
             consensus: Duration::from_millis(50),
@@ -218,8 +218,10 @@ impl World {
                     let done = self.time.now() + self.random.time(Duration::ZERO, slow);
                     let node = self.nodes.get_mut(&id).unwrap();
                     node.written = node.written.max(done);
-                    self.time
-                        .at(node.written, SimEvent::Persisted { node: id, life: node.life, number, stored });
+                    self.time.at(
+                        node.written,
+                        SimEvent::Persisted { node: id, incarnation: node.incarnation, number, stored },
+                    );
                 }
                 MembershipOutput::View { view, .. } => self.viewed(id, &view),
                 MembershipOutput::Deliver { from, bytes, .. } => {
@@ -234,7 +236,7 @@ impl World {
                     let view = self.nodes[&id].primary.as_ref().unwrap();
                     assert!(
                         members.iter().all(|m| view.member(*m).is_some()),
-                        "{id}: a group beyond the view"
+                        "{id}: the group has a member outside the view"
                     );
                 }
                 MembershipOutput::Interrupted | MembershipOutput::Log(_) => {}
@@ -264,12 +266,12 @@ impl World {
                     None if whole => self.between.insert(step, delivered).is_none(),
                     None => true,
                 };
-                assert!(same, "{id}: other messages than others within {step:?}");
+                assert!(same, "{id}: delivered different messages than the other nodes within {step:?}");
             }
         }
         if view.quorate {
             let same = self.quorate.entry(view.id.epoch).or_insert_with(|| view.clone());
-            assert_eq!(same, view, "two quorate views of one epoch");
+            assert_eq!(same, view, "two quorate views have the same epoch");
         }
         if own == MemberStanding::Stale {
             self.with(id, |m, cx| m.reset(cx));
@@ -281,7 +283,7 @@ impl World {
         loop {
             let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Membership::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
-                TimelineStep::Event(what) => self.happen(what),
+                TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => self.ids().into_iter().for_each(|id| {
                     self.with(id, |m, cx| {
                         if m.next_deadline() <= cx.now {
@@ -294,24 +296,24 @@ impl World {
         }
     }
 
-    fn happen(&mut self, what: SimEvent) {
-        match what {
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
             SimEvent::Message { from, to, link, bytes } => {
                 if self.nodes[&to].links.get(&from) == Some(&link) {
                     self.with(to, |m, cx| m.handle_message(cx, from, &bytes));
                 }
             }
-            SimEvent::Persisted { node, life, number, stored } => {
+            SimEvent::Persisted { node, incarnation, number, stored } => {
                 let n = self.nodes.get_mut(&node).unwrap();
-                if n.life == life && n.machine.is_some() {
+                if n.incarnation == incarnation && n.machine.is_some() {
                     n.stored = stored;
                     self.with(node, |m, cx| m.persisted(cx, number));
                 }
             }
             SimEvent::Up { node, peer, link } => {
                 if self.nodes[&node].links.get(&peer) == Some(&link) {
-                    let life = self.nodes[&peer].life;
-                    self.with(node, |m, cx| m.peer_up(cx, peer, Incarnation(life)));
+                    let incarnation = self.nodes[&peer].incarnation;
+                    self.with(node, |m, cx| m.peer_up(cx, peer, Incarnation(incarnation)));
                 }
             }
             SimEvent::Down { node, peer } => {
@@ -321,7 +323,7 @@ impl World {
         }
     }
 
-    fn accident(&mut self) {
+    fn inject_fault(&mut self) {
         let ids = self.ids();
         let [one, other] = [0; 2].map(|_| self.random.pick(&ids));
         match self.random.below(8) {
@@ -356,7 +358,7 @@ impl World {
     }
 
     /// Makes each node broadcast a message with a probability of one in `one_in`.
-    fn talk(&mut self, one_in: u64) {
+    fn broadcast_randomly(&mut self, one_in: u64) {
         for id in self.ids() {
             if self.nodes[&id].machine.is_some() && self.random.one_in(one_in) {
                 let message = u64::from(id.0) << 32 | self.next_message;
@@ -378,10 +380,10 @@ fn play(n: u32, seed: u64) {
     for _ in 0..40 {
         let until = world.time.now() + world.random.time(Duration::ZERO, 300 * MS);
         while world.time.now() < until {
-            world.talk(3);
+            world.broadcast_randomly(3);
             world.run(until.since(world.time.now()).min(5 * MS));
         }
-        world.accident();
+        world.inject_fault();
     }
     for id in world.ids() {
         if world.nodes[&id].machine.is_none() {
@@ -397,15 +399,18 @@ fn play(n: u32, seed: u64) {
     let last = world.nodes[&NodeId(1)].view.clone();
     for (id, node) in &world.nodes {
         let view = node.view.as_ref().unwrap_or_else(|| panic!("{id} has no view"));
-        assert_eq!(Some(view), last.as_ref(), "{id} has another view in the end");
+        assert_eq!(Some(view), last.as_ref(), "{id} has a different final view");
         assert!(view.quorate && view.members.len() == n as usize, "{id}: {view:?}");
-        assert!(node.machine.as_ref().unwrap().is_operational(), "{id} does not go on");
+        assert!(node.machine.as_ref().unwrap().is_operational(), "{id} is not operational");
     }
-    world.talk(1);
+    world.broadcast_randomly(1);
     world.run(200 * MS);
     for (id, node) in &world.nodes {
         let own = node.sent.iter().max().unwrap();
-        assert!(world.nodes.values().all(|n| n.seen.contains(own)), "not all heard {id}");
+        assert!(
+            world.nodes.values().all(|n| n.seen.contains(own)),
+            "not all nodes received the last message of {id}"
+        );
     }
 }
 

@@ -460,7 +460,7 @@ mod tests {
     const ME: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
     const THIRD: NodeId = NodeId(3);
-    const PLACE: u64 = 7;
+    const POSITION: u64 = 7;
 
     #[derive(Clone, Default)]
     struct FakeFencing {
@@ -477,13 +477,13 @@ mod tests {
         }
     }
 
-    fn life(node: NodeId, epoch: u64) -> NodeIncarnation {
+    fn incarnation_of(node: NodeId, epoch: u64) -> NodeIncarnation {
         NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(epoch) }
     }
 
     impl FakeFencing {
         fn all() -> FakeFencing {
-            let alive = [ME, OTHER, THIRD].map(|id| (id, life(id, 1))).into();
+            let alive = [ME, OTHER, THIRD].map(|id| (id, incarnation_of(id, 1))).into();
             FakeFencing { alive, ..FakeFencing::default() }
         }
 
@@ -494,27 +494,27 @@ mod tests {
     }
 
     fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeIncarnation]) -> GroupEvent {
-        let joined = joined.iter().map(|&id| life(id, 1)).collect();
+        let joined = joined.iter().map(|&id| incarnation_of(id, 1)).collect();
         let [all, left] = [all, left].map(<[NodeId]>::to_vec);
-        GroupEvent::Members(GroupMembers { place: PLACE, all, joined, left, feared: feared.to_vec() })
+        GroupEvent::Members(GroupMembers { place: POSITION, all, joined, left, feared: feared.to_vec() })
     }
 
-    fn news(groups: &mut Groups) -> Vec<GroupEvent> {
+    fn events(groups: &mut Groups) -> Vec<GroupEvent> {
         groups.take_pending_events().into_iter().map(|(_, event)| event).collect()
     }
 
     /// Joins node `me` to the group as the last member of `all`.
     fn join_as_last_member(known: &FakeFencing, me: NodeId, all: &[NodeId]) -> Groups {
         let mut groups = Groups::new(me);
-        groups.fenced(known, PLACE);
+        groups.fenced(known, POSITION);
         groups.join("g").unwrap();
         assert_eq!(
             (groups.next_op(false), groups.next_op(true)),
             (None, Some(("g".into(), PendingGroupOp::Join)))
         );
-        groups.changed(known, PLACE, "g", all, (&[me], &[]));
+        groups.changed(known, POSITION, "g", all, (&[me], &[]));
         let feared: Vec<NodeIncarnation> = known.feared.values().cloned().collect();
-        assert_eq!(news(&mut groups), [members(all, &[me], &[], &feared)]);
+        assert_eq!(events(&mut groups), [members(all, &[me], &[], &feared)]);
         groups
     }
 
@@ -523,18 +523,18 @@ mod tests {
         let mut known = FakeFencing::all();
         let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
         known.lose(OTHER);
-        old.fenced(&known, PLACE);
-        old.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
-        assert_eq!(news(&mut old), [members(&[ME], &[], &[OTHER], &[life(OTHER, 1)])]);
+        old.fenced(&known, POSITION);
+        old.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
+        assert_eq!(events(&mut old), [members(&[ME], &[], &[OTHER], &[incarnation_of(OTHER, 1)])]);
         let mut new = join_as_last_member(&known, THIRD, &[ME, THIRD]);
-        old.changed(&known, PLACE, "g", &[ME, THIRD], (&[THIRD], &[]));
-        assert_eq!(news(&mut old), [members(&[ME, THIRD], &[THIRD], &[], &[life(OTHER, 1)])]);
+        old.changed(&known, POSITION, "g", &[ME, THIRD], (&[THIRD], &[]));
+        assert_eq!(events(&mut old), [members(&[ME, THIRD], &[THIRD], &[], &[incarnation_of(OTHER, 1)])]);
         known.feared.clear();
         for groups in [&mut old, &mut new] {
-            groups.fenced(&known, PLACE);
-            assert_eq!(news(groups), [GroupEvent::Harmless(life(OTHER, 1))]);
-            groups.fenced(&known, PLACE);
-            assert_eq!(news(groups), [], "once");
+            groups.fenced(&known, POSITION);
+            assert_eq!(events(groups), [GroupEvent::Harmless(incarnation_of(OTHER, 1))]);
+            groups.fenced(&known, POSITION);
+            assert_eq!(events(groups), [], "once");
         }
     }
 
@@ -543,35 +543,35 @@ mod tests {
         let mut known = FakeFencing::all();
         let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
         // The node is being fenced manually, and is still running.
-        known.feared.insert(OTHER, life(OTHER, 1));
-        old.fenced(&known, PLACE);
-        assert_eq!(news(&mut old), []);
+        known.feared.insert(OTHER, incarnation_of(OTHER, 1));
+        old.fenced(&known, POSITION);
+        assert_eq!(events(&mut old), []);
         known = FakeFencing { feared: BTreeMap::new(), ..known };
         known.alive.remove(&OTHER);
-        old.fenced(&known, PLACE);
+        old.fenced(&known, POSITION);
         assert_eq!(
-            news(&mut old),
-            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(life(OTHER, 1))]
+            events(&mut old),
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(incarnation_of(OTHER, 1))]
         );
         old.delivered("g", OTHER, vec![VERSION, 7]);
-        assert_eq!(news(&mut old), [], "a message from a fenced incarnation is dropped");
+        assert_eq!(events(&mut old), [], "a message from a fenced incarnation is dropped");
         // The membership layer lists the node in the group until it has rejoined.
         let mut new = Groups::new(THIRD);
         new.join("g").unwrap();
-        new.changed(&known, PLACE, "g", &[ME, OTHER, THIRD], (&[THIRD], &[]));
-        assert_eq!(news(&mut new), [members(&[ME, THIRD], &[THIRD], &[], &[])]);
-        old.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
-        assert_eq!(news(&mut old), []);
+        new.changed(&known, POSITION, "g", &[ME, OTHER, THIRD], (&[THIRD], &[]));
+        assert_eq!(events(&mut new), [members(&[ME, THIRD], &[THIRD], &[], &[])]);
+        old.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
+        assert_eq!(events(&mut old), []);
     }
 
     #[test]
     fn cleanly_leaving_member_needs_no_fencing() {
         let known = FakeFencing::all();
         let mut groups = join_as_last_member(&known, ME, &[ME, OTHER]);
-        groups.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
+        groups.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(
-            news(&mut groups),
-            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(life(OTHER, 1))]
+            events(&mut groups),
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(incarnation_of(OTHER, 1))]
         );
     }
 
@@ -587,11 +587,11 @@ mod tests {
             panic!("expected a pending Send")
         };
         assert!(groups.delivered("g", ME, bytes));
-        assert_eq!(news(&mut groups).len(), 1);
+        assert_eq!(events(&mut groups).len(), 1);
         assert!(groups.send("g", &long[1..]).is_ok());
         assert!(!groups.delivered("g", OTHER, vec![VERSION + 1, 1]));
         assert!(!groups.delivered("g", OTHER, Vec::new()));
-        assert_eq!(news(&mut groups), []);
+        assert_eq!(events(&mut groups), []);
     }
 
     #[test]
@@ -624,14 +624,14 @@ mod tests {
     fn evicted_node_rejoins_after_all_groups_are_released() {
         let known = FakeFencing::all();
         let mut groups = join_as_last_member(&known, ME, &[ME]);
-        let own = || life(ME, 1);
+        let own = || incarnation_of(ME, 1);
         let now = Some((Epoch(1), Epoch(3)));
         groups.act(now, own);
         groups.act(now, own);
         groups.evict("it was fenced");
         groups.act(None, own);
         let evicted = GroupEvent::Evicted { why: "it was fenced".into() };
-        assert_eq!(news(&mut groups), [GroupEvent::Active { life: own(), epoch: Epoch(3) }, evicted]);
+        assert_eq!(events(&mut groups), [GroupEvent::Active { life: own(), epoch: Epoch(3) }, evicted]);
         assert!(groups.hold() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
         assert!(!groups.hold());
@@ -641,8 +641,8 @@ mod tests {
             Some(("g".into(), PendingGroupOp::Join)),
             "the node rejoins as a new member"
         );
-        groups.changed(&known, PLACE, "g", &[ME], (&[ME], &[]));
+        groups.changed(&known, POSITION, "g", &[ME], (&[ME], &[]));
         groups.act(now, own);
-        assert_eq!(news(&mut groups).len(), 2);
+        assert_eq!(events(&mut groups).len(), 2);
     }
 }

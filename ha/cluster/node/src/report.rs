@@ -225,8 +225,8 @@ mod tests {
         let domain = report.fencing(&cx, &node);
         assert_eq!((domain.members, domain.quorate, domain.victims), (vec![NodeId(1)], true, vec![]));
         let lines = crate::explain::explain(&cx, &node, Some(NodeId(1)));
-        assert!(lines[0].starts_with("There is quorum: 1 of 1 votes"), "{lines:?}");
-        assert_eq!(lines.last().unwrap(), "If web1 died now, nobody would be left.");
+        assert!(lines[0].starts_with("This node has quorum: 1 of 1 votes"), "{lines:?}");
+        assert_eq!(lines.last().unwrap(), "If web1 failed now, no member would be left.");
     }
 
     #[test]
@@ -243,6 +243,6 @@ mod tests {
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };
         let lines = crate::explain::explain(&cx, &node, None);
-        assert!(lines[0].starts_with("There is no quorum: 1 of 3 votes are here"), "{lines:?}");
+        assert!(lines[0].starts_with("This node has no quorum: 1 of 3 votes present"), "{lines:?}");
     }
 }

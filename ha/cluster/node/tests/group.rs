@@ -27,57 +27,65 @@ struct Lock {
     /// Whether this node may use the lock if it holds it.
     active: bool,
     /// The position in the total order at which this node joined. State sent for an earlier join is ignored.
-    came: u64,
+    join_position: u64,
     /// While this node has just joined and lacks the queue: the nodes that know the queue or may still act on it.
-    asks: BTreeSet<NodeId>,
+    state_sources: BTreeSet<NodeId>,
     /// The events buffered since this node joined.
-    later: Vec<GroupEvent>,
+    buffered: Vec<GroupEvent>,
 }
 
-/// Returns the prefix of a message that sends the queue to the node that joined at position `place`.
-fn state(place: u64) -> Vec<u8> {
-    [&b"state"[..], &place.to_le_bytes()].concat()
+/// Returns the prefix of a message that sends the queue to the node that joined at position `position`.
+fn state(position: u64) -> Vec<u8> {
+    [&b"state"[..], &position.to_le_bytes()].concat()
 }
 
 impl Lock {
     /// Handles a group event, and returns the messages to send to the group.
-    fn hear(&mut self, me: NodeId, news: GroupEvent) -> Vec<Vec<u8>> {
-        match &news {
+    fn handle_event(&mut self, me: NodeId, event: GroupEvent) -> Vec<Vec<u8>> {
+        match &event {
             GroupEvent::Active { .. } => self.active = true,
             GroupEvent::Suspended => self.active = false,
             // The other nodes have taken over or are about to, so the local state is obsolete.
             GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => *self = Lock::default(),
-            GroupEvent::Members(members) if members.joined.iter().any(|life| life.node == me) => {
-                self.came = members.place;
+            GroupEvent::Members(members)
+                if members.joined.iter().any(|incarnation| incarnation.node == me) =>
+            {
+                self.join_position = members.place;
                 let before = members.all.iter().filter(|&&id| id != me);
-                self.asks = before.copied().chain(members.feared.iter().map(|life| life.node)).collect();
+                self.state_sources = before
+                    .copied()
+                    .chain(members.feared.iter().map(|incarnation| incarnation.node))
+                    .collect();
                 self.members.clone_from(&members.all);
             }
-            _ if self.asks.is_empty() => return self.change(news).into_iter().collect(),
-            GroupEvent::Message { bytes, .. } if bytes.starts_with(&state(self.came)) => {
-                self.queue = bytes[state(self.came).len()..].iter().map(|&id| NodeId(id.into())).collect();
+            _ if self.state_sources.is_empty() => return self.change(event).into_iter().collect(),
+            GroupEvent::Message { bytes, .. } if bytes.starts_with(&state(self.join_position)) => {
+                self.queue =
+                    bytes[state(self.join_position).len()..].iter().map(|&id| NodeId(id.into())).collect();
                 return self.catch_up();
             }
-            GroupEvent::Harmless(life) if self.asks.remove(&life.node) && self.asks.is_empty() => {
+            GroupEvent::Harmless(incarnation)
+                if self.state_sources.remove(&incarnation.node) && self.state_sources.is_empty() =>
+            {
                 // All nodes that knew the queue are gone and fenced, so start with an empty queue.
                 return self.catch_up();
             }
-            _ => self.later.push(news),
+            _ => self.buffered.push(event),
         }
         Vec::new()
     }
 
     /// Applies the buffered events to the queue as it was when this node joined.
     fn catch_up(&mut self) -> Vec<Vec<u8>> {
-        self.asks.clear();
-        std::mem::take(&mut self.later).into_iter().filter_map(|news| self.change(news)).collect()
+        self.state_sources.clear();
+        std::mem::take(&mut self.buffered).into_iter().filter_map(|event| self.change(event)).collect()
     }
 
-    fn change(&mut self, news: GroupEvent) -> Option<Vec<u8>> {
-        match news {
+    fn change(&mut self, event: GroupEvent) -> Option<Vec<u8>> {
+        match event {
             GroupEvent::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
             GroupEvent::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
-            GroupEvent::Harmless(life) => self.queue.retain(|id| *id != life.node),
+            GroupEvent::Harmless(incarnation) => self.queue.retain(|id| *id != incarnation.node),
             // A node that left keeps its position until it is fenced, because it may still write.
             GroupEvent::Members(members) => {
                 self.members = members.all;
@@ -90,7 +98,7 @@ impl Lock {
     }
 
     fn holder(&self) -> Option<NodeId> {
-        self.queue.front().copied().filter(|_| self.asks.is_empty())
+        self.queue.front().copied().filter(|_| self.state_sources.is_empty())
     }
 }
 
@@ -106,7 +114,7 @@ struct SimHost {
 struct World {
     now: Mono,
     random: SeededRandom,
-    machines: BTreeMap<NodeId, SimHost>,
+    hosts: BTreeMap<NodeId, SimHost>,
     in_flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
     /// Pending requests to the power switch, each with the requesting node.
     runs: Vec<(NodeId, FenceRun)>,
@@ -157,7 +165,7 @@ impl World {
         let mut world = World {
             now: Mono::from_nanos(1_000_000_000),
             random: SeededRandom::new(1),
-            machines: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             in_flight: VecDeque::new(),
             runs: Vec::new(),
             stuck: false,
@@ -168,8 +176,9 @@ impl World {
         for &id in members {
             world.join(id);
         }
-        let whole = |m: &SimHost| m.lock.active && m.lock.members == members && m.lock.asks.is_empty();
-        world.until(|w| members.iter().all(|id| whole(&w.machines[id])));
+        let whole =
+            |m: &SimHost| m.lock.active && m.lock.members == members && m.lock.state_sources.is_empty();
+        world.until(|w| members.iter().all(|id| whole(&w.hosts[id])));
         world
     }
 
@@ -177,7 +186,7 @@ impl World {
         let stored = self.stored.get(&id).cloned().unwrap_or_default();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
         let node = Node::new(&mut cx, config(id, start, stored));
-        self.machines.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, left: false });
+        self.hosts.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, left: false });
     }
 
     fn join(&mut self, id: NodeId) {
@@ -185,34 +194,36 @@ impl World {
     }
 
     fn call<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Node, &mut Cx<'_>) -> T) -> T {
-        let machine = self.machines.get_mut(&id).unwrap();
+        let host = self.hosts.get_mut(&id).unwrap();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
-        let result = f(&mut machine.node, &mut cx);
-        let mut words = Vec::new();
-        while let Some(output) = machine.node.poll_output() {
+        let result = f(&mut host.node, &mut cx);
+        let mut messages = Vec::new();
+        while let Some(output) = host.node.poll_output() {
             match output {
                 NodeOutput::Persist { number, stored } => {
                     self.stored.insert(id, stored);
-                    machine.node.persisted(&mut cx, number);
+                    host.node.persisted(&mut cx, number);
                 }
                 NodeOutput::Configure(job) => {
                     let prepares = matches!(job.work, ConfJobKind::Prepare { .. });
                     let found = if prepares { addresses() } else { Addresses::new() };
-                    machine.node.configured(&mut cx, job.number, Ok(found));
+                    host.node.configured(&mut cx, job.number, Ok(found));
                 }
                 NodeOutput::Run(run) => self.runs.push((id, run)),
-                NodeOutput::Event(NodeEvent::News { news, .. }) => words.extend(machine.lock.hear(id, news)),
-                NodeOutput::Event(NodeEvent::Left) => machine.left = true,
+                NodeOutput::Event(NodeEvent::News { news: event, .. }) => {
+                    messages.extend(host.lock.handle_event(id, event))
+                }
+                NodeOutput::Event(NodeEvent::Left) => host.left = true,
                 _ => {}
             }
         }
-        while let Some(datagram) = machine.node.poll_datagram(&mut cx) {
+        while let Some(datagram) = host.node.poll_datagram(&mut cx) {
             if self.mute != Some(id) {
                 self.in_flight.push_back((self.now + MS, address(id), datagram.to, datagram.bytes));
             }
         }
-        for word in words {
-            self.say(id, &word);
+        for message in messages {
+            self.broadcast(id, &message);
         }
         result
     }
@@ -222,9 +233,12 @@ impl World {
         while !self.stuck
             && let Some((by, run)) = self.runs.pop()
         {
-            if let Some(off) = self.machines.remove(&run.node) {
+            if let Some(off) = self.hosts.remove(&run.node) {
                 let lease = off.node.acts_until();
-                assert!(lease.is_none_or(|until| until <= self.now), "it is fenced while it may act");
+                assert!(
+                    lease.is_none_or(|until| until <= self.now),
+                    "the node was fenced while it held a valid lease"
+                );
             }
             self.call(by, |node, cx| node.device_done(cx, run.id, Ok(())));
         }
@@ -234,34 +248,34 @@ impl World {
     fn step(&mut self) {
         self.now = self.now + MS;
         self.turn_off();
-        for id in self.machines.keys().copied().collect::<Vec<_>>() {
+        for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             let due = |m: &SimHost| m.paused <= self.now && m.node.next_deadline() <= self.now;
-            if self.machines.get(&id).is_some_and(due) {
+            if self.hosts.get(&id).is_some_and(due) {
                 self.call(id, |node, cx| node.tick(cx));
             }
         }
         while self.in_flight.front().is_some_and(|first| first.0 <= self.now) {
             let Some((_, from, to, bytes)) = self.in_flight.pop_front() else { return };
             let to = NODES.into_iter().find(|&id| address(id) == to).unwrap();
-            if self.machines.get(&to).is_some_and(|m| m.paused <= self.now) {
+            if self.hosts.get(&to).is_some_and(|m| m.paused <= self.now) {
                 self.call(to, |node, cx| node.handle_datagram(cx, 0, from, &bytes));
             }
         }
-        self.look();
+        self.check_leases();
     }
 
     /// Checks that no node considers a peer dead while that peer holds a valid lease.
-    fn look(&self) {
+    fn check_leases(&self) {
         let acts = |m: &&SimHost| m.node.acts_until().is_some_and(|until| until > self.now);
-        for node in self.machines.values().filter(acts).map(|m| &m.node) {
+        for node in self.hosts.values().filter(acts).map(|m| &m.node) {
             let knows =
                 |other: &Node| other.links().iter().any(|l| l.id == node.me() && l.incarnation.is_some());
             for other in node.view().unwrap().members.iter().filter(|m| m.id != node.me()) {
-                let machine = self.machines.get(&other.id).filter(|m| !m.left);
-                let same = machine.filter(|m| m.node.life().incarnation == other.incarnation);
+                let host = self.hosts.get(&other.id).filter(|m| !m.left);
+                let same = host.filter(|m| m.node.life().incarnation == other.incarnation);
                 assert!(
                     same.is_none_or(|m| knows(&m.node)),
-                    "{} acts, and is dead to {}",
+                    "{} holds a valid lease, but {} has declared it dead",
                     node.me(),
                     other.id
                 );
@@ -269,35 +283,35 @@ impl World {
         }
     }
 
-    fn until(&mut self, is_there: impl Fn(&World) -> bool) {
+    fn until(&mut self, condition: impl Fn(&World) -> bool) {
         let limit = self.now + Duration::from_secs(60);
-        while !is_there(self) {
-            assert!(self.now < limit, "{:#?}", self.machines.values().map(|m| &m.lock).collect::<Vec<_>>());
+        while !condition(self) {
+            assert!(self.now < limit, "{:#?}", self.hosts.values().map(|m| &m.lock).collect::<Vec<_>>());
             self.step();
         }
     }
 
-    fn say(&mut self, id: NodeId, word: &[u8]) {
-        self.call(id, |node, cx| node.send(cx, GROUP, word)).unwrap();
+    fn broadcast(&mut self, id: NodeId, message: &[u8]) {
+        self.call(id, |node, cx| node.send(cx, GROUP, message)).unwrap();
     }
 
     /// Returns the holder, if all running nodes agree on it.
     fn holder(&self) -> Option<NodeId> {
-        self.holder_at(&self.machines.keys().copied().collect::<Vec<_>>())
+        self.holder_at(&self.hosts.keys().copied().collect::<Vec<_>>())
     }
 
     fn holder_at(&self, nodes: &[NodeId]) -> Option<NodeId> {
-        let mut all = nodes.iter().map(|id| self.machines[id].lock.holder());
+        let mut all = nodes.iter().map(|id| self.hosts[id].lock.holder());
         let first = all.next()?;
         if all.all(|other| other == first) { first } else { None }
     }
 
     /// Makes all nodes request the lock, and returns the queue, holder first.
-    fn all_want_it(&mut self) -> Vec<NodeId> {
-        NODES.iter().rev().for_each(|&id| self.say(id, b"want"));
-        self.until(|w| w.machines.values().all(|m| m.lock.queue.len() == NODES.len()));
-        let queue: Vec<NodeId> = self.machines[&NODES[0]].lock.queue.iter().copied().collect();
-        assert!(self.machines.values().all(|m| m.lock.queue == queue), "one order");
+    fn request_on_all(&mut self) -> Vec<NodeId> {
+        NODES.iter().rev().for_each(|&id| self.broadcast(id, b"want"));
+        self.until(|w| w.hosts.values().all(|m| m.lock.queue.len() == NODES.len()));
+        let queue: Vec<NodeId> = self.hosts[&NODES[0]].lock.queue.iter().copied().collect();
+        assert!(self.hosts.values().all(|m| m.lock.queue == queue), "all nodes must have the same queue");
         queue
     }
 }
@@ -306,19 +320,19 @@ impl World {
 fn lock_passes_on_only_after_the_failed_holder_is_fenced() {
     for dies in [true, false] {
         let mut world = World::new(&NODES);
-        let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
-        let holder = world.machines.get_mut(&first).unwrap();
+        let [first, second, third] = world.request_on_all()[..] else { panic!("three nodes") };
+        let holder = world.hosts.get_mut(&first).unwrap();
         // To the others, a hung node looks dead, but it still believes that it holds the lock.
         holder.paused = Mono::NEVER;
         if dies {
-            world.machines.remove(&first);
+            world.hosts.remove(&first);
         }
-        world.until(|w| !w.machines[&second].lock.members.contains(&first));
-        assert_eq!(world.machines[&second].lock.holder(), Some(first), "it may still write");
+        world.until(|w| !w.hosts[&second].lock.members.contains(&first));
+        assert_eq!(world.hosts[&second].lock.holder(), Some(first), "the unfenced holder may still write");
         world.until(|w| w.holder() == Some(second));
-        assert!(!world.machines.contains_key(&first), "it is off");
-        world.until(|w| w.machines[&second].lock.active);
-        world.say(second, b"done");
+        assert!(!world.hosts.contains_key(&first), "the holder must be powered off");
+        world.until(|w| w.hosts[&second].lock.active);
+        world.broadcast(second, b"done");
         world.until(|w| w.holder() == Some(third));
     }
 }
@@ -327,21 +341,23 @@ fn lock_passes_on_only_after_the_failed_holder_is_fenced() {
 fn rejoining_node_learns_the_lock_holder() {
     for fenced in [true, false] {
         let mut world = World::new(&NODES);
-        let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
-        world.machines.remove(&first);
+        let [first, second, third] = world.request_on_all()[..] else { panic!("three nodes") };
+        world.hosts.remove(&first);
         // If the node returns before it is fenced, its return proves that its previous incarnation is no longer active.
         if fenced {
             world.until(|w| w.holder() == Some(second));
         }
         world.start(first, 2);
         world.join(first);
-        world.until(|w| w.machines[&first].lock.members == NODES && w.machines[&first].lock.asks.is_empty());
-        assert_eq!(world.holder(), Some(second), "its place of before is gone");
-        world.until(|w| w.machines.values().all(|m| m.lock.active));
-        world.say(first, b"want");
-        world.say(second, b"done");
+        world.until(|w| {
+            w.hosts[&first].lock.members == NODES && w.hosts[&first].lock.state_sources.is_empty()
+        });
+        assert_eq!(world.holder(), Some(second), "the old incarnation's queue position must be gone");
+        world.until(|w| w.hosts.values().all(|m| m.lock.active));
+        world.broadcast(first, b"want");
+        world.broadcast(second, b"done");
         world.until(|w| w.holder() == Some(third));
-        world.say(third, b"done");
+        world.broadcast(third, b"done");
         world.until(|w| w.holder() == Some(first));
     }
 }
@@ -350,15 +366,15 @@ fn rejoining_node_learns_the_lock_holder() {
 fn node_joining_during_fencing_sees_the_lock_handover() {
     let mut world = World::new(&NODES[..2]);
     let [first, second, third] = NODES;
-    world.say(first, b"want");
+    world.broadcast(first, b"want");
     world.until(|w| w.holder_at(&[first, second]) == Some(first));
-    world.say(second, b"want");
-    world.machines.remove(&first);
+    world.broadcast(second, b"want");
+    world.hosts.remove(&first);
     world.stuck = true;
-    world.until(|w| !w.machines[&second].lock.members.contains(&first));
+    world.until(|w| !w.hosts[&second].lock.members.contains(&first));
     world.join(third);
-    world.until(|w| w.machines[&third].lock.holder().is_some());
-    assert_eq!(world.holder(), Some(first), "it may still write");
+    world.until(|w| w.hosts[&third].lock.holder().is_some());
+    assert_eq!(world.holder(), Some(first), "the unfenced holder may still write");
     world.stuck = false;
     world.until(|w| w.holder() == Some(second));
 }
@@ -366,28 +382,28 @@ fn node_joining_during_fencing_sees_the_lock_handover() {
 impl World {
     /// Creates a cluster in which the first node failed while holding the lock, and its fencing is stuck. The second node has
     /// restarted the group.
-    fn whose_holder_died() -> World {
+    fn with_failed_holder() -> World {
         let mut world = World::new(&NODES[..1]);
         let [first, second, _] = NODES;
-        world.say(first, b"want");
-        world.until(|w| w.machines[&first].lock.holder() == Some(first));
-        world.machines.remove(&first);
+        world.broadcast(first, b"want");
+        world.until(|w| w.hosts[&first].lock.holder() == Some(first));
+        world.hosts.remove(&first);
         world.stuck = true;
-        world.until(|w| w.machines[&second].node.view().unwrap().member(first).is_none());
+        world.until(|w| w.hosts[&second].node.view().unwrap().member(first).is_none());
         world.join(second);
-        world.until(|w| w.machines[&second].lock.active);
+        world.until(|w| w.hosts[&second].lock.active);
         world
     }
 }
 
 #[test]
 fn lock_is_not_granted_until_possible_holders_are_fenced() {
-    let mut world = World::whose_holder_died();
+    let mut world = World::with_failed_holder();
     let [_, second, third] = NODES;
-    world.say(second, b"want");
-    world.until(|w| w.machines[&second].lock.later.len() == 1);
+    world.broadcast(second, b"want");
+    world.until(|w| w.hosts[&second].lock.buffered.len() == 1);
     world.join(third);
-    world.until(|w| !w.machines[&third].lock.asks.is_empty());
+    world.until(|w| !w.hosts[&third].lock.state_sources.is_empty());
     assert_eq!(world.holder(), None);
     world.stuck = false;
     world.until(|w| w.holder() == Some(second));
@@ -396,45 +412,52 @@ fn lock_is_not_granted_until_possible_holders_are_fenced() {
 #[test]
 fn leaving_node_releases_the_lock_before_it_passes_on() {
     let mut world = World::new(&NODES);
-    let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
+    let [first, second, _] = world.request_on_all()[..] else { panic!("three nodes") };
     world.call(first, |node, cx| node.leave(cx));
-    assert_eq!(world.machines[&first].lock.members, [], "it hears the end at once");
+    assert_eq!(world.hosts[&first].lock.members, [], "the member must be notified immediately");
     assert_eq!(world.call(first, |node, cx| node.join(cx, "other")), Err(GroupJoinError::Leaving));
     let end = world.now + Duration::from_secs(10);
     world.until(|w| w.now > end);
-    assert_eq!(world.machines[&second].lock.holder(), Some(first), "its user is not done yet");
-    assert!(world.machines[&first].node.acts_until() > Some(world.now), "it may flush what it has");
-    world.say(first, b"done");
-    world.until(|w| w.machines[&second].lock.holder() == Some(second));
+    assert_eq!(world.hosts[&second].lock.holder(), Some(first), "the holder has not released the lock yet");
+    assert!(
+        world.hosts[&first].node.acts_until() > Some(world.now),
+        "the lease must stay valid so that the holder can flush"
+    );
+    world.broadcast(first, b"done");
+    world.until(|w| w.hosts[&second].lock.holder() == Some(second));
     world.call(first, |node, cx| node.part(cx, GROUP));
-    assert_eq!(world.machines[&first].node.acts_until(), None);
-    world.until(|w| w.machines[&first].left);
-    assert!(world.runs.is_empty(), "nobody fences it");
+    assert_eq!(world.hosts[&first].node.acts_until(), None);
+    world.until(|w| w.hosts[&first].left);
+    assert!(world.runs.is_empty(), "a node that left cleanly must not be fenced");
 }
 
 #[test]
 fn briefly_paused_node_resumes_once_its_lease_is_renewed() {
     let mut world = World::new(&NODES);
-    let first = world.all_want_it()[0];
-    let lease = world.machines[&first].node.acts_until().unwrap();
-    let view = world.machines[&first].node.view().unwrap().id;
-    world.machines.get_mut(&first).unwrap().paused = lease;
+    let first = world.request_on_all()[0];
+    let lease = world.hosts[&first].node.acts_until().unwrap();
+    let view = world.hosts[&first].node.view().unwrap().id;
+    world.hosts.get_mut(&first).unwrap().paused = lease;
     world.until(|w| w.now >= lease);
-    assert!(!world.machines[&first].lock.active, "nobody has told it yet that it is heard");
-    world.until(|w| w.machines[&first].lock.active);
-    assert_eq!(world.machines[&first].node.view().unwrap().id, view);
-    assert_eq!((world.machines.len(), world.holder()), (NODES.len(), Some(first)), "it lost nothing");
+    assert!(!world.hosts[&first].lock.active, "the lease has not been renewed yet");
+    world.until(|w| w.hosts[&first].lock.active);
+    assert_eq!(world.hosts[&first].node.view().unwrap().id, view);
+    assert_eq!(
+        (world.hosts.len(), world.holder()),
+        (NODES.len(), Some(first)),
+        "the node must keep the lock"
+    );
 }
 
 #[test]
 fn muted_node_suspends_before_it_is_declared_dead() {
     let mut world = World::new(&NODES);
-    let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
+    let [first, second, _] = world.request_on_all()[..] else { panic!("three nodes") };
     // The node still receives from the others throughout.
     world.mute = Some(first);
-    world.until(|w| !w.machines[&first].lock.active);
-    assert_eq!(world.machines[&second].lock.members, NODES);
-    world.until(|w| w.machines[&second].lock.holder() == Some(second));
+    world.until(|w| !w.hosts[&first].lock.active);
+    assert_eq!(world.hosts[&second].lock.members, NODES);
+    world.until(|w| w.hosts[&second].lock.holder() == Some(second));
 }
 
 #[test]
@@ -444,12 +467,15 @@ fn node_that_leaves_a_group_during_eviction_can_rejoin() {
     world.call(first, |node, cx| node.refused(cx));
     world.call(first, |node, cx| node.part(cx, GROUP));
     world.call(first, |node, cx| node.confirm_state_discarded(cx));
-    world.until(|w| w.machines[&first].node.is_active() && w.machines[&first].node.is_usable(first));
+    world.until(|w| w.hosts[&first].node.is_active() && w.hosts[&first].node.is_usable(first));
     let end = world.now + Duration::from_secs(5);
     world.until(|w| w.now > end);
-    assert!(others.iter().all(|id| world.machines[id].lock.members == others), "nobody uses the group there");
+    assert!(
+        others.iter().all(|id| world.hosts[id].lock.members == others),
+        "the node must no longer be in the group"
+    );
     world.join(first);
-    world.until(|w| w.machines.values().all(|m| m.lock.members == NODES && m.lock.active));
+    world.until(|w| w.hosts.values().all(|m| m.lock.members == NODES && m.lock.active));
 }
 
 #[test]
@@ -458,7 +484,7 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
     let [first, others @ ..] = NODES;
     for id in others {
         world.call(id, |node, cx| node.resign(cx));
-        world.until(|w| w.machines[&id].left);
+        world.until(|w| w.hosts[&id].left);
     }
     let calls: [fn(&mut Node, &mut Cx<'_>); 7] = [
         |node, cx| node.send(cx, GROUP, b"want").unwrap(),
@@ -470,29 +496,39 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
         |node, cx| node.found(cx, Addresses::new()),
     ];
     for call in calls {
-        let is_alone = |w: &World| w.machines[&first].node.view().unwrap().members.len() == 1;
-        world.until(|w| w.machines[&first].lock.active && is_alone(w));
-        world.now = world.machines[&first].node.acts_until().unwrap();
+        let is_alone = |w: &World| w.hosts[&first].node.view().unwrap().members.len() == 1;
+        world.until(|w| w.hosts[&first].lock.active && is_alone(w));
+        world.now = world.hosts[&first].node.acts_until().unwrap();
         world.call(first, call);
-        assert_eq!(world.machines[&first].node.acts_until(), None, "others may have begun without it");
-        assert!(!world.machines[&first].lock.active);
+        assert_eq!(
+            world.hosts[&first].node.acts_until(),
+            None,
+            "the other nodes may have started without it"
+        );
+        assert!(!world.hosts[&first].lock.active);
     }
 }
 
 #[test]
 fn rejoining_node_ignores_lock_queue_sent_for_its_earlier_join() {
-    let mut world = World::whose_holder_died();
+    let mut world = World::with_failed_holder();
     let [_, second, third] = NODES;
     world.join(third);
-    world.until(|w| w.machines[&third].lock.active);
-    world.say(second, b"want");
-    world.until(|w| w.machines[&third].lock.later.len() == 1);
+    world.until(|w| w.hosts[&third].lock.active);
+    world.broadcast(second, b"want");
+    world.until(|w| w.hosts[&third].lock.buffered.len() == 1);
     world.start(third, 2);
     world.join(third);
-    world.until(|w| w.machines[&third].lock.active);
-    assert!([second, third].iter().all(|id| !world.machines[id].lock.asks.is_empty()), "both wait");
-    world.say(third, b"want");
+    world.until(|w| w.hosts[&third].lock.active);
+    assert!(
+        [second, third].iter().all(|id| !world.hosts[id].lock.state_sources.is_empty()),
+        "both nodes must wait for the queue"
+    );
+    world.broadcast(third, b"want");
     world.stuck = false;
-    world.until(|w| w.machines.values().all(|m| m.lock.asks.is_empty() && m.lock.queue.len() == 2));
-    assert!(world.machines.values().all(|m| m.lock.queue == [second, third]), "one queue");
+    world.until(|w| w.hosts.values().all(|m| m.lock.state_sources.is_empty() && m.lock.queue.len() == 2));
+    assert!(
+        world.hosts.values().all(|m| m.lock.queue == [second, third]),
+        "all nodes must have the same queue"
+    );
 }

@@ -21,7 +21,7 @@ fn rules(two_node: bool) -> QuorumRules {
 fn check(quorum: &Quorum) {
     let bytes = quorum.knowledge();
     let known = decode(&bytes);
-    assert_eq!(known.as_ref().map(encode), Some(bytes), "written and read again");
+    assert_eq!(known.as_ref().map(encode), Some(bytes), "the state must survive a round trip");
     let largest = known.iter().flat_map(|k| &k.attempts).map(|v| v.votes.len()).max().unwrap_or(0);
     assert!(largest <= 4 * NODES_MAX, "{largest} voters");
     assert!(!quorum.status().why.is_empty());
@@ -56,7 +56,7 @@ pub fn fuzz(input: &[u8]) {
         let readable =
             |(id, bytes): (_, Vec<u8>)| (id, if decode(&bytes).is_some() { bytes } else { Vec::new() });
         let readable = known.into_iter().map(readable).collect();
-        assert_eq!(ruling, judge(readable), "noise counts");
+        assert_eq!(ruling, judge(readable), "undecodable state changed the verdict");
         assert!(decode(&ruling.knowledge).is_some());
         quorum.learn(&ruling.knowledge);
         quorum.installed(&members, ruling.quorate, device);

@@ -1,5 +1,5 @@
 //! Measures the CPU cost of a stream: `cargo run --release -p plinth-ha-stream --example speed`.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a program that reads how long it ran")]
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a benchmark that reads its CPU time")]
 
 use base::random::SeededRandom;
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
@@ -10,13 +10,13 @@ use plinth_ha_stream::{
 };
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load.
-fn spent() -> f64 {
+fn cpu_time_ns() -> f64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split(' ').next().unwrap().parse().unwrap()
 }
 
 fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
-    let life = NodeIncarnation {
+    let incarnation = NodeIncarnation {
         cluster: "c".into(),
         node: NodeId(own),
         incarnation: Incarnation(1),
@@ -24,18 +24,18 @@ fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
     };
     HandshakeParams {
         key: ClusterKey([1; 32]),
-        own: NodeIdentity { life, name: own.to_string() },
+        own: NodeIdentity { life: incarnation, name: own.to_string() },
         peer: (NodeId(3 - own), String::new()),
         ended: None,
         ciphers: vec![cipher],
     }
 }
 
-fn feed(meeting: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
+fn feed(handshake: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(meeting.room());
+        let (now, rest) = bytes.split_at(handshake.room());
         bytes = rest;
-        match meeting.received(terms, &mut SeededRandom::new(2), now) {
+        match handshake.received(terms, &mut SeededRandom::new(2), now) {
             HandshakeStep::More => {}
             step => return step,
         }
@@ -47,13 +47,13 @@ fn stream(cipher: Cipher) -> (Sealer, Opener) {
     let (one, other) = (terms(1, cipher), terms(2, cipher));
     let (mut calling, call) = StreamHandshake::call(&one, &mut SeededRandom::new(1)).unwrap();
     let mut listening = StreamHandshake::listen();
-    let HandshakeStep::Send(answer) = feed(&mut listening, &other, &call) else { panic!() };
-    let HandshakeStep::Met(met) = feed(&mut calling, &one, &answer) else { panic!() };
-    let EstablishedStream { mut sealer, .. } = *met;
+    let HandshakeStep::Send(reply) = feed(&mut listening, &other, &call) else { panic!() };
+    let HandshakeStep::Met(established) = feed(&mut calling, &one, &reply) else { panic!() };
+    let EstablishedStream { mut sealer, .. } = *established;
     let mut first = packet(1);
     sealer.seal(&mut first).unwrap();
-    let HandshakeStep::Met(met) = feed(&mut listening, &other, &wire(&first)) else { panic!() };
-    let EstablishedStream { mut opener, .. } = *met;
+    let HandshakeStep::Met(established) = feed(&mut listening, &other, &wire(&first)) else { panic!() };
+    let EstablishedStream { mut opener, .. } = *established;
     while opener.read(&mut [0; 64]).unwrap() > 0 {}
     (sealer, opener)
 }
@@ -72,9 +72,7 @@ fn packet(bytes: usize) -> TxBatch {
 }
 
 fn main() {
-    println!(
-        "| cipher | data of a packet | to seal it, us | to open it, us | GB/s |\n|---|---:|---:|---:|---:|"
-    );
+    println!("| cipher | packet payload | seal, us | open, us | GB/s |\n|---|---:|---:|---:|---:|");
     for cipher in [Cipher::ChaCha20Poly1305, Cipher::Aes256Gcm] {
         for size in [4096, 1 << 20] {
             let (mut sealer, mut opener) = stream(cipher);
@@ -82,20 +80,20 @@ fn main() {
             let (mut sealed, mut opened, mut to) = (0.0, 0.0, vec![0; size]);
             for _ in 0..rounds {
                 let mut packet = packet(size);
-                let began = spent();
+                let began = cpu_time_ns();
                 sealer.seal(&mut packet).unwrap();
-                sealed += spent() - began;
+                sealed += cpu_time_ns() - began;
                 let bytes = wire(&packet);
                 let mut rest = &bytes[..];
                 while !rest.is_empty() {
-                    let mut room = opener.room().unwrap();
-                    let count = room.staging.len().min(rest.len());
-                    room.staging[..count].copy_from_slice(&rest[..count]);
+                    let mut buffer = opener.room().unwrap();
+                    let count = buffer.staging.len().min(rest.len());
+                    buffer.staging[..count].copy_from_slice(&rest[..count]);
                     rest = &rest[count..];
-                    opener.filled(room, count);
-                    let began = spent();
+                    opener.filled(buffer, count);
+                    let began = cpu_time_ns();
                     while opener.read(&mut to).unwrap() > 0 {}
-                    opened += spent() - began;
+                    opened += cpu_time_ns() - began;
                 }
             }
             let [sealed, opened] = [sealed, opened].map(|all| all / f64::from(rounds as u32) / 1000.0);

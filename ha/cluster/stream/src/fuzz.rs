@@ -29,19 +29,19 @@ pub(crate) fn terms(own: u32) -> HandshakeParams {
 
 /// Feeds `bytes` to a handshake, as much as it accepts each time. Returns the result, and leaves the unused input in `bytes`.
 pub(crate) fn feed(
-    meeting: &mut StreamHandshake,
+    handshake: &mut StreamHandshake,
     terms: &HandshakeParams,
     random: &mut SeededRandom,
     bytes: &mut &[u8],
     piece: usize,
 ) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(meeting.room().min(piece.max(1)).min(bytes.len()));
+        let (now, rest) = bytes.split_at(handshake.room().min(piece.max(1)).min(bytes.len()));
         if now.is_empty() {
             return HandshakeStep::More;
         }
         *bytes = rest;
-        match meeting.received(terms, random, now) {
+        match handshake.received(terms, random, now) {
             HandshakeStep::More => {}
             step => return step,
         }
@@ -59,12 +59,12 @@ pub(crate) fn pair(
     let Some((mut calling, call)) = StreamHandshake::call(caller, random) else {
         return Err(HandshakeStep::More);
     };
-    let answer = match feed(&mut listening, called, random, &mut &call[..], piece) {
-        HandshakeStep::Send(answer) => answer,
+    let reply = match feed(&mut listening, called, random, &mut &call[..], piece) {
+        HandshakeStep::Send(reply) => reply,
         step => return Err(step),
     };
-    let mut one = match feed(&mut calling, caller, random, &mut &answer[..], piece) {
-        HandshakeStep::Met(met) => met,
+    let mut one = match feed(&mut calling, caller, random, &mut &reply[..], piece) {
+        HandshakeStep::Met(established) => established,
         step => return Err(step),
     };
     let mut first = TxBatch::default();
@@ -93,12 +93,12 @@ pub(crate) fn drain(
 ) -> Result<Vec<u8>, crate::SecureStreamError> {
     let (mut all, mut to) = (Vec::new(), vec![0; piece.max(1)]);
     loop {
-        let mut came = 0;
-        if let Some(mut room) = opener.room() {
-            came = room.staging.len().min(stream.len());
-            room.staging[..came].copy_from_slice(&stream[..came]);
-            stream = &stream[came..];
-            opener.filled(room, came);
+        let mut received = 0;
+        if let Some(mut buffer) = opener.room() {
+            received = buffer.staging.len().min(stream.len());
+            buffer.staging[..received].copy_from_slice(&stream[..received]);
+            stream = &stream[received..];
+            opener.filled(buffer, received);
         }
         let before = all.len();
         loop {
@@ -107,19 +107,19 @@ pub(crate) fn drain(
                 count => all.extend(&to[..count]),
             }
         }
-        if came == 0 && all.len() == before {
+        if received == 0 && all.len() == before {
             return Ok(all);
         }
     }
 }
 
 /// Checks that a sender without the key never gets past the first message.
-fn stranger(bytes: &[u8], random: &mut SeededRandom) {
+fn unauthenticated(bytes: &[u8], random: &mut SeededRandom) {
     let terms = terms(1);
-    let mut meetings = vec![StreamHandshake::listen()];
-    meetings.extend(StreamHandshake::call(&terms, random).map(|(meeting, _)| meeting));
-    for mut meeting in meetings {
-        let step = feed(&mut meeting, &terms, random, &mut &bytes[..], 7);
+    let mut handshakes = vec![StreamHandshake::listen()];
+    handshakes.extend(StreamHandshake::call(&terms, random).map(|(handshake, _)| handshake));
+    for mut handshake in handshakes {
+        let step = feed(&mut handshake, &terms, random, &mut &bytes[..], 7);
         assert!(matches!(step, HandshakeStep::More | HandshakeStep::Failed(..)), "{step:?}");
     }
 }
@@ -127,7 +127,7 @@ fn stranger(bytes: &[u8], random: &mut SeededRandom) {
 /// Sends records of every kind and length, followed by bytes that were never encrypted.
 fn node(bytes: &[u8], random: &mut SeededRandom) {
     let Ok([mut one, mut other]) = pair(&[terms(1), terms(2)], random, 64) else {
-        panic!("a handshake without loss");
+        panic!("a lossless handshake must succeed");
     };
     let (mut stream, mut expected) = (Vec::new(), Vec::new());
     for part in bytes.chunks(9) {
@@ -157,7 +157,7 @@ pub fn fuzz(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     let mut random = SeededRandom::new(u64::from(*kind));
     match kind % 3 {
-        0 => stranger(bytes, &mut random),
+        0 => unauthenticated(bytes, &mut random),
         1 => node(bytes, &mut random),
         _ => crate::handshake::fuzz_handshake_payload(&terms(1), &terms(2), &mut random, bytes),
     }

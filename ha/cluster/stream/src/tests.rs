@@ -107,17 +107,17 @@ fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
     let mut listening = StreamHandshake::listen();
     let (mut calling, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     match feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000) {
-        HandshakeStep::Failed(there, last) => {
+        HandshakeStep::Failed(listener, last) => {
             match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
-                HandshakeStep::Failed(here, _) => (here.to_string(), there.to_string()),
+                HandshakeStep::Failed(caller, _) => (caller.to_string(), listener.to_string()),
                 step => panic!("{step:?}"),
             }
         }
-        HandshakeStep::Send(answer) => {
-            match feed(&mut calling, &terms[0], &mut random, &mut &answer[..], 1000) {
-                HandshakeStep::Failed(here, last) => {
+        HandshakeStep::Send(reply) => {
+            match feed(&mut calling, &terms[0], &mut random, &mut &reply[..], 1000) {
+                HandshakeStep::Failed(caller, last) => {
                     match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
-                        HandshakeStep::Failed(there, _) => (here.to_string(), there.to_string()),
+                        HandshakeStep::Failed(listener, _) => (caller.to_string(), listener.to_string()),
                         step => panic!("{step:?}"),
                     }
                 }
@@ -130,24 +130,27 @@ fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
 
 #[test]
 fn both_ends_report_why_the_handshake_failed() {
-    let (here, there) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
-    assert!(here.starts_with("node2 has another cluster key"), "{here}");
-    assert!(there.starts_with("node1 has another cluster key"), "{there}");
+    let (caller, listener) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
+    assert!(caller.starts_with("node2 has a different cluster key"), "{caller}");
+    assert!(listener.starts_with("node1 has a different cluster key"), "{listener}");
     // First the caller's incarnation is outdated, and then the listener's.
     for (old, new) in [(0, 1), (1, 0)] {
-        let said = fault(|terms| terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap()));
-        let said = [said.0, said.1];
+        let errors = fault(|terms| terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap()));
+        let errors = [errors.0, errors.1];
         assert!(
-            said[new].starts_with(&format!("node{0} is there as fuzz/{0}/7/9, and", old + 1)),
-            "{said:?}"
+            errors[new].starts_with(&format!("node{0} connected as incarnation fuzz/{0}/7/9, but", old + 1)),
+            "{errors:?}"
         );
-        assert_eq!(said[old], format!("node{} refuses this node: {}", new + 1, said[new]));
+        assert_eq!(errors[old], format!("node{} rejected this node: {}", new + 1, errors[new]));
     }
-    let (here, there) = fault(|terms| terms[0].peer = (NodeId(4), "web4".into()));
-    assert!(here.contains("calls itself node2 (fuzz/2/7/9), where drbd.conf means web4 (fuzz/4)"), "{here}");
-    assert!(there.starts_with("node1 refuses this node: a node is there"), "{there}");
-    let (_, there) = fault(|terms| terms[0].own.life.cluster = "other".into());
-    assert!(there.contains("calls itself node1 (other/1/7/9)"), "{there}");
+    let (caller, listener) = fault(|terms| terms[0].peer = (NodeId(4), "web4".into()));
+    assert!(
+        caller.contains("identifies itself as node2 (fuzz/2/7/9), but drbd.conf expects web4 (fuzz/4)"),
+        "{caller}"
+    );
+    assert!(listener.starts_with("node1 rejected this node: the peer identifies itself as"), "{listener}");
+    let (_, listener) = fault(|terms| terms[0].own.life.cluster = "other".into());
+    assert!(listener.contains("identifies itself as node1 (other/1/7/9)"), "{listener}");
 }
 
 #[test]
@@ -156,7 +159,7 @@ fn replayed_handshake_is_rejected() {
     let (_, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     let mut listening = StreamHandshake::listen();
     let step = feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000);
-    assert!(matches!(step, HandshakeStep::Send(_)), "the key is right: {step:?}");
+    assert!(matches!(step, HandshakeStep::Send(_)), "the key is valid: {step:?}");
     let step = feed(&mut listening, &terms[1], &mut random, &mut &[0; 40][..], 1000);
     assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Changed, _)), "{step:?}");
 }
@@ -190,10 +193,10 @@ fn receive_buffer_is_not_reused_until_pending_data_is_read() {
     let mut batch = batch(&[bytes(100, 1), bytes(100, 2)]);
     one.sealer.seal(&mut batch).unwrap();
     let (stream, mut to) = (wire(&batch), [0; 60]);
-    let mut room = other.opener.room().unwrap();
-    room.staging[..stream.len()].copy_from_slice(&stream);
-    assert_eq!(other.opener.read(&mut to), Ok(0), "the buffer is away");
-    other.opener.filled(room, stream.len());
+    let mut buffer = other.opener.room().unwrap();
+    buffer.staging[..stream.len()].copy_from_slice(&stream);
+    assert_eq!(other.opener.read(&mut to), Ok(0), "the buffer is lent out");
+    other.opener.filled(buffer, stream.len());
     for count in [60, 40, 60, 40] {
         assert!(other.opener.room().is_none());
         assert_eq!(other.opener.read(&mut to), Ok(count));

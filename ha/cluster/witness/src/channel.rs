@@ -234,7 +234,7 @@ mod tests {
 
     /// Runs a handshake between a server and a client of `cluster` with `key`. Returns both ends and the first frame as it was
     /// sent.
-    fn meet(
+    fn run_handshake(
         cluster: &str,
         key: u8,
         seed: u64,
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn messages_pass_in_both_directions_once_and_in_order() {
-        let (mut client, mut server, _) = meet("two", 2, 1).unwrap();
+        let (mut client, mut server, _) = run_handshake("two", 2, 1).unwrap();
         let (a, b) = (client.seal(b"ask").unwrap(), client.seal(b"again").unwrap());
         assert_eq!(opened(&mut server, &a), Ok(Some(b"ask".to_vec())));
         assert_eq!(
@@ -270,8 +270,8 @@ mod tests {
 
     #[test]
     fn unknown_cluster_or_wrong_key_is_reported_to_the_client() {
-        assert_eq!(meet("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
-        assert_eq!(meet("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
+        assert_eq!(run_handshake("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
+        assert_eq!(run_handshake("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let client_error = |error: ChannelError| {
             let (handshake_state, _) =
                 ClientHandshake::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn replayed_connection_cannot_make_requests() {
-        let (mut client, _, first) = meet("one", 1, 1).unwrap();
+        let (mut client, _, first) = run_handshake("one", 1, 1).unwrap();
         let request = client.seal(b"fence").unwrap();
         let (_, mut server, _) = accept(&body(&first), &keys(), &mut SeededRandom::new(2)).unwrap();
         assert_eq!(opened(&mut server, &request), Err(ChannelError::AuthenticationFailed));

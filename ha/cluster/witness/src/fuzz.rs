@@ -19,7 +19,7 @@ fn keys() -> ClusterKeys {
 }
 
 /// Feeds an unauthenticated peer's bytes, in pieces of length `piece`, to both ends of a connection.
-fn stranger(bytes: &[u8], piece: usize) {
+fn unauthenticated(bytes: &[u8], piece: usize) {
     let mut random = SeededRandom::new(1);
     let mut frames = FrameBuffer::default();
     for piece in bytes.chunks(piece.max(1)) {
@@ -34,8 +34,8 @@ fn stranger(bytes: &[u8], piece: usize) {
             Err(_) => break,
         }
     }
-    if let Ok((greeting, _)) = ClientHandshake::begin(CLUSTER, &ClusterKey([3; 32]), &mut random) {
-        assert!(greeting.finish(bytes).is_err(), "a witness without the key");
+    if let Ok((handshake, _)) = ClientHandshake::begin(CLUSTER, &ClusterKey([3; 32]), &mut random) {
+        assert!(handshake.finish(bytes).is_err(), "accepted a witness without the key");
     }
 }
 
@@ -53,11 +53,11 @@ struct World {
 impl World {
     fn ask(&mut self, claim: VoteRequest) {
         let index = claim.by.node.0 as usize % self.own.len();
-        let (until, life) = self.own[index];
+        let (until, latest_incarnation) = self.own[index];
         // Incarnations only increase, and a correct node knows whether it holds the vote.
-        let incarnation = claim.by.incarnation.0.max(life);
-        let holds = until > self.now && incarnation == life;
-        if incarnation > life {
+        let incarnation = claim.by.incarnation.0.max(latest_incarnation);
+        let holds = until > self.now && incarnation == latest_incarnation;
+        if incarnation > latest_incarnation {
             self.own[index] = (Mono::ZERO, incarnation);
         }
         let by = IncarnationId {
@@ -84,7 +84,7 @@ impl World {
             self.own[index] = (end, incarnation);
         }
         let holders = self.own.iter().filter(|(until, _)| *until > self.now).count();
-        assert!(holders <= 1, "{holders} nodes have the vote: {:?}", self.own);
+        assert!(holders <= 1, "{holders} nodes hold the vote: {:?}", self.own);
     }
 
     fn next(&mut self) -> u64 {
@@ -94,9 +94,13 @@ impl World {
 
     fn let_go(&mut self, by: IncarnationId) {
         let index = by.node.0 as usize % self.own.len();
-        let (_, life) = self.own[index];
+        let (_, latest_incarnation) = self.own[index];
         self.own[index].0 = Mono::ZERO;
-        let by = IncarnationId { node: NodeId(index as u32 + 1), incarnation: Incarnation(life), ..by };
+        let by = IncarnationId {
+            node: NodeId(index as u32 + 1),
+            incarnation: Incarnation(latest_incarnation),
+            ..by
+        };
         let number = self.next();
         self.lease.let_go(self.now, by, number);
     }
@@ -109,7 +113,7 @@ impl World {
 pub fn fuzz_witness(input: &[u8]) {
     let Some((&who, mut rest)) = input.split_first() else { return };
     if who % 2 == 0 {
-        return stranger(rest, usize::from(who / 2));
+        return unauthenticated(rest, usize::from(who / 2));
     }
     let now = Mono::from_nanos(1_000_000_000);
     let kept = PersistedLease::default();
@@ -127,14 +131,14 @@ pub fn fuzz_witness(input: &[u8]) {
         if bytes.len() == 1 {
             world.lease = VoteLease::new(world.now, world.kept.clone());
         }
-        if let Some(answer) = WitnessReply::decode(bytes).filter(|_| bytes.len() <= MESSAGE_BYTES_MAX) {
-            assert!(WitnessReply::decode(&answer.encode()).is_some(), "{answer:?}");
+        if let Some(reply) = WitnessReply::decode(bytes).filter(|_| bytes.len() <= MESSAGE_BYTES_MAX) {
+            assert!(WitnessReply::decode(&reply.encode()).is_some(), "{reply:?}");
         }
         let Some(request) = WitnessRequest::decode(bytes) else { continue };
         assert_eq!(
             WitnessRequest::decode(&request.encode()).as_ref(),
             Some(&request),
-            "written and read again"
+            "the request must survive a round trip"
         );
         match request {
             WitnessRequest::Vote(claim) => world.ask(claim),

@@ -222,31 +222,37 @@ mod tests {
         VoteHolder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_secs(1))
     }
 
-    fn who(node: u32) -> IncarnationId {
+    fn incarnation_of(node: u32) -> IncarnationId {
         IncarnationId { node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
-    /// Sends a request if the node wants to, with a latency of `way` milliseconds in each direction. Returns whether it then
+    /// Sends a request if the node wants to, with a latency of `latency` milliseconds in each direction. Returns whether it then
     /// holds the vote.
-    fn turn(holder: &mut VoteHolder, lease: &mut VoteLease, me: u32, now: u64, way: u64) -> bool {
+    fn request_if_due(
+        holder: &mut VoteHolder,
+        lease: &mut VoteLease,
+        me: u32,
+        now: u64,
+        latency: u64,
+    ) -> bool {
         if holder.next(at(now)) == HolderAction::Ask {
-            let claim = holder.claim(at(now), who(me));
-            let reply = match lease.claim(at(now + way), &claim) {
+            let claim = holder.claim(at(now), incarnation_of(me));
+            let reply = match lease.claim(at(now + latency), &claim) {
                 Ok(_) => WitnessReply::Granted { memory: Vec::new() },
                 Err(busy) => {
                     WitnessReply::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
                 }
             };
-            holder.answered(at(now + 2 * way), reply);
+            holder.answered(at(now + 2 * latency), reply);
         }
-        holder.holds(at(now + 2 * way))
+        holder.holds(at(now + 2 * latency))
     }
 
     #[test]
     fn refused_node_waits_for_retry_delay_despite_a_new_view() {
         let mut one = node(1);
         one.side(at(0), side(&[1, 2], true));
-        one.claim(at(0), who(1));
+        one.claim(at(0), incarnation_of(1));
         assert_eq!(
             one.answered(at(1), WitnessReply::Refused("fenced".into())),
             VoteOutcome::Refused("fenced".into())
@@ -267,7 +273,10 @@ mod tests {
                 one.side(at(ms), side(&[1], true));
                 two.side(at(ms), side(&[2], true));
             }
-            let has = [turn(&mut one, &mut lease, 1, ms, 0), turn(&mut two, &mut lease, 2, ms, 0)];
+            let has = [
+                request_if_due(&mut one, &mut lease, 1, ms, 0),
+                request_if_due(&mut two, &mut lease, 2, ms, 0),
+            ];
             assert_ne!(has, [true, true], "at {ms} ms");
             held = [held[0] + u32::from(has[0]), held[1] + u32::from(has[1])];
         }
@@ -281,10 +290,13 @@ mod tests {
         one.side(at(0), side(&[1, 2], true));
         two.side(at(0), side(&[1, 2], true));
         for ms in 0..5000 {
-            assert!(turn(&mut one, &mut lease, 1, ms, 0) && !turn(&mut two, &mut lease, 2, ms, 0));
+            assert!(
+                request_if_due(&mut one, &mut lease, 1, ms, 0)
+                    && !request_if_due(&mut two, &mut lease, 2, ms, 0)
+            );
         }
         two.side(at(5700), side(&[2], true));
-        let got = (5700..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)).unwrap();
+        let got = (5700..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 6100, "{got}");
     }
 
@@ -294,9 +306,9 @@ mod tests {
         let [mut one, mut two] = nodes.map(|me| VoteHolder::new(me, &nodes, Duration::from_millis(500)));
         let mut lease = VoteLease::new(at(0), PersistedLease::default());
         one.side(at(0), side(&[1, 2], true));
-        assert!((0..=5000).all(|ms| turn(&mut one, &mut lease, 1, ms, 0)));
+        assert!((0..=5000).all(|ms| request_if_due(&mut one, &mut lease, 1, ms, 0)));
         two.side(at(5500), side(&[2], true));
-        assert_eq!((5500..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)), Some(5550));
+        assert_eq!((5500..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)), Some(5550));
     }
 
     #[test]
@@ -304,14 +316,14 @@ mod tests {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1], true));
-        assert!(turn(&mut one, &mut lease, 1, 0, 0));
+        assert!(request_if_due(&mut one, &mut lease, 1, 0, 0));
         one.side(at(1), side(&[1, 2], true));
         assert_eq!(one.next(at(1)), HolderAction::Ask);
         one.shorten(at(1));
-        assert!(turn(&mut one, &mut lease, 1, 1, 0));
+        assert!(request_if_due(&mut one, &mut lease, 1, 1, 0));
         // Node 1 dies immediately.
         two.side(at(600), side(&[2], true));
-        let got = (600..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)).unwrap();
+        let got = (600..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 1100, "{got}");
     }
 
@@ -320,7 +332,7 @@ mod tests {
         let (mut one, mut lease) = (node(1), VoteLease::new(at(0), PersistedLease::default()));
         assert_eq!(one.next(at(0)), HolderAction::Wait(Mono::NEVER));
         one.side(at(0), side(&[1], true));
-        assert!(turn(&mut one, &mut lease, 1, 0, 5));
+        assert!(request_if_due(&mut one, &mut lease, 1, 0, 5));
         one.side(at(20), side(&[1], false));
         assert_eq!(one.next(at(20)), HolderAction::ReleaseVote);
         one.let_go();
@@ -332,22 +344,27 @@ mod tests {
         let (mut two, mut lease) = (node(2), VoteLease::new(at(0), PersistedLease::default()));
         two.side(at(0), side(&[1, 2], true));
         assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower node requests first");
-        assert!(!turn(&mut two, &mut lease, 2, 50, 500), "the lease has expired when the grant arrives");
+        assert!(
+            !request_if_due(&mut two, &mut lease, 2, 50, 500),
+            "the lease has expired when the grant arrives"
+        );
         assert!(!two.holds(at(1050)));
-        let claim = two.claim(at(2000), who(2));
+        let claim = two.claim(at(2000), incarnation_of(2));
         assert!(!claim.holds);
         assert_eq!(
             two.answered(at(2001), WitnessReply::Granted { memory: vec![7] }),
             VoteOutcome::Held(at(3000), Some(vec![7]))
         );
-        assert!(two.claim(at(2999), who(2)).holds && !two.claim(at(3000), who(2)).holds);
+        assert!(
+            two.claim(at(2999), incarnation_of(2)).holds && !two.claim(at(3000), incarnation_of(2)).holds
+        );
     }
 
     /// A message in flight in the test below.
     #[derive(Clone, Copy)]
     enum InFlightMessage {
-        Asked(VoteRequest),
-        Answered(Option<NodeId>),
+        Request(VoteRequest),
+        Reply(Option<NodeId>),
     }
 
     /// At most one node relies on the vote, regardless of message delays, the order in which abandoned connections are read, and
@@ -389,16 +406,16 @@ mod tests {
                     let arrives = now + 1 + random.below(30) * random.below(60);
                     let times_out = random.below(300) == 0;
                     in_flight[n] = match in_flight[n] {
-                        Some((then, InFlightMessage::Asked(claim))) if times_out => {
+                        Some((then, InFlightMessage::Request(claim))) if times_out => {
                             late.push((then + random.below(3000), claim));
                             holder.failed(at(now));
                             None
                         }
-                        Some((then, InFlightMessage::Asked(claim))) if then <= now => {
+                        Some((then, InFlightMessage::Request(claim))) if then <= now => {
                             let by = lease.claim(at(now), &claim).err().map(|b| b.by.unwrap_or(NodeId(0)));
-                            Some((arrives, InFlightMessage::Answered(by)))
+                            Some((arrives, InFlightMessage::Reply(by)))
                         }
-                        Some((then, InFlightMessage::Answered(by))) if then <= now => {
+                        Some((then, InFlightMessage::Reply(by))) if then <= now => {
                             holder.answered(
                                 at(now),
                                 match by {
@@ -410,9 +427,12 @@ mod tests {
                         }
                         None if holder.next(at(now)) == HolderAction::Ask => {
                             holder.shorten(at(now));
-                            Some((arrives, InFlightMessage::Asked(holder.claim(at(now), who(n as u32 + 1)))))
+                            Some((
+                                arrives,
+                                InFlightMessage::Request(holder.claim(at(now), incarnation_of(n as u32 + 1))),
+                            ))
                         }
-                        way => way,
+                        other => other,
                     };
                 }
                 let held: Vec<usize> = (0..3).filter(|&n| all[n].holds(at(now))).collect();

@@ -171,13 +171,19 @@ mod tests {
         LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
     }
 
-    fn who(node: u32, incarnation: u64) -> IncarnationId {
+    fn incarnation_id(node: u32, incarnation: u64) -> IncarnationId {
         IncarnationId { node: NodeId(node), incarnation: Incarnation(incarnation), epoch: Epoch(7) }
     }
 
     /// Builds a request with a fresh sequence number.
     fn claim(node: u32) -> VoteRequest {
-        VoteRequest { by: who(node, 1), number: next(), lease_ms: LEASE, handover_ms: 0, holds: false }
+        VoteRequest {
+            by: incarnation_id(node, 1),
+            number: next(),
+            lease_ms: LEASE,
+            handover_ms: 0,
+            holds: false,
+        }
     }
 
     fn renewal(node: u32) -> VoteRequest {
@@ -202,8 +208,8 @@ mod tests {
         let mut lease = new();
         assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest duration must be persisted first");
         assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "the duration is not on disk yet");
-        let kept = lease.kept().clone();
-        lease.stored(&kept);
+        let persisted = lease.kept().clone();
+        lease.stored(&persisted);
         assert_eq!(lease.claim(at(400), &claim(2)), busy(1, 620));
         assert_eq!(lease.claim(at(500), &renewal(1)), Ok(false));
         assert_eq!(lease.claim(at(1519), &claim(2)), busy(1, 1));
@@ -222,8 +228,8 @@ mod tests {
             busy(1, 10_199),
             "the old request arrived late on another connection"
         );
-        lease.let_go(at(1), who(1, 1), old.number);
-        assert!(!lease.remember(at(1), who(1, 1), old.number, vec![1]));
+        lease.let_go(at(1), incarnation_id(1, 1), old.number);
+        assert!(!lease.remember(at(1), incarnation_id(1, 1), old.number, vec![1]));
         assert_eq!(lease.claim(at(1), &claim(2)), busy(1, 10_199));
         assert_eq!(lease.claim(at(100), &renewal(1)), Ok(false));
         assert_eq!(
@@ -238,18 +244,18 @@ mod tests {
         let mut lease = settled();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
-        lease.let_go(at(1000), who(2, 1), next());
+        lease.let_go(at(1000), incarnation_id(2, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder can release the vote");
-        lease.let_go(at(1000), who(1, 1), next());
+        lease.let_go(at(1000), incarnation_id(1, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 510));
         assert_eq!(lease.claim(at(1510), &claim(2)), Ok(false));
     }
 
     #[test]
     fn restarted_witness_grants_only_renewals_until_old_leases_expire() {
-        let kept = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
+        let persisted = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
         let unknown = |left| Err(VoteUnavailable { by: None, left: Duration::from_millis(left) });
-        let mut lease = VoteLease::new(at(0), kept());
+        let mut lease = VoteLease::new(at(0), persisted());
         assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
         assert_eq!(lease.claim(at(3), &claim(2)), busy(1, 1019));
@@ -258,7 +264,7 @@ mod tests {
             busy(1, 1019),
             "the renewal contradicts the known holder"
         );
-        let mut lease = VoteLease::new(at(0), kept());
+        let mut lease = VoteLease::new(at(0), persisted());
         assert_eq!(lease.claim(at(5100), &claim(2)), Ok(false));
     }
 
@@ -266,7 +272,7 @@ mod tests {
     fn new_incarnation_of_holder_waits_only_for_the_handover_time() {
         let mut lease = settled();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
-        let restarted = || VoteRequest { by: who(1, 2), ..claim(1) };
+        let restarted = || VoteRequest { by: incarnation_id(1, 2), ..claim(1) };
         assert_eq!(lease.claim(at(100), &restarted()), busy(1, 510));
         assert_eq!(lease.claim(at(200), &restarted()), busy(1, 410), "a retry does not restart the wait");
         assert_eq!(lease.claim(at(610), &restarted()), Ok(false));
@@ -279,13 +285,13 @@ mod tests {
     #[test]
     fn only_the_current_holder_can_store_state() {
         let mut lease = new();
-        assert!(!lease.remember(at(0), who(1, 1), next(), vec![1]));
+        assert!(!lease.remember(at(0), incarnation_id(1, 1), next(), vec![1]));
         lease.claim(at(0), &claim(1)).unwrap();
         assert!(
-            lease.remember(at(1000), who(1, 1), next(), vec![1])
-                && !lease.remember(at(1), who(2, 1), next(), vec![2])
+            lease.remember(at(1000), incarnation_id(1, 1), next(), vec![1])
+                && !lease.remember(at(1), incarnation_id(2, 1), next(), vec![2])
         );
-        assert!(!lease.remember(at(1020), who(1, 1), next(), vec![3]));
+        assert!(!lease.remember(at(1020), incarnation_id(1, 1), next(), vec![3]));
         assert_eq!(lease.kept().memory, [1]);
     }
 }

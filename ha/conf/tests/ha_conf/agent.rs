@@ -70,7 +70,10 @@ fn fence_agent_metadata_is_parsed() {
     assert!(data.missing(&parameters(&[("ip", "10.0.0.1"), ("port", "1")])).is_empty());
 
     let problem = FenceAgentMetadata::parse("<cluster/>").unwrap_err();
-    assert_eq!(problem.to_string(), "line 1, column 1: this is not about an agent: resource-agent is right");
+    assert_eq!(
+        problem.to_string(),
+        "line 1, column 1: invalid agent metadata: expected the root element resource-agent"
+    );
 }
 
 #[test]
@@ -84,13 +87,13 @@ fn agent_input_is_formatted_and_validated() {
     let text = input(&given, FenceAction::Off, "web1").unwrap();
     assert_eq!(
         text, "agent=fence_x\npasswd=a=b #c\nnodename=other\naction=off\n",
-        "a device's own name for the node counts"
+        "a device's own nodename takes precedence"
     );
     assert_eq!(input(&Parameters::new(), FenceAction::On, "web1").unwrap(), "nodename=web1\naction=on\n");
-    let told = |name: &str, value: &str| input(&parameters(&[(name, value)]), FenceAction::Off, "n");
-    assert_eq!(told("port", "1\naction=on"), Err(AgentInputError::Value("port".into())));
-    assert_eq!(told("a b", "1"), Err(AgentInputError::Name("a b".into())));
-    assert_eq!(told("a", &"x".repeat(100_000)), Err(AgentInputError::Long));
+    let input_with = |name: &str, value: &str| input(&parameters(&[(name, value)]), FenceAction::Off, "n");
+    assert_eq!(input_with("port", "1\naction=on"), Err(AgentInputError::Value("port".into())));
+    assert_eq!(input_with("a b", "1"), Err(AgentInputError::Name("a b".into())));
+    assert_eq!(input_with("a", &"x".repeat(100_000)), Err(AgentInputError::Long));
     assert_eq!(
         input(&Parameters::new(), FenceAction::Off, "n\n"),
         Err(AgentInputError::Value("nodename".into()))

@@ -7,8 +7,8 @@ use plinth_ha_conf::{
 
 const FOUR: &str = include_str!("data/four.conf");
 
-fn parameters(words: &[&str]) -> Parameters {
-    options(words.iter().copied()).unwrap()
+fn parameters(arguments: &[&str]) -> Parameters {
+    options(arguments.iter().copied()).unwrap()
 }
 
 fn node(name: &str, id: u32) -> NewNode {
@@ -80,8 +80,8 @@ fn edits_preserve_existing_formatting() {
 +\t\t\t\t<method name=\"single\">
 +\t\t\t\t\t<device name=\"pdu\" port=\"4\"/>";
     assert_eq!(difference(FOUR, &added).join("\n"), expected);
-    let gone = delete_node(&added, "web5").unwrap();
-    assert_eq!(gone, FOUR.replace("\"35\"", "\"37\""));
+    let deleted = delete_node(&added, "web5").unwrap();
+    assert_eq!(deleted, FOUR.replace("\"35\"", "\"37\""));
 
     let added = add_fence(FOUR, "x", "fence_x", &Parameters::new()).unwrap();
     assert!(
@@ -130,27 +130,27 @@ fn edits_handle_unusual_layouts() {
 
 #[test]
 fn edit_errors_match_ccs_tool() {
-    let said = |result: Result<String, EditError>| result.unwrap_err().said("/etc/cluster/cluster.conf");
+    let message = |result: Result<String, EditError>| result.unwrap_err().said("/etc/cluster/cluster.conf");
     let file = "/etc/cluster/cluster.conf";
     let unknown = NewNode { fence: Some(("nope".into(), Parameters::new())), ..node("new", 9) };
     assert_eq!(
-        said(add_node(FOUR, &node("web2.example.com", 9))),
+        message(add_node(FOUR, &node("web2.example.com", 9))),
         format!("node web2.example.com already exists in {file}")
     );
-    assert_eq!(said(add_node(FOUR, &node("new", 2))), "nodeid 2 already in use");
-    assert_eq!(said(add_node(FOUR, &unknown)), "fence type 'nope' not known");
-    assert_eq!(said(delete_node(FOUR, "x")), format!("node x does not exist in {file}"));
-    assert_eq!(said(add_fence(FOUR, "pdu", "x", &Parameters::new())), "fence type pdu already exists");
-    assert_eq!(said(delete_fence(FOUR, "x")), "fence type x does not exist");
+    assert_eq!(message(add_node(FOUR, &node("new", 2))), "nodeid 2 already in use");
+    assert_eq!(message(add_node(FOUR, &unknown)), "fence type 'nope' not known");
+    assert_eq!(message(delete_node(FOUR, "x")), format!("node x does not exist in {file}"));
+    assert_eq!(message(add_fence(FOUR, "pdu", "x", &Parameters::new())), "fence type pdu already exists");
+    assert_eq!(message(delete_fence(FOUR, "x")), "fence type x does not exist");
     assert_eq!(
-        said(delete_fence("<cluster config_version='1'/>", "x")),
+        message(delete_fence("<cluster config_version='1'/>", "x")),
         format!("Can't find \"fencedevices\" in {file}")
     );
     for version in ["", "config_version='x'", "config_version='2147483647'", "config_version='-2'"] {
         let text = format!("<cluster {version}><clusternodes/></cluster>");
         assert_eq!(add_node(&text, &node("a", 1)), Err(EditError::NoVersion), "{version}");
     }
-    assert!(said(add_node("<cluster>", &node("a", 1))).contains("line 1, column 10"));
+    assert!(message(add_node("<cluster>", &node("a", 1))).contains("line 1, column 10"));
     assert_eq!(add_node(FOUR, &node("a\u{0}", 9)), Err(EditError::BadText("a\u{0}".into())));
     assert_eq!(options(["name=x"]), Err(EditError::NameAsOption));
     assert_eq!(options(["port"]), Err(EditError::BadOption("port".into())));
@@ -217,10 +217,10 @@ Failed to update config file.";
     let other = next.replace("name=\"mycluster\"", "name=\"yours\"");
     assert!(matches!(update(&current, &other), Err(UpdateError::OtherCluster { .. })));
     let broken = next.replace("votes=\"2\"", "votes=\"two\"");
-    let said = update(&current, &broken).unwrap_err().to_string();
+    let message = update(&current, &broken).unwrap_err().to_string();
     assert!(
-        said.starts_with("line 36, column ") && said.ends_with("\n\nFailed to update config file."),
-        "{said}"
+        message.starts_with("line 36, column ") && message.ends_with("\n\nFailed to update config file."),
+        "{message}"
     );
 }
 

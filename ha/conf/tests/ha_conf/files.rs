@@ -15,7 +15,7 @@ fn parameters(all: &[(&str, &str)]) -> Parameters {
     all.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
-fn told(problems: &[Diagnostic]) -> Vec<String> {
+fn formatted(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|p| format!("{}:{} {}", p.line, p.column, p.message)).collect()
 }
 
@@ -69,21 +69,21 @@ fn four_node_config_with_quorum_disk_parses() {
         "{rm}"
     );
     assert_eq!(
-        told(&read.notes),
+        formatted(&read.notes),
         [
-            "5:23 rrp_mode has no effect: all addresses of a node are used, and one that fails is left by itself",
-            "5:39 secauth has no effect: all messages are encrypted with the cluster's key (plinth keygen)",
-            "6:2 logging has no effect: the node daemon has one log for everything",
-            "12:33 port has no effect: all messages use the port of cman",
-            "12:45 mcast has no effect: messages go to each node by itself",
-            "36:81 log_level has no effect: the node daemon has one log for everything",
+            "5:23 rrp_mode has no effect: all addresses of a node are used, and a failed one is avoided automatically",
+            "5:39 secauth has no effect: all messages are encrypted with the cluster key (`plinth keygen`)",
+            "6:2 logging has no effect: the node daemon has a single log",
+            "12:33 port has no effect: all messages use cman's port",
+            "12:45 mcast has no effect: messages are always sent by unicast",
+            "36:81 log_level has no effect: the node daemon has a single log",
         ]
     );
     assert_eq!(
-        told(&read.warnings),
+        formatted(&read.warnings),
         [
-            "10:2 no device fences 192.168.12.240: when such a node is lost, the cluster waits until a person says that it is off \
-             (fence_ack_manual)",
+            "10:2 no device fences 192.168.12.240: if such a node fails, the cluster waits until an operator confirms with \
+             fence_ack_manual that it is off",
         ]
     );
 }
@@ -141,27 +141,27 @@ fn all_errors_are_reported_in_order_with_positions() {
   <fencedevices><fencedevice name="pdu"/><fencedevice name="pdu" agent="x"/></fencedevices>
   <quorumd interval="0" label="x" device="/dev/sdb"><heuristic score="1"/></quorumd>
 </cluster>"#;
-    let expected = r#"1:10 the cluster's name has 16 bytes; 15 is the most
-1:34 config_version is "x"; a number from 1 to 2147483647 is right
-1:53 cluster has no "versoin"
-2:9 two_node is "maybe"; 1 or 0 is right
-2:26 cman has no "expected_vote"; is it expected_votes?
-2:44 cman has no "allow_downscale"
-3:9 a second two_node: another cman says it already
-5:38 votes is "256"; a number from 0 to 255 is right
-6:39 there is no fencedevice "pud"; is it pdu?
-6:77 a second method "1" of this node
-8:18 a second node or address "a"
-8:27 a second node with nodeid 1
-9:5 clusternode needs name="..."
-9:18 nodeid is "99999999999999999999"; a number from 1 to 2147483647 is right
-10:5 there is no "clusternod" in clusternodes; is it clusternode?
-10:27 "words" stands in clusternodes as text, and says nothing there
-13:17 fencedevice needs agent="..."
-13:55 a second fencedevice "pdu"
-14:12 interval is "0"; a number from 1 to 3600 is right
-14:53 heuristic needs program="...""#;
-    assert_eq!(told(&parse(text).unwrap_err()).join("\n"), expected);
+    let expected = r#"1:10 the cluster name is 16 bytes long; the maximum is 15
+1:34 config_version is "x"; expected a number from 1 to 2147483647
+1:53 cluster has no attribute "versoin"
+2:9 two_node is "maybe"; expected 1 or 0
+2:26 cman has no attribute "expected_vote"; did you mean expected_votes?
+2:44 cman has no attribute "allow_downscale"
+3:9 duplicate attribute two_node: another cman element already sets it
+5:38 votes is "256"; expected a number from 0 to 255
+6:39 unknown fencedevice "pud"; did you mean pdu?
+6:77 duplicate method "1" for this node
+8:18 duplicate node name or address "a"
+8:27 duplicate nodeid 1
+9:5 clusternode requires name="..."
+9:18 nodeid is "99999999999999999999"; expected a number from 1 to 2147483647
+10:5 unknown element "clusternod" in clusternodes; did you mean clusternode?
+10:27 unexpected text "words" in clusternodes
+13:17 fencedevice requires agent="..."
+13:55 duplicate fencedevice "pdu"
+14:12 interval is "0"; expected a number from 1 to 3600
+14:53 heuristic requires program="...""#;
+    assert_eq!(formatted(&parse(text).unwrap_err()).join("\n"), expected);
 }
 
 /// Builds a cluster.conf with nodes `1..=nodes`, each with `attributes`, followed by `rest`.
@@ -173,59 +173,118 @@ fn cluster(nodes: u32, attributes: &str, rest: &str) -> String {
     )
 }
 
+/// Checks that each case is rejected. A case has the arguments of [`cluster`], then the error's column and the start of its message.
+fn assert_rejected(cases: &[(u32, &str, &str, &str)]) {
+    for &(nodes, attributes, rest, expected) in cases {
+        let problems = parse(&cluster(nodes, attributes, rest)).unwrap_err();
+        let (column, message) = expected.split_once(' ').unwrap();
+        let found = problems.iter().any(|p| p.column.to_string() == column && p.message.starts_with(message));
+        assert!(found, "{expected}\n{:#?}", formatted(&problems));
+    }
+}
+
 #[test]
 fn conflicting_settings_are_rejected() {
     let disk = "<quorumd label=\"q\"";
     let cases = [
-        (3, "", "<cman two_node=\"1\"/>", "7 two_node is for two nodes, and there are 3"),
-        (2, " votes=\"2\"", "<cman two_node=\"1\"/>", "7 with two_node, each node has one vote"),
+        (3, "", "<cman two_node=\"1\"/>", "7 two_node requires exactly two nodes, but the cluster has 3"),
+        (2, " votes=\"2\"", "<cman two_node=\"1\"/>", "7 two_node requires each node to have one vote"),
         (
             2,
             "",
             "<cman two_node=\"on\" expected_votes=\"2\"/>",
-            "21 with two_node, expected_votes is 1, or left out",
+            "21 with two_node, expected_votes must be 1 or omitted",
         ),
-        (2, "", "<cman two_node=\"1\" auto_tie_breaker=\"1\"/>", "20 two_node and auto_tie_breaker exclude"),
-        (2, "", &format!("<cman two_node=\"1\"/>{disk}/>"), "7 two_node and the votes of quorumd exclude"),
+        (
+            2,
+            "",
+            "<cman two_node=\"1\" auto_tie_breaker=\"1\"/>",
+            "20 two_node cannot be combined with auto_tie_breaker",
+        ),
+        (
+            2,
+            "",
+            &format!("<cman two_node=\"1\"/>{disk}/>"),
+            "7 two_node cannot be combined with quorumd votes",
+        ),
         (
             4,
             "",
             "<cman expected_votes=\"8\"/>",
-            "7 expected_votes is 8, and the nodes have 4: there would never",
+            "7 expected_votes is 8, but the nodes have only 4 in total, so the cluster could never",
         ),
         (
             4,
             "",
             &format!("<cman last_man_standing=\"1\"/>{disk}/>"),
-            "7 last_man_standing and quorumd exclude",
+            "7 last_man_standing cannot be combined with quorumd",
         ),
-        (4, "", &format!("<cman auto_tie_breaker=\"1\"/>{disk}/>"), "7 auto_tie_breaker and quorumd exclude"),
-        (3, "", "<cman auto_tie_breaker=\"1\"/>", "7 auto_tie_breaker needs wait_for_all=\"1\""),
+        (
+            4,
+            "",
+            &format!("<cman auto_tie_breaker=\"1\"/>{disk}/>"),
+            "7 auto_tie_breaker cannot be combined with quorumd",
+        ),
+        (3, "", "<cman auto_tie_breaker=\"1\"/>", "7 auto_tie_breaker requires wait_for_all=\"1\""),
         (
             2,
             "",
             "<cman auto_tie_breaker_node=\"highest\"/>",
             "7 auto_tie_breaker_node is \"highest\"; only lowest",
         ),
-        (2, "", "<quorumd/>", "1 quorumd needs label=\"...\", device=\"...\" or witness=\"HOST\""),
-        (2, "", "<quorumd witness=\"san:x\"/>", "10 witness is \"san:x\"; HOST, HOST:PORT or"),
-        (2, "", "<quorumd witness=\"n1:7\"/>", "10 witness is \"n1\", a node: it has to be another"),
-        (2, "", "<quorumd witness=\"w\" label=\"q\"/>", "22 label is about a quorum disk, and has no place"),
-        (2, "", "<quorumd witness=\"w\"><heuristic program=\"x\"/></quorumd>", "22 heuristics are about"),
-        (3, " votes=\"2\"", "<quorumd witness=\"w\"/>", "1 quorumd needs votes=\"...\" where not all"),
-        (2, "", "<cman two_node=\"1\"/><quorumd witness=\"w\"/>", "7 two_node and the votes of quorumd"),
+    ];
+    assert_rejected(&cases);
+}
+
+#[test]
+fn invalid_quorum_device_timers_and_node_counts_are_rejected() {
+    let disk = "<quorumd label=\"q\"";
+    let cases = [
+        (2, "", "<quorumd/>", "1 quorumd requires label=\"...\", device=\"...\" or witness=\"HOST\""),
+        (2, "", "<quorumd witness=\"san:x\"/>", "10 witness is \"san:x\"; expected HOST, HOST:PORT or"),
+        (
+            2,
+            "",
+            "<quorumd witness=\"n1:7\"/>",
+            "10 witness is \"n1\", which is a cluster node; it must be a host outside",
+        ),
+        (
+            2,
+            "",
+            "<quorumd witness=\"w\" label=\"q\"/>",
+            "22 label applies only to a quorum disk, and cannot be combined",
+        ),
+        (
+            2,
+            "",
+            "<quorumd witness=\"w\"><heuristic program=\"x\"/></quorumd>",
+            "22 heuristics apply only to a quorum disk",
+        ),
+        (3, " votes=\"2\"", "<quorumd witness=\"w\"/>", "1 quorumd requires votes=\"...\" unless every node"),
+        (
+            2,
+            "",
+            "<cman two_node=\"1\"/><quorumd witness=\"w\"/>",
+            "7 two_node cannot be combined with quorumd votes",
+        ),
         (
             3,
             " votes=\"2\"",
             &format!("{disk}/>"),
-            "1 quorumd needs votes=\"...\" where not all nodes have one vote",
+            "1 quorumd requires votes=\"...\" unless every node has one vote",
         ),
-        (2, "", &format!("{disk} min_score=\"2\"/>"), "20 no node can reach min_score: 1 is the most"),
+        (
+            2,
+            "",
+            &format!("{disk} min_score=\"2\"/>"),
+            "20 no node can reach min_score: the highest possible score is 1",
+        ),
         (
             2,
             "",
             &format!("<cman two_node=\"1\" expected_votes=\"1\"/>{disk}/>"),
-            "7 two_node and the votes of quorumd exclude each other: these decide who goes on; take two_node and expected_votes out",
+            "7 two_node cannot be combined with quorumd votes, which already decide which node continues; remove two_node and \
+             expected_votes, or",
         ),
         (
             2,
@@ -237,25 +296,20 @@ fn conflicting_settings_are_rejected() {
             2,
             "",
             "<heartbeat deadtime=\"10\" initdead=\"19\"/>",
-            "26 initdead is 19000 ms, and has to be twice deadtime",
+            "26 initdead is 19000 ms, but must be at least twice deadtime",
         ),
         (
             2,
             "",
             "<heartbeat warntime=\"10\" deadtime=\"10\"/>",
-            "12 warntime is 10000 ms, and has to be less than deadtime",
+            "12 warntime is 10000 ms, but must be less than deadtime",
         ),
-        (2, "", "<totem token=\"1\"/><heartbeat deadtime=\"10\"/>", "30 deadtime and totem's token both say"),
-        (2, "", "<heartbeat deadtime=\"10h\"/>", "12 deadtime is \"10h\"; seconds (\"30\")"),
-        (17, "", "", "1 17 nodes are too many; 16 is the most"),
-        (0, "", "", "1 there is no clusternode"),
+        (2, "", "<totem token=\"1\"/><heartbeat deadtime=\"10\"/>", "30 deadtime and totem's token both set"),
+        (2, "", "<heartbeat deadtime=\"10h\"/>", "12 deadtime is \"10h\"; expected seconds (\"30\")"),
+        (17, "", "", "1 too many nodes (17); the maximum is 16"),
+        (0, "", "", "1 a cluster requires at least one clusternode"),
     ];
-    for (nodes, attributes, rest, expected) in cases {
-        let problems = parse(&cluster(nodes, attributes, rest)).unwrap_err();
-        let (column, message) = expected.split_once(' ').unwrap();
-        let found = problems.iter().any(|p| p.column.to_string() == column && p.message.starts_with(message));
-        assert!(found, "{expected}\n{:#?}", told(&problems));
-    }
+    assert_rejected(&cases);
 }
 
 #[test]
@@ -296,7 +350,7 @@ fn compatible_settings_are_accepted() {
     ];
     for (nodes, rest) in cases {
         let text = cluster(nodes, "", &rest);
-        let conf = parse(&text).unwrap_or_else(|p| panic!("{rest}\n{:#?}", told(&p)));
+        let conf = parse(&text).unwrap_or_else(|p| panic!("{rest}\n{:#?}", formatted(&p)));
         assert_eq!(parse(&write(&conf)).as_ref(), Ok(&conf), "{rest}");
     }
     let master_wins = |nodes, rest| parse(&cluster(nodes, "", rest)).unwrap().quorumd.unwrap().master_wins;
@@ -311,24 +365,26 @@ fn ineffective_qdiskd_settings_are_reported() {
     let rest = "<totem token=\"3000\"/>\n<quorumd label=\"q\" device=\"/dev/sdb\" tko=\"10\"/>";
     let notes = ha_conf::read(&cluster(2, "", rest)).unwrap().notes;
     assert_eq!(
-        told(&notes),
+        formatted(&notes),
         [
-            "3:8 token is 3000 ms, and the quorum disk needs up to 17000 ms to have a master again: where the master dies, those \
-             who need the disk's votes wait for that",
-            "4:20 device has no effect: label says which disk it is",
+            "3:8 token is 3000 ms, but the quorum disk needs up to 17000 ms to elect a new master; if the master fails, nodes that \
+             need the disk's votes wait that long",
+            "4:20 device has no effect: label identifies the disk",
         ]
     );
 }
 
 #[test]
 fn too_long_keepalive_interval_is_reported() {
-    let notes = |times: &str| told(&ha_conf::read(&cluster(2, "", times)).unwrap().notes);
+    let notes = |times: &str| formatted(&ha_conf::read(&cluster(2, "", times)).unwrap().notes);
     let times = "<heartbeat keepalive=\"400ms\" warntime=\"800ms\" deadtime=\"1\" initdead=\"2\"/>";
-    let why = "keepalive is 400 ms, and a node is dead after 1000 ms: signs of life come every 250 ms, so that some may be lost";
-    assert_eq!(notes(times), [format!("3:12 {why}")]);
+    let note = "keepalive is 400 ms, but a node is declared dead after 1000 ms; heartbeats are sent every 250 ms instead, to tolerate the \
+             loss of some";
+    assert_eq!(notes(times), [format!("3:12 {note}")]);
     assert_eq!(notes(&times.replace("400", "250")), [""; 0]);
-    let why = "keepalive is 3000 ms, and a node is dead after 500 ms: signs of life come every 125 ms, so that some may be lost";
-    assert_eq!(notes("<totem token=\"500\"/><heartbeat keepalive=\"3\"/>"), [format!("3:32 {why}")]);
+    let note = "keepalive is 3000 ms, but a node is declared dead after 500 ms; heartbeats are sent every 125 ms instead, to tolerate the \
+             loss of some";
+    assert_eq!(notes("<totem token=\"500\"/><heartbeat keepalive=\"3\"/>"), [format!("3:32 {note}")]);
 }
 
 /// A method that leaves the node running is rejected, because it would be mistaken for successful fencing.
@@ -348,7 +404,7 @@ fn methods_that_do_not_fence_are_rejected() {
         "<device name=\"d\" option=\"Monitor\"/>",
     ] {
         let problems = parse(&method(bad)).unwrap_err();
-        assert_eq!(problems[0].message, "nothing in this method switches the node off", "{bad}");
+        assert_eq!(problems[0].message, "no action in this method turns the node off", "{bad}");
     }
     for good in
         ["<device name=\"d\"/>", "<device name=\"d\" action=\"off\"/><device name=\"d\" action=\"on\"/>"]
@@ -362,7 +418,7 @@ fn methods_that_do_not_fence_are_rejected() {
 fn parameter_with_newline_is_rejected() {
     let text = FOUR.replace("login=\"admin\"", "login=\"admin&#10;action=status\"");
     let problems = parse(&text).unwrap_err();
-    assert_eq!(told(&problems), ["41:69 \"login\" has line ends or control characters in it"]);
+    assert_eq!(formatted(&problems), ["41:69 \"login\" contains line breaks or control characters"]);
 }
 
 #[test]
@@ -390,8 +446,8 @@ fn documentation_examples_are_valid() {
         };
         let whole = example.starts_with("<?xml");
         let example = if whole { example.to_owned() } else { frame(example) };
-        let reading = read(&example).unwrap_or_else(|p| panic!("{example}\n{:#?}", told(&p)));
-        assert_eq!(told(&reading.notes), [""; 0], "{example}");
+        let reading = read(&example).unwrap_or_else(|p| panic!("{example}\n{:#?}", formatted(&p)));
+        assert_eq!(formatted(&reading.notes), [""; 0], "{example}");
     }
 }
 

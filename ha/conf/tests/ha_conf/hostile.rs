@@ -15,9 +15,9 @@ fn first(text: &str) -> String {
 #[test]
 fn xml_entities_are_not_expanded() {
     let bomb = "<!DOCTYPE c [<!ENTITY a \"ha\"><!ENTITY b \"&a;&a;\">]>\n<cluster name=\"&b;\"/>";
-    let said = "line 1, column 1: a document type has no place here: take it out";
-    assert_eq!(first(bomb), said);
-    assert_eq!(FenceAgentMetadata::parse(bomb).unwrap_err().to_string(), said);
+    let expected = "line 1, column 1: a document type declaration is not allowed; remove it";
+    assert_eq!(first(bomb), expected);
+    assert_eq!(FenceAgentMetadata::parse(bomb).unwrap_err().to_string(), expected);
     assert!(list_nodes(bomb, false).is_err());
     assert!(first("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
 }
@@ -35,12 +35,12 @@ fn deep_nesting_does_not_overflow_stack() {
     let run = move || {
         assert_eq!(
             first(&deep(40_000)),
-            "line 1, column 1: cluster needs clusternodes with a clusternode for each node"
+            "line 1, column 1: cluster requires clusternodes, with a clusternode for each node"
         );
-        assert_eq!(first(&deep(120_000)), "line 1, column 1: more than 100000 elements and texts");
+        assert_eq!(first(&deep(120_000)), "line 1, column 1: more than 100000 elements and text nodes");
         assert_eq!(
             first(&"<cluster>".repeat(50_000)),
-            "line 1, column 450001: the end comes before the last </...>"
+            "line 1, column 450001: the root element is not closed"
         );
     };
     std::thread::Builder::new().stack_size(256 * 1024).spawn(run).unwrap().join().unwrap();
@@ -57,7 +57,7 @@ fn oversized_input_hits_limits() {
     assert_eq!(first(&names), "line 1, column 266: more than 16 namespaces");
     assert_eq!(
         first(&" ".repeat(BYTES_MAX + 1)),
-        "line 1, column 1: 1048577 bytes are too many; 1048576 is the most"
+        "line 1, column 1: the document is too large (1048577 bytes); the maximum is 1048576"
     );
     let devices: String = (0..5000).map(|i| format!("<device name=\"{}{i}\"/>", "n".repeat(60))).collect();
     let known: String =
@@ -69,7 +69,7 @@ fn oversized_input_hits_limits() {
     let problems = parse(&text).unwrap_err();
     assert_eq!(
         (problems.len(), problems[PROBLEMS_MAX].message.as_str()),
-        (PROBLEMS_MAX + 1, "there are more problems, which are not told")
+        (PROBLEMS_MAX + 1, "too many problems; the rest are not shown")
     );
 }
 
@@ -78,7 +78,7 @@ fn name() -> impl Strategy<Value = String> {
 }
 
 fn parameter_list() -> impl Strategy<Value = Parameters> {
-    let key = "[a-zA-Z_][a-zA-Z0-9_.-]{0,8}".prop_filter("they mean something else", |k| {
+    let key = "[a-zA-Z_][a-zA-Z0-9_.-]{0,8}".prop_filter("reserved attribute names", |k| {
         !["name", "action", "option", "agent", "xmlns", "xml"].contains(&k.as_str())
     });
     prop::collection::btree_map(key, "[ -~äß€😀]{0,12}", 0..4)
@@ -163,8 +163,8 @@ proptest! {
             prop_assert_eq!(parse(&added), Ok(expected), "{}", added);
         }
         let version = |v: u64| format!("config_version=\"{v}\"");
-        let gone = delete_node(&added, "new").unwrap();
-        prop_assert_eq!(gone, text.replacen(&version(conf.version), &version(conf.version + 2), 1));
+        let deleted = delete_node(&added, "new").unwrap();
+        prop_assert_eq!(deleted, text.replacen(&version(conf.version), &version(conf.version + 2), 1));
     }
 
     /// If any part of a file is removed, duplicated or changed, the parser returns, and every error position lies within the

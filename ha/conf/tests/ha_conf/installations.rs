@@ -23,12 +23,12 @@ fn pair(inside: &str) -> String {
     )
 }
 
-fn told(problems: &[Diagnostic]) -> Vec<String> {
+fn formatted(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|p| format!("{}: {}", p.line, p.message)).collect()
 }
 
 fn accepted(text: &str) -> ParsedConf {
-    read(text).unwrap_or_else(|problems| panic!("{text}\n{:#?}", told(&problems)))
+    read(text).unwrap_or_else(|problems| panic!("{text}\n{:#?}", formatted(&problems)))
 }
 
 #[test]
@@ -61,17 +61,17 @@ fn pcs_redundant_ring_config_is_accepted() {
     let reading = accepted(text);
     assert_eq!(reading.conf.nodes[0].alternatives, ["rh1-2"]);
     assert_eq!(reading.conf.multicast_address(), "239.255.1.1");
-    let unicast = "messages go to each node by itself";
+    let unicast = "messages are always sent by unicast";
     assert_eq!(
-        told(&reading.notes),
+        formatted(&reading.notes),
         [
             format!("13: broadcast has no effect: {unicast}"),
             format!("13: transport has no effect: {unicast}"),
-            "14: port has no effect: all messages use the port of cman".into(),
+            "14: port has no effect: all messages use cman's port".into(),
             format!("14: ttl has no effect: {unicast}"),
             format!("15: altmulticast has no effect: {unicast}"),
-            "24: rrp_mode has no effect: all addresses of a node are used, and one that fails is left by itself".into(),
-            "24: clear_node_high_bit has no effect: there is no ring that it could tune".into(),
+            "24: rrp_mode has no effect: all addresses of a node are used, and a failed one is avoided automatically".into(),
+            "24: clear_node_high_bit has no effect: there is no token ring to tune".into(),
         ]
     );
 }
@@ -87,7 +87,7 @@ fn repeated_sections_are_merged() {
     assert_eq!(conf.timers, Timers { token: Some(45_000), consensus: Some(4800), ..Timers::default() });
     assert_eq!((conf.cman.port, conf.cman.two_node), (Some(6809), true));
     let twice = read(&pair("<totem token=\"45000\"/>\n<totem token=\"5000\"/>")).unwrap_err();
-    assert_eq!(told(&twice), ["4: a second token: another totem says it already"]);
+    assert_eq!(formatted(&twice), ["4: duplicate attribute token: another totem element already sets it"]);
 }
 
 #[test]
@@ -97,13 +97,10 @@ fn ignored_sections_accept_any_content() {
 <gfs_controld plock_rate_limit="0" enable_plock="1"/><group groupd_compat="0"/><clvmd interface="cman"/>
 <fence_xvmd multicast_interface="eth0" family="ipv4"/><uidgid uid="0" gid="0"/>"#;
     let reading = accepted(&pair(inside));
-    assert_eq!(reading.notes.len(), 7, "{:?}", told(&reading.notes));
-    assert_eq!(
-        told(&reading.notes)[0],
-        "3: logging has no effect: the node daemon has one log for everything"
-    );
-    let meant = read(&pair("<totem tokn=\"5000\"/>")).unwrap_err();
-    assert_eq!(told(&meant), ["3: totem has no \"tokn\"; is it token?"]);
+    assert_eq!(reading.notes.len(), 7, "{:?}", formatted(&reading.notes));
+    assert_eq!(formatted(&reading.notes)[0], "3: logging has no effect: the node daemon has a single log");
+    let misspelled = read(&pair("<totem tokn=\"5000\"/>")).unwrap_err();
+    assert_eq!(formatted(&misspelled), ["3: totem has no attribute \"tokn\"; did you mean token?"]);
 }
 
 /// The quorum disk configuration from Red Hat's guides, and qdiskd's defaults for the remaining settings.
@@ -118,7 +115,7 @@ fn red_hat_quorum_disk_config_is_accepted() {
     assert!(!disk.master_wins && disk.device.is_none() && disk.score_needed() == 1);
     // A heuristic gets as long to fail as a node that stops writing to the disk.
     assert_eq!((disk.heuristics[0].interval, disk.heuristics[0].tko), (2, 4));
-    let notes = told(&reading.notes).join("\n");
+    let notes = formatted(&reading.notes).join("\n");
     assert!(
         notes.contains("device has no effect: it is empty") && notes.contains("master_wins has no effect"),
         "{notes}"
@@ -130,89 +127,102 @@ fn red_hat_quorum_disk_config_is_accepted() {
     let disk = reading.conf.quorumd.as_ref().unwrap();
     assert_eq!((disk.master_wait, disk.score_needed(), reading.conf.all_votes()), (4, 1, 3));
     assert_eq!(
-        told(&reading.notes),
+        formatted(&reading.notes),
         [
-            "3: expected_votes has no effect: it is 2, and the nodes and quorumd have 3, which are expected; with fewer, two sides \
-             could go on at a time",
-            "3: master_wait is 2, and the least is 4, which holds",
+            "3: expected_votes has no effect: it is 2, but the nodes and quorumd have 3 votes, and all are expected; with fewer, two \
+             partitions could have quorum at the same time",
+            "3: master_wait is 2, which is below the minimum; using 4",
         ]
     );
 }
 
 #[test]
 fn devices_that_never_fence_produce_warnings() {
-    let warnings = |from: &str, to: &str| told(&accepted(&pair("").replace(from, to)).warnings);
+    let warnings = |from: &str, to: &str| formatted(&accepted(&pair("").replace(from, to)).warnings);
     assert_eq!(warnings("", ""), [""; 0]);
-    let by_hand = "4: no device fences web1, web2: when such a node is lost, the cluster waits until a person says that it is off \
-                   (fence_ack_manual)";
-    assert_eq!(warnings("fence_apc", "fence_manual"), [by_hand]);
+    let manual = "4: no device fences web1, web2: if such a node fails, the cluster waits until an operator confirms with fence_ack_manual \
+             that it is off";
+    assert_eq!(warnings("fence_apc", "fence_manual"), [manual]);
     let empty = pair("")
         .replace("<device name=\"apc\" port=\"1\"/>", "")
         .replace("<device name=\"apc\" port=\"2\"/>", "");
-    let never = "4: a method without a device never fences";
-    assert_eq!(told(&accepted(&empty).warnings), [by_hand, never, never]);
-    for (from, to, why) in [
+    let never = "4: a method without a device can never fence";
+    assert_eq!(formatted(&accepted(&empty).warnings), [manual, never, never]);
+    for (from, to, reason) in [
         ("port=\"1\"", "port=\"1\" action=\"Reboot\"", None),
         ("port=\"1\"", "port=\"1\" option=\"DISABLE\"", None),
         ("fence_apc", "/usr/local/sbin/fence_of_us", None),
         (
             "port=\"1\"",
             "port=\"1\" action=\"poweroff\"",
-            Some("action \"poweroff\" of apc: off, on or reboot it is"),
+            Some("invalid action \"poweroff\" for apc: expected off, on or reboot"),
         ),
-        ("port=\"1\"", "port=\"1\" delay=\"soon\"", Some("delay \"soon\" of apc: seconds")),
+        (
+            "port=\"1\"",
+            "port=\"1\" delay=\"soon\"",
+            Some("invalid delay \"soon\" for apc: expected a number of seconds"),
+        ),
         (
             "fence_apc",
             "../fence_apc",
-            Some("agent \"../fence_apc\": a name such as fence_apc, or a whole path is right"),
+            Some("invalid agent \"../fence_apc\": expected a name such as fence_apc, or an absolute path"),
         ),
         (
             "fence_apc",
             "fence_apc -v",
-            Some("agent \"fence_apc -v\": a name such as fence_apc, or a whole path is right"),
+            Some("invalid agent \"fence_apc -v\": expected a name such as fence_apc, or an absolute path"),
         ),
         ("login=", "action=\"reboot\" login=", None),
     ] {
-        let said = warnings(from, to);
-        let right = why.map(|why| format!("4: this never fences: {why}"));
-        assert_eq!(said.first(), right.as_ref(), "{to}");
+        let diagnostics = warnings(from, to);
+        let expected = reason.map(|reason| format!("4: this device can never fence: {reason}"));
+        assert_eq!(diagnostics.first(), expected.as_ref(), "{to}");
     }
     let lun = pair("").replace("fence_apc", "/sbin/fence_scsi");
-    assert!(told(&accepted(&lun).warnings)[0].contains("web1 is fenced by fence_scsi, and has no <unfence>"));
+    assert!(
+        formatted(&accepted(&lun).warnings)[0].contains("web1 is fenced by fence_scsi, but has no <unfence>")
+    );
     let keyed = |method: &str, registered: &str| {
         let unfence = format!("</fence><unfence><device name=\"apc\" {registered} action=\"on\"/></unfence>");
         let text = lun.replace("</fence>", &unfence).replace("port=\"1\"", method);
-        told(&accepted(&text).warnings)
+        formatted(&accepted(&text).warnings)
     };
     assert!(keyed("key=\"0x05\"", "key=\"5\"")[0].contains("the same key"), "the other node registers 5 too");
-    let other = "web1 is fenced by another key of apc than <unfence> registers";
+    let other = "apc fences web1 with a different key than <unfence> registers";
     assert!(keyed("key=\"5\"", "")[0].contains(other));
     let shared = lun.replace("fence_scsi\"", "fence_scsi\" key=\"abc\"");
     let shared =
         shared.replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
-    assert!(told(&accepted(&shared).warnings)[0].contains("web1 and web2 have the same key of apc"));
+    assert!(formatted(&accepted(&shared).warnings)[0].contains("web1 and web2 have the same key for apc"));
     let stays = |name: &str, agent: &str| {
         format!(
-            "4: {name} is fenced by {agent}, and has no <unfence> with that device: once it was fenced, it stays cut off"
+            "4: {name} is fenced by {agent}, but has no <unfence> entry for that device: once the node is fenced, it stays cut off"
         )
     };
     let port = pair("").replace("fence_apc", "fence_ifmib");
-    assert_eq!(told(&accepted(&port).warnings), ["web1", "web2"].map(|name| stays(name, "fence_ifmib")));
+    assert_eq!(formatted(&accepted(&port).warnings), ["web1", "web2"].map(|name| stays(name, "fence_ifmib")));
     // For other agents, the metadata shows whether they need unfencing.
-    let says = |actions: &str| {
+    let unfence_warnings = |actions: &str| {
         let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
-        let said = check_agents(&pair(""), |_| AgentProbe::Told(FenceAgentMetadata::parse(&text).unwrap()));
-        told(&said).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
+        let diagnostics =
+            check_agents(&pair(""), |_| AgentProbe::Told(FenceAgentMetadata::parse(&text).unwrap()));
+        formatted(&diagnostics).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
     };
     let (off, on, reboot) = ("<action name=\"off\"/>", "<action name=\"on\"/>", "<action name=\"reboot\"/>");
-    assert_eq!(says(&format!("{off}{on}")), ["web1", "web2"].map(|name| stays(name, "fence_apc")));
-    assert_eq!(says(&format!("{off}{on}{reboot}")), [""; 0]);
-    assert_eq!(says(off), [""; 0], "fence_kdump");
-    let let_in =
+    assert_eq!(
+        unfence_warnings(&format!("{off}{on}")),
+        ["web1", "web2"].map(|name| stays(name, "fence_apc"))
+    );
+    assert_eq!(unfence_warnings(&format!("{off}{on}{reboot}")), [""; 0]);
+    assert_eq!(unfence_warnings(off), [""; 0], "fence_kdump");
+    let with_unfence =
         pair("").replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
-    assert_eq!(told(&accepted(&let_in.replace("fence_apc", "fence_ifmib")).warnings), [""; 0]);
-    let reboot = told(&accepted(&lun.replace("login=", "action=\"reboot\" login=")).warnings);
-    assert!(reboot[1].ends_with("apc cuts off from storage and has no reboot: use off"), "{reboot:?}");
+    assert_eq!(formatted(&accepted(&with_unfence.replace("fence_apc", "fence_ifmib")).warnings), [""; 0]);
+    let reboot = formatted(&accepted(&lun.replace("login=", "action=\"reboot\" login=")).warnings);
+    assert!(
+        reboot[1].ends_with("apc cuts off storage access and cannot reboot a node; use the action off"),
+        "{reboot:?}"
+    );
 }
 
 /// An excerpt of the metadata that the current fence_ilo prints.
@@ -231,27 +241,31 @@ fn parameters_are_checked_against_agent_metadata() {
     let text = pair("")
         .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
         .replace(" port=\"2\"", "");
-    let said = check_agents(&text, |_| AgentProbe::Told(FenceAgentMetadata::parse(ILO).unwrap()));
+    let diagnostics = check_agents(&text, |_| AgentProbe::Told(FenceAgentMetadata::parse(ILO).unwrap()));
     assert_eq!(
-        told(&said),
+        formatted(&diagnostics),
         [
-            "4: fence_apc needs ip for web1",
-            "4: fence_apc does not know \"port\"",
-            "4: fence_apc needs ip for web2",
-            "5: fence_apc does not know \"hostname\"; today it is ipaddr",
-            "5: fence_apc does not know \"verbos\"",
-            "5: fence_apc does not know \"passwd\"",
+            "4: fence_apc requires ip for web1",
+            "4: fence_apc has no parameter \"port\"",
+            "4: fence_apc requires ip for web2",
+            "5: fence_apc has no parameter \"hostname\"; it is now called ipaddr",
+            "5: fence_apc has no parameter \"verbos\"",
+            "5: fence_apc has no parameter \"passwd\"",
         ]
     );
     assert_eq!(check_agents(&text, |_| AgentProbe::Silent), []);
-    let said =
-        check_agents(&text, |parameters| AgentProbe::Missing(format!("there is no {}", parameters["agent"])));
-    assert_eq!(told(&said), ["5: this device never fences: there is no fence_apc"]);
+    let diagnostics = check_agents(&text, |parameters| {
+        AgentProbe::Missing(format!("{} is not installed", parameters["agent"]))
+    });
+    assert_eq!(formatted(&diagnostics), ["5: this device can never fence: fence_apc is not installed"]);
     let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
-    let said = check_agents(&storage, |p| {
+    let diagnostics = check_agents(&storage, |p| {
         FenceAgentMetadata::built_in_metadata(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
     });
-    assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
+    assert!(
+        formatted(&diagnostics).contains(&"4: fence_plinth requires ipaddr for web1".to_owned()),
+        "{diagnostics:?}"
+    );
 }
 
 #[test]

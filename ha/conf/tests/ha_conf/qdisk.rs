@@ -124,17 +124,25 @@ fn only_new_writes_count_as_heartbeat() {
     assert_eq!(beats(status(1, 11, 1000)), SlotLiveness::Alive);
     assert_eq!(beats(status(1, 11, 500)), SlotLiveness::Alive, "the clock was set back");
     assert_eq!(beats(status(1, 10, 1000)), SlotLiveness::Silent);
-    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::Silent, "an old slot came back");
+    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::Silent, "an old slot reappeared");
     assert_eq!(beats(status(2, 11, 2000)), SlotLiveness::New);
-    assert_eq!(beats(status(0, 11, 1000)), SlotLiveness::Silent, "a slot of an earlier life came back");
-    assert_eq!(beats(status(0, 1, 1001)), SlotLiveness::New, "a node that lost its state counts anew");
+    assert_eq!(
+        beats(status(0, 11, 1000)),
+        SlotLiveness::Silent,
+        "the slot of an earlier incarnation reappeared"
+    );
+    assert_eq!(
+        beats(status(0, 1, 1001)),
+        SlotLiveness::New,
+        "a node that lost its state restarts its counters"
+    );
     assert_eq!(beats(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }), SlotLiveness::Silent);
     assert_eq!(beat(None, &Ok(status(1, 11, 1000))), SlotLiveness::New);
     assert_eq!(beat(Some(&before), &Err(BlockError::Data)), SlotLiveness::Silent);
     // qdiskd has no write counter, so its timestamp is used.
-    let theirs = status(1, 0, 1000);
-    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1001))), SlotLiveness::Alive);
-    assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1000))), SlotLiveness::Silent);
+    let from_qdiskd = status(1, 0, 1000);
+    assert_eq!(beat(Some(&from_qdiskd), &Ok(status(1, 0, 1001))), SlotLiveness::Alive);
+    assert_eq!(beat(Some(&from_qdiskd), &Ok(status(1, 0, 1000))), SlotLiveness::Silent);
 }
 
 #[test]

@@ -282,38 +282,42 @@ mod tests {
 
     use super::*;
 
-    fn said(words: &[&str]) -> (i32, String) {
-        let args: Vec<String> = ["plinth lock"].iter().chain(words).map(|&word| word.to_owned()).collect();
+    fn run_lock(arguments: &[&str]) -> (i32, String) {
+        let args: Vec<String> =
+            ["plinth lock"].iter().chain(arguments).map(|&word| word.to_owned()).collect();
         let (code, _, text) = Terminal::capture(&Root::new("/nowhere"), "", |t| run(&args, t));
         (code, text)
     }
 
     #[test]
     fn invalid_arguments_are_rejected_before_locking() {
-        for (words, wanted) in [
-            (&["-m", "PR", "--set-value", "x", "a", "--", "true"][..], "PR cannot --set-value"),
+        for (arguments, expected) in [
+            (
+                &["-m", "PR", "--set-value", "x", "a", "--", "true"][..],
+                "--set-value requires mode PW or EX, not PR",
+            ),
             (&["--set-value", &"x".repeat(33), "a", "--", "true"], "up to 32 bytes"),
-            (&["-s", "--set-value", "x", "a", "--", "true"], "PR cannot --set-value"),
+            (&["-s", "--set-value", "x", "a", "--", "true"], "--set-value requires mode PW or EX, not PR"),
             (&["-sx", "a", "--", "true"], "cannot be used with"),
-            (&["-t", "nan", "a", "--", "true"], "seconds from 0 on"),
+            (&["-t", "nan", "a", "--", "true"], "expected a non-negative number of seconds"),
             (&["-n", "-w", "1", "a", "--", "true"], "cannot be used with"),
             (&["a\u{fffd}", "--", "true"], "UTF-8"),
-            (&["", "--", "true"], "it has 0 bytes, and 1 to 64"),
-            (&[&"x".repeat(65), "--", "true"], "it has 65 bytes, and 1 to 64"),
-            (&["-l", "", "a", "--", "true"], "it has 0 bytes, and 1 to 64"),
+            (&["", "--", "true"], "is 0 bytes long; expected 1 to 64"),
+            (&[&"x".repeat(65), "--", "true"], "is 65 bytes long; expected 1 to 64"),
+            (&["-l", "", "a", "--", "true"], "is 0 bytes long; expected 1 to 64"),
             (&["a"], "<COMMAND>"),
         ] {
-            let (code, text) = said(words);
-            assert!(code == EXIT_USAGE && text.contains(wanted), "{words:?}: {code}: {text}");
+            let (code, text) = run_lock(arguments);
+            assert!(code == EXIT_USAGE && text.contains(expected), "{arguments:?}: {code}: {text}");
         }
-        let (code, text) = said(&["a", "--", "true"]);
+        let (code, text) = run_lock(&["a", "--", "true"]);
         assert!(code == 20 && text.contains("plinthd"), "{code}: {text}");
     }
 
     #[test]
     fn remaining_timeout_follows_wait_options() {
-        let parse = |words: &[&str]| {
-            let all = [&["plinth lock"], words, &["a", "--", "true"]].concat();
+        let parse = |arguments: &[&str]| {
+            let all = [&["plinth lock"], arguments, &["a", "--", "true"]].concat();
             LockArgs::try_parse_from(all).unwrap()
         };
         let now = Instant::now();

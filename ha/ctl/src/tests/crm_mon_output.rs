@@ -6,7 +6,7 @@ use ha_manager::api::{FailureStatus, InstanceStatus, ManagerStatus, NodeState, S
 use serde_json::{Value, json};
 use tool::time::ctime;
 
-use super::service_status::{TREES, configuration, failure, idle, instance, machine, web};
+use super::service_status::{TREES, configuration, failure, host_with_services, idle, instance, web};
 use super::{JOINED_UNIX, TestHost, domain, four};
 use crate::crm_mon;
 
@@ -19,15 +19,15 @@ const RM: &str = r#"<node name="web3" standby="1"/>
     <clone id="locks"><group id="locking"><primitive id="dlm" agent="ocf:a:b"/><primitive id="lvm" agent="ocf:a:b"/></group></clone>
     <clone id="many" globally-unique="1" clone-max="2"><primitive id="u" agent="ocf:a:b"/></clone>"#;
 
-fn well() -> ManagerStatus {
+fn healthy() -> ManagerStatus {
     let mut instances = vec![InstanceStatus { role: Some(Role::Promoted), ..instance("r0", "web1") }];
     instances.extend(["tgt", "ip", "dlm", "lvm", "u"].map(|name| instance(name, "web1")));
     instances.extend(["r0", "dlm", "lvm"].map(|name| instance(name, "web2")));
     ManagerStatus { instances, ..idle() }
 }
 
-fn wounded() -> ManagerStatus {
-    let mut status = ManagerStatus { quorate: false, ..well() };
+fn degraded() -> ManagerStatus {
+    let mut status = ManagerStatus { quorate: false, ..healthy() };
     status.nodes[1].state = NodeState::Unclean;
     status.instances[0].under_way = Some(Operation::Demote);
     status.instances[1].failed = Some(Operation::Stop);
@@ -40,7 +40,7 @@ fn wounded() -> ManagerStatus {
 }
 
 fn text(rm: &str, status: &ManagerStatus, line: &str) -> String {
-    let (code, text, err) = machine(rm, status).run(crm_mon::run, line);
+    let (code, text, err) = host_with_services(rm, status).run(crm_mon::run, line);
     assert_eq!((code, &*err), (0, ""));
     text.lines().filter(|line| !line.contains("Last updated: ")).map(|line| format!("{line}\n")).collect()
 }
@@ -78,9 +78,9 @@ Full List of Resources:
         env!("CARGO_PKG_VERSION"),
         ctime(JOINED_UNIX)
     );
-    assert_eq!(text(RM, &well(), "crm_mon -1r"), all);
-    assert_eq!(text(RM, &well(), "crm_mon --inactive --output-as=text"), all);
-    let by_node = text(RM, &well(), "crm_mon -1nr");
+    assert_eq!(text(RM, &healthy(), "crm_mon -1r"), all);
+    assert_eq!(text(RM, &healthy(), "crm_mon --inactive --output-as=text"), all);
+    let by_node = text(RM, &healthy(), "crm_mon -1nr");
     let second = "  * Node web2: online:\n    * Resources:\n      * r0\t(ocf:a:b):\t Unpromoted\n";
     assert!(by_node.contains(second) && by_node.contains("\nInactive Resources:\n  * off\t"), "{by_node}");
     assert!(text("", &idle(), "crm_mon -1").ends_with("\nActive Resources:\n  * No active resources\n"));
@@ -88,7 +88,7 @@ Full List of Resources:
 
 #[test]
 fn degraded_cluster_shows_failures() {
-    let (all, when) = (text(RM, &wounded(), "crm_mon -1f"), ctime(JOINED_UNIX));
+    let (all, when) = (text(RM, &degraded(), "crm_mon -1f"), ctime(JOINED_UNIX));
     let end = format!(
         "  * 16 resource instances configured (1 DISABLED, 1 BLOCKED from further action due to failure)
 
@@ -148,10 +148,10 @@ fn notices_and_leftover_move_constraints_are_shown_first() {
         <location id="over" rsc="san" node="web3" score="-INFINITY" expires="5"/>
         <location id="cli-ban-disk-on-web1" rsc="disk" role="Promoted" node="web1" score="-INFINITY" expires="99999999999"/>"#
     );
-    let status = ManagerStatus { notices: vec!["web4\nis late".into()], ..well() };
+    let status = ManagerStatus { notices: vec!["web4\nis late".into()], ..healthy() };
     let begin = format!(
         "Notices:\n  * web4\\nis late
-  * san is kept on web2 by cli-prefer-san, left by a move; `pcs resource clear san` ends that
+  * san is kept on web2 by cli-prefer-san, which a move created; run `pcs resource clear san` to remove it
   * The promoted role of disk is kept away from web1 by cli-ban-disk-on-web1 until {}\n\nCluster Summary:\n",
         ctime(99_999_999_999)
     );
@@ -164,7 +164,7 @@ fn notices_and_leftover_move_constraints_are_shown_first() {
     assert!(xml.contains(ban) && xml.matches("<ban ").count() == 1, "{xml}");
     assert!(
         text("<zork/>", &idle(), "crm_mon -1")
-            .starts_with("Notices:\n  * The services of cluster.conf cannot")
+            .starts_with("Notices:\n  * Cannot list the services in cluster.conf")
     );
 }
 
@@ -173,7 +173,7 @@ fn xml_contains_fields_used_by_exporters() {
     for (line, root) in
         [("crm_mon -X --inactive", "crm_mon"), ("crm_mon --output-as=xml", "pacemaker-result")]
     {
-        let xml = text(RM, &wounded(), line);
+        let xml = text(RM, &degraded(), line);
         let document = roxmltree::Document::parse(&xml).unwrap();
         assert!(document.root_element().has_tag_name(root));
         let values = |parent: &str, name: &str| {
@@ -196,7 +196,7 @@ fn xml_contains_fields_used_by_exporters() {
 
 #[test]
 fn xml_reports_start_duration_and_stop_all_resources() {
-    let mut status = well();
+    let mut status = healthy();
     status.instances.iter_mut().for_each(|one| one.took_ms = if one.resource == "ip" { 12 } else { 0 });
     let all = super::service_status::configuration(RM).replacen("<rm", "<rm stop-all-resources='yes'", 1);
     let xml =
@@ -208,19 +208,19 @@ fn xml_reports_start_duration_and_stop_all_resources() {
 
 #[test]
 fn status_and_configuration_use_same_version() {
-    let machine = TestHost::of(&four(), &domain());
-    [ManagerStatus { config_version: 35, ..idle() }, well()]
+    let host = TestHost::of(&four(), &domain());
+    [ManagerStatus { config_version: 35, ..idle() }, healthy()]
         .iter()
-        .for_each(|s| machine.answer("services.status", json!(s)));
-    machine.answer("services.configuration", json!(configuration(RM)));
-    assert!(machine.run(crm_mon::run, "crm_mon -1").1.contains("Promoted: [ web1 ]"));
+        .for_each(|s| host.answer("services.status", json!(s)));
+    host.answer("services.configuration", json!(configuration(RM)));
+    assert!(host.run(crm_mon::run, "crm_mon -1").1.contains("Promoted: [ web1 ]"));
 }
 
 #[test]
 fn crm_mon_waits_for_daemon_until_output_closes() {
-    let (machine, mut screen) = (TestHost::quiet(), [0; 2000]);
+    let (host, mut screen) = (TestHost::quiet(), [0; 2000]);
     let (input, err) = (&mut std::io::empty(), &mut Vec::new());
-    let (root, variables) = (machine.folder.root().clone(), Default::default());
+    let (root, variables) = (host.dir.root().clone(), Default::default());
     let mut terminal =
         tool::Terminal { input, out: &mut &mut screen[..], is_stdout: false, err, root, variables };
     assert_eq!(crm_mon::run(&["crm_mon".into(), "-i1ms".into()], &mut terminal), 0);
@@ -229,13 +229,13 @@ fn crm_mon_waits_for_daemon_until_output_closes() {
 
 #[test]
 fn exit_codes_match_pacemaker() {
-    for machine in [TestHost::quiet(), TestHost::of(&four(), &domain())] {
-        let (code, text, err) = machine.run(crm_mon::run, "crm_mon -1");
+    for host in [TestHost::quiet(), TestHost::of(&four(), &domain())] {
+        let (code, text, err) = host.run(crm_mon::run, "crm_mon -1");
         assert!(
             code == 102 && text.is_empty() && err.starts_with("crm_mon: Connection to cluster failed: "),
             "{err}"
         );
-        let (code, text, _) = machine.run(crm_mon::run, "crm_mon --output-as xml");
+        let (code, text, _) = host.run(crm_mon::run, "crm_mon --output-as xml");
         assert!(code == 102 && text.contains("<status code=\"102\" message=\"Not connected\">"), "{text}");
     }
     for line in

@@ -17,11 +17,11 @@ members       1 2 3 4
 
 #[test]
 fn fence_tool_lists_fence_domain() {
-    let machine = TestHost::of(&four(), &domain());
-    assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), ok(DOMAIN));
-    assert_eq!(machine.run(cman_tool::run, "cman_tool services"), ok(DOMAIN));
+    let host = TestHost::of(&four(), &domain());
+    assert_eq!(host.run(fence_tool::run, "fence_tool ls"), ok(DOMAIN));
+    assert_eq!(host.run(cman_tool::run, "cman_tool services"), ok(DOMAIN));
 
-    let (cluster, mut domain) = wounded();
+    let (cluster, mut domain) = degraded();
     domain.history.push(FenceRecord {
         proof: FenceProof::Acknowledged,
         master: NodeId(2),
@@ -42,15 +42,15 @@ nodeid 3 member 0 victim 0 last fence master 1 how agent
 nodeid 4 member 0 victim 1 last fence master 2 how override
 
 ";
-    let machine = TestHost::of(&cluster, &domain);
-    assert_eq!(machine.run(fence_tool::run, "fence_tool ls -n"), ok(text));
-    machine.answer("fence.log", json!(["fencing node \"web4\"", "fence \"web4\" success"]));
+    let host = TestHost::of(&cluster, &domain);
+    assert_eq!(host.run(fence_tool::run, "fence_tool ls -n"), ok(text));
+    host.answer("fence.log", json!(["fencing node \"web4\"", "fence \"web4\" success"]));
     let lines = "fencing node \"web4\"\nfence \"web4\" success\n";
-    assert_eq!(machine.run(fence_tool::run, "fence_tool dump"), ok(lines));
+    assert_eq!(host.run(fence_tool::run, "fence_tool dump"), ok(lines));
     for line in ["join", "-w join", "join -w", "-t 5 -w join", "-w 5 join"] {
-        assert_eq!(machine.run(fence_tool::run, &format!("fence_tool {line}")), ok(""), "{line}");
+        assert_eq!(host.run(fence_tool::run, &format!("fence_tool {line}")), ok(""), "{line}");
     }
-    assert_eq!(machine.run(fence_tool::run, "fence_tool leave").0, 0);
+    assert_eq!(host.run(fence_tool::run, "fence_tool leave").0, 0);
     domain.quorate = false;
     let (_, text, _) = TestHost::of(&cluster, &domain).run(fence_tool::run, "fence_tool ls");
     assert!(text.contains("wait state    quorum\n"), "{text}");
@@ -58,34 +58,28 @@ nodeid 4 member 0 victim 1 last fence master 2 how override
 
 #[test]
 fn fence_tools_report_unreachable_daemon() {
-    let machine = TestHost::quiet();
-    let words = "fence_tool: ls: can't communicate with fenced\n";
-    assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), bad(1, words));
-    let words = "fence_tool: join: can't communicate with fenced; cman_tool join comes first\n";
-    assert_eq!(machine.run(fence_tool::run, "fence_tool -w join"), bad(1, words));
-    let words = "fence_tool: dump: can't communicate with fenced\n";
-    assert_eq!(machine.run(fence_tool::run, "fence_tool dump"), bad(1, words));
-    assert_eq!(
-        machine.run(fence_tool::run, "fence_tool zork"),
-        bad(1, "fence_tool: unknown option zork\n\n")
-    );
-    assert_eq!(
-        machine.run(fence_node::run, "fence_node web2"),
-        bad(1, "fence_node: cannot connect to cman\n")
-    );
+    let host = TestHost::quiet();
+    let expected = "fence_tool: ls: can't communicate with fenced\n";
+    assert_eq!(host.run(fence_tool::run, "fence_tool ls"), bad(1, expected));
+    let expected = "fence_tool: join: can't communicate with fenced; run cman_tool join first\n";
+    assert_eq!(host.run(fence_tool::run, "fence_tool -w join"), bad(1, expected));
+    let expected = "fence_tool: dump: can't communicate with fenced\n";
+    assert_eq!(host.run(fence_tool::run, "fence_tool dump"), bad(1, expected));
+    assert_eq!(host.run(fence_tool::run, "fence_tool zork"), bad(1, "fence_tool: unknown option zork\n\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(1, "fence_node: cannot connect to cman\n"));
 }
 
 /// Creates a host whose `fence.status` returns each history in turn. The first is the state before the request.
 fn fencing(histories: &[Vec<FenceRecord>]) -> TestHost {
-    let machine = TestHost::quiet();
-    machine.answer("cluster.status", json!(four()));
+    let host = TestHost::quiet();
+    host.answer("cluster.status", json!(four()));
     for history in histories {
-        machine.answer("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
+        host.answer("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
     }
-    machine.answer("fence.node", json!({}));
-    let mut machine = machine;
-    machine.listen();
-    machine
+    host.answer("fence.node", json!({}));
+    let mut host = host;
+    host.listen();
+    host
 }
 
 #[test]
@@ -94,13 +88,13 @@ fn fence_node_waits_for_result() {
     let new = FenceRecord { unix: old.unix + 9, ..old.clone() };
     let before = vec![old.clone()];
     let other = vec![old.clone(), record(3, true)];
-    let machine = fencing(&[before.clone(), before, other, vec![old, new]]);
-    assert_eq!(machine.run(fence_node::run, "fence_node web2"), bad(0, "fence web2 success\n"));
-    assert_eq!(machine.asked(), [("fence.node".to_owned(), json!({ "node": "web2" }))]);
+    let host = fencing(&[before.clone(), before, other, vec![old, new]]);
+    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(0, "fence web2 success\n"));
+    assert_eq!(host.take_requests(), [("fence.node".to_owned(), json!({ "node": "web2" }))]);
 
-    let words = "fence web2 by web1, storage (san) result: san: no answer within 60 s\nfence web2 failed\n";
-    let machine = fencing(&[vec![], vec![record(2, false)]]);
-    assert_eq!(machine.run(fence_node::run, "fence_node -v web2"), bad(1, words));
+    let expected = "fence web2 by web1, storage (san) result: san: timed out after 60 s\nfence web2 failed\n";
+    let host = fencing(&[vec![], vec![record(2, false)]]);
+    assert_eq!(host.run(fence_node::run, "fence_node -v web2"), bad(1, expected));
 }
 
 #[test]
@@ -108,17 +102,17 @@ fn fence_node_fails_without_method_or_valid_node() {
     let mut cluster = four();
     cluster.nodes[1].methods.clear();
     cluster.nodes[0].unfence = true;
-    let machine = TestHost::of(&cluster, &domain());
-    assert_eq!(machine.run(fence_node::run, "fence_node web2"), bad(2, "fence web2 undefined\n"));
-    assert_eq!(machine.run(fence_node::run, "fence_node -U web2"), bad(2, "unfence web2 undefined\n"));
-    assert_eq!(machine.run(fence_node::run, "fence_node -U"), bad(0, "unfence web1 success\n"));
+    let host = TestHost::of(&cluster, &domain());
+    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(2, "fence web2 undefined\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node -U web2"), bad(2, "unfence web2 undefined\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node -U"), bad(0, "unfence web1 success\n"));
     assert_eq!(
-        machine.run(fence_node::run, "fence_node zork"),
+        host.run(fence_node::run, "fence_node zork"),
         bad(1, "fence_node: zork is not in cluster.conf\n")
     );
-    assert_eq!(machine.run(fence_node::run, "fence_node"), bad(1, "fence_node: no node name specified\n"));
-    assert_eq!(machine.run(fence_node::run, "fence_node a b"), bad(1, "fence_node: unknown option b\n"));
-    assert_eq!(machine.asked(), []);
+    assert_eq!(host.run(fence_node::run, "fence_node"), bad(1, "fence_node: no node name specified\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node a b"), bad(1, "fence_node: unknown option b\n"));
+    assert_eq!(host.take_requests(), []);
 }
 
 #[test]
@@ -127,21 +121,21 @@ fn fence_ack_manual_requires_confirmation() {
 Improper use of this command can cause severe file system damage.
 
 Continue [NO/absolutely]? ";
-    let machine = TestHost::of(&four(), &domain());
-    machine.answer("fence.acknowledge", json!({}));
-    let run = |line: &str, input: &str| machine.run_with(fence_ack::run, line, input);
+    let host = TestHost::of(&four(), &domain());
+    host.answer("fence.acknowledge", json!({}));
+    let run = |line: &str, input: &str| host.run_with(fence_ack::run, line, input);
     for answer in ["", "yes\n", "absolutely not\n"] {
-        let said = (1, format!("{warning}Aborted.\n"), String::new());
-        assert_eq!(run("fence_ack_manual web4", answer), said, "{answer:?}");
+        let output = (1, format!("{warning}Aborted.\n"), String::new());
+        assert_eq!(run("fence_ack_manual web4", answer), output, "{answer:?}");
     }
-    assert_eq!(machine.asked(), []);
+    assert_eq!(host.take_requests(), []);
     assert_eq!(run("fence_ack_manual -n web4", "absolutely\n"), ok(&format!("{warning}Done\n")));
-    assert_eq!(machine.asked(), [("fence.acknowledge".to_owned(), json!({ "node": "web4" }))]);
+    assert_eq!(host.take_requests(), [("fence.acknowledge".to_owned(), json!({ "node": "web4" }))]);
 
-    let why = "web4 is not being fenced: there is nothing to acknowledge";
-    let machine = TestHost::refusing(&["fence.acknowledge"], "refused", why);
-    let said = machine.run_with(fence_ack::run, "fence_ack_manual web4", "absolutely\n");
-    assert_eq!(said, (1, warning.into(), format!("fence_ack_manual: {why}\n")));
+    let reason = "web4 is not being fenced, so there is nothing to acknowledge";
+    let host = TestHost::refusing(&["fence.acknowledge"], "refused", reason);
+    let output = host.run_with(fence_ack::run, "fence_ack_manual web4", "absolutely\n");
+    assert_eq!(output, (1, warning.into(), format!("fence_ack_manual: {reason}\n")));
 }
 
 #[test]
@@ -155,32 +149,32 @@ fn drill_reports_which_nodes_can_be_fenced() {
     };
     let mut all = vec![
         check(1, "storage", "san", None),
-        check(2, "power", "apc", Some("no answer within 20 s")),
+        check(2, "power", "apc", Some("timed out after 20 s")),
         check(2, "storage", "san", None),
     ];
-    let machine = TestHost::of(&four(), &domain());
-    machine.answer("fence.drill", json!(all[..1]));
+    let host = TestHost::of(&four(), &domain());
+    host.answer("fence.drill", json!(all[..1]));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
 
-Each node can be fenced from here.
+All nodes can be fenced from this node.
 ";
-    assert_eq!(machine.run(fence_drill::run, "fence --drill"), ok(text));
+    assert_eq!(host.run(fence_drill::run, "fence --drill"), ok(text));
 
     all.push(check(3, "", "", Some("no method is configured")));
-    let machine = TestHost::of(&four(), &domain());
-    machine.answer("fence.drill", json!(all));
+    let host = TestHost::of(&four(), &domain());
+    host.answer("fence.drill", json!(all));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
-web2  power    apc     12 ms  FAILED: no answer within 20 s
+web2  power    apc     12 ms  FAILED: timed out after 20 s
 web2  storage  san     12 ms  works
 web3  -        -       12 ms  FAILED: no method is configured
 
-Not to be fenced from here: web3.
+Cannot be fenced from this node: web3.
 ";
-    assert_eq!(machine.run(fence_drill::run, "fence --drill"), (3, text.into(), String::new()));
-    let (code, said, _) = machine.run(fence_drill::run, "fence --drill --json");
-    assert_eq!((code, serde_json::from_str::<Vec<DrillCheck>>(&said).unwrap()), (3, all));
-    assert_eq!(machine.run(fence_drill::run, "fence").0, 2);
+    assert_eq!(host.run(fence_drill::run, "fence --drill"), (3, text.into(), String::new()));
+    let (code, output, _) = host.run(fence_drill::run, "fence --drill --json");
+    assert_eq!((code, serde_json::from_str::<Vec<DrillCheck>>(&output).unwrap()), (3, all));
+    assert_eq!(host.run(fence_drill::run, "fence").0, 2);
     assert_eq!(TestHost::quiet().run(fence_drill::run, "fence --drill").0, 20);
 }

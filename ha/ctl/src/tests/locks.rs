@@ -8,15 +8,15 @@ use super::{TestHost, bad, domain, four};
 
 #[test]
 fn lock_refusal_reports_pending_fencing() {
-    let machine = TestHost::refusing(&[api::RequestLock::NAME], "busy", "vg is in use");
+    let host = TestHost::refusing(&[api::RequestLock::NAME], "busy", "vg is in use");
     for waits_for in [json!(["the fencing of node 3"]), json!([])] {
-        machine.answer(
+        host.answer(
             api::ExplainContention::NAME,
             json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }),
         );
     }
-    let lock = || machine.run(crate::lock::run, "lock -n vg -- true");
-    assert_eq!(lock(), bad(75, "plinth lock: vg is not granted before the fencing of node 3\n"));
+    let lock = || host.run(crate::lock::run, "lock -n vg -- true");
+    assert_eq!(lock(), bad(75, "plinth lock: lock vg is blocked pending the fencing of node 3\n"));
     assert_eq!(lock(), bad(75, "plinth lock: vg is in use\n"));
 }
 
@@ -24,23 +24,23 @@ fn lock_refusal_reports_pending_fencing() {
 fn lockspace_join_reports_missing_quorum() {
     let mut cluster = four();
     (cluster.quorum.quorate, cluster.quorum.why) = (false, "1 of 4 votes".into());
-    let machine = TestHost::of(&cluster, &domain());
-    machine.answer(api::JoinLockspace::NAME, json!({}));
-    let (code, _, err) = machine.run(crate::dlm_tool::run, "dlm_tool join a");
-    assert_eq!((code, &*err), (0, "dlm_tool: no quorum: 1 of 4 votes; it is waited for, a minute at most\n"));
+    let host = TestHost::of(&cluster, &domain());
+    host.answer(api::JoinLockspace::NAME, json!({}));
+    let (code, _, err) = host.run(crate::dlm_tool::run, "dlm_tool join a");
+    assert_eq!((code, &*err), (0, "dlm_tool: no quorum: 1 of 4 votes; waiting for up to a minute\n"));
 }
 
 #[test]
 fn lockspaces_are_listed_as_json() {
-    let machine = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four(), &domain());
     let space = |name: &str| {
         json!({
             "name": name, "id": 7, "is_joined": true, "is_quorate": true, "members": [1], "joined": 1, "removed": 0, "failed": 0,
             "changes": [1, 1], "fencing": [], "locks": 0, "own_locks": 0, "resources": 0,
         })
     };
-    machine.answer(api::ListLockspaces::NAME, json!([space("a"), space("b")]));
-    let shown = |line| serde_json::from_str::<Value>(&machine.run(crate::dlm_tool::run, line).1).unwrap();
+    host.answer(api::ListLockspaces::NAME, json!([space("a"), space("b")]));
+    let shown = |line| serde_json::from_str::<Value>(&host.run(crate::dlm_tool::run, line).1).unwrap();
     assert_eq!(shown("dlm_tool ls --json"), json!([space("a"), space("b")]));
     assert_eq!(shown("dlm_tool ls b --json"), json!([space("b")]));
     assert_eq!(shown("dlm_tool status --json")["cluster"]["me"], 1);

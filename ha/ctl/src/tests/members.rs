@@ -7,7 +7,7 @@ use crate::{clustat, cluster, cman_tool};
 
 #[test]
 fn status_shows_four_nodes_and_quorum_disk() {
-    let machine = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four(), &domain());
     let text = "Version: 6.2.0
 Config Version: 36
 Cluster Name: mycluster
@@ -29,15 +29,15 @@ Node ID: 1
 Multicast addresses: 239.192.221.146 
 Node addresses: 192.168.12.240 
 ";
-    assert_eq!(machine.run(cman_tool::run, "cman_tool status"), ok(text));
-    let (code, json, _) = machine.run(cman_tool::run, "cman_tool status --json");
+    assert_eq!(host.run(cman_tool::run, "cman_tool status"), ok(text));
+    let (code, json, _) = host.run(cman_tool::run, "cman_tool status --json");
     assert_eq!((code, serde_json::from_str::<ClusterStatus>(&json).unwrap()), (0, four()));
-    assert_eq!(machine.run(cman_tool::run, "cman_tool version"), ok("6.2.0 config 36\n"));
+    assert_eq!(host.run(cman_tool::run, "cman_tool version"), ok("6.2.0 config 36\n"));
 }
 
 #[test]
 fn status_shows_activity_blocked_without_quorum() {
-    let (cluster, domain) = wounded();
+    let (cluster, domain) = degraded();
     let (code, text, _) = TestHost::of(&cluster, &domain).run(cman_tool::run, "cman_tool status");
     assert_eq!(code, 0);
     for line in [
@@ -52,8 +52,8 @@ fn status_shows_activity_blocked_without_quorum() {
 #[test]
 fn cman_tool_nodes_lists_and_filters_members() {
     let joined = time::iso(JOINED_UNIX);
-    let (cluster, domain) = wounded();
-    let machine = TestHost::of(&cluster, &domain);
+    let (cluster, domain) = degraded();
+    let host = TestHost::of(&cluster, &domain);
     let text = format!(
         "NOTE: There are 1 disallowed nodes,
       members list may seem inconsistent across the cluster
@@ -72,28 +72,31 @@ Node  Sts   Inc   Joined               Name
 ",
         time::iso(JOINED_UNIX + 60)
     );
-    assert_eq!(machine.run(cman_tool::run, "cman_tool nodes -a -f"), ok(&text));
-    let (code, one, _) = machine.run(cman_tool::run, "cman_tool -n web2 nodes --json");
+    assert_eq!(host.run(cman_tool::run, "cman_tool nodes -a -f"), ok(&text));
+    let (code, one, _) = host.run(cman_tool::run, "cman_tool -n web2 nodes --json");
     assert_eq!((code, serde_json::from_str::<Vec<NodeStatus>>(&one).unwrap()), (0, vec![node(2)]));
 
-    let machine = TestHost::of(&four(), &super::domain());
+    let host = TestHost::of(&four(), &super::domain());
     let one = format!("Node  Sts   Inc   Joined               Name\n   2   M     10   {joined}  web2\n");
-    assert_eq!(machine.run(cman_tool::run, "cman_tool nodes -n web2"), ok(&one));
+    assert_eq!(host.run(cman_tool::run, "cman_tool nodes -n web2"), ok(&one));
     let fields = "cman_tool nodes -n web2 -F id,name,type,addr,votes,exp,state";
-    assert_eq!(machine.run(cman_tool::run, fields), ok("2 web2 M 192.168.12.241 1 6 Member \n"));
-    let (code, out, err) = machine.run(cman_tool::run, "cman_tool nodes -F id,zork");
-    assert!(code == 1 && out.is_empty() && err.contains("there is no field \"zork\"; id, name"), "{err}");
-    let none = bad(1, "cman_tool: the cluster has no node zork\n");
-    assert_eq!(machine.run(cman_tool::run, "cman_tool nodes -n web2 -n zork"), none);
+    assert_eq!(host.run(cman_tool::run, fields), ok("2 web2 M 192.168.12.241 1 6 Member \n"));
+    let (code, out, err) = host.run(cman_tool::run, "cman_tool nodes -F id,zork");
+    assert!(
+        code == 1 && out.is_empty() && err.contains("unknown field \"zork\"; valid fields: id, name"),
+        "{err}"
+    );
+    let none = bad(1, "cman_tool: unknown node zork\n");
+    assert_eq!(host.run(cman_tool::run, "cman_tool nodes -n web2 -n zork"), none);
 }
 
 #[test]
 fn cman_tool_commands_send_expected_requests() {
-    let machine = TestHost::of(&four(), &domain());
+    let host = TestHost::of(&four(), &domain());
     for op in ["cluster.join", "cluster.leave", "cluster.expected", "cluster.kill", "log.level"] {
-        machine.answer(op, json!({}));
+        host.answer(op, json!({}));
     }
-    let run = |line: &str| (machine.run(cman_tool::run, line), machine.asked());
+    let run = |line: &str| (host.run(cman_tool::run, line), host.take_requests());
     for (line, op, body) in [
         ("cman_tool join -w -q -t 5", "cluster.join", json!(null)),
         ("cman_tool leave remove -w", "cluster.leave", json!({ "remove": true, "force": false })),
@@ -108,49 +111,49 @@ fn cman_tool_commands_send_expected_requests() {
     }
     assert_eq!(run("cman_tool wait -q"), (ok(""), vec![]));
 
-    machine.answer("cluster.votes", json!({ "from": 35, "to": 36, "later": ["a thing"] }));
-    let said = "Config file updated from version 35 to 36\n\nUpdate complete.\n";
+    host.answer("cluster.votes", json!({ "from": 35, "to": 36, "later": ["a thing"] }));
+    let output = "Config file updated from version 35 to 36\n\nUpdate complete.\n";
     let body = json!({ "node": "web2", "votes": 2 });
     assert_eq!(
         run("cman_tool votes -v 2 -n web2"),
-        ((0, said.into(), "Note: a thing\n".into()), vec![("cluster.votes".to_owned(), body)])
+        ((0, output.into(), "Note: a thing\n".into()), vec![("cluster.votes".to_owned(), body)])
     );
-    machine.answer("cluster.configure", json!({ "from": 36, "to": 37 }));
+    host.answer("cluster.configure", json!({ "from": 36, "to": 37 }));
     let text = "<cluster name=\"a\" config_version=\"37\"><clusternodes><clusternode name=\"web1\" nodeid=\"1\"/>\
                 </clusternodes></cluster>";
-    machine.put("/etc/cluster/cluster.conf", text);
+    host.put("/etc/cluster/cluster.conf", text);
     for line in ["version -r", "version -r 37", "version -r37"] {
-        let said = "Config file updated from version 36 to 37\n\nUpdate complete.\n";
+        let output = "Config file updated from version 36 to 37\n\nUpdate complete.\n";
         let body = json!({ "text": text });
-        let asked = vec![("cluster.configure".to_owned(), body)];
-        assert_eq!(run(&format!("cman_tool {line}")), (ok(said), asked), "{line}");
+        let requests = vec![("cluster.configure".to_owned(), body)];
+        assert_eq!(run(&format!("cman_tool {line}")), (ok(output), requests), "{line}");
     }
     assert!(run("cman_tool version -r 38").0.2.contains("has config_version 37"));
 }
 
 #[test]
 fn waiting_for_quorum_times_out() {
-    let (cluster, domain) = wounded();
-    let machine = TestHost::of(&cluster, &domain);
-    let late = bad(2, "Timed-out waiting for cluster\n");
-    assert_eq!(machine.run(cman_tool::run, "cman_tool wait -q -t 1"), late);
+    let (cluster, domain) = degraded();
+    let host = TestHost::of(&cluster, &domain);
+    let timed_out = bad(2, "Timed-out waiting for cluster\n");
+    assert_eq!(host.run(cman_tool::run, "cman_tool wait -q -t 1"), timed_out);
     // Quorum is gained during the wait.
-    machine.answer("cluster.status", json!(four()));
-    assert_eq!(machine.run(cman_tool::run, "cman_tool wait -q"), ok(""));
+    host.answer("cluster.status", json!(four()));
+    assert_eq!(host.run(cman_tool::run, "cman_tool wait -q"), ok(""));
 }
 
 #[test]
 fn cman_tool_reports_refused_commands() {
-    let machine = TestHost::of(&four(), &domain());
-    machine.refuse("cluster.join", "joined", "this node is in mycluster");
-    machine.refuse(
+    let host = TestHost::of(&four(), &domain());
+    host.refuse("cluster.join", "joined", "this node is in mycluster");
+    host.refuse(
         "cluster.expected",
         "refused",
-        "expected votes must be 1 to 6, the sum of all that there are",
+        "expected votes must be between 1 and 6, the sum of all configured votes",
     );
-    machine.refuse("cluster.kill", "unknown_node", "there is no node zork");
-    machine.refuse("cluster.leave", "busy", "a service runs here");
-    for (line, words) in [
+    host.refuse("cluster.kill", "unknown_node", "there is no node zork");
+    host.refuse("cluster.leave", "busy", "a service runs here");
+    for (line, expected) in [
         ("status nodes", "cman_tool: can't specify two operations"),
         ("zork", "cman_tool: unknown option zork"),
         ("-a", "cman_tool: no operation specified"),
@@ -158,40 +161,46 @@ fn cman_tool_reports_refused_commands() {
         ("expected -e -2", "cman_tool: argument to e cannot be negative"),
         ("status -z", "cman_tool: invalid option -- 'z'\nPlease use '-h' for usage."),
         ("join", "cman_tool: Node is already active"),
-        ("join -n web2 -w", "cman_tool: -n: all members go by the same cluster.conf; change it there"),
+        (
+            "join -n web2 -w",
+            "cman_tool: -n is not supported because all members use the same cluster.conf; change the setting there",
+        ),
         ("join -t 5", "cman_tool: timeout is only appropriate with wait"),
-        ("join -v 2", "cman_tool: -v: all members go by the same cluster.conf; change it there"),
+        (
+            "join -v 2",
+            "cman_tool: -v is not supported because all members use the same cluster.conf; change the setting there",
+        ),
         (
             "expected -e 7",
-            "cman_tool: can't set expected votes: expected votes must be 1 to 6, the sum of all that there are",
+            "cman_tool: can't set expected votes: expected votes must be between 1 and 6, the sum of all configured votes",
         ),
         ("leave", "cman_tool: Error leaving cluster: a service runs here"),
         ("kill", "cman_tool: No node name specified\n"),
         ("kill -n zork", "Can't kill node zork : there is no node zork"),
     ] {
         let line = format!("cman_tool {line}");
-        assert_eq!(machine.run(cman_tool::run, &line), bad(1, &format!("{words}\n")), "{line}");
+        assert_eq!(host.run(cman_tool::run, &line), bad(1, &format!("{expected}\n")), "{line}");
     }
 }
 
 /// plinthd joins automatically at startup, so a join that waits succeeds even if the node is already a member.
 #[test]
 fn join_with_wait_accepts_existing_membership() {
-    let machine = TestHost::of(&four(), &domain());
-    machine.refuse("cluster.join", "joined", "this node is in mycluster");
-    assert_eq!(machine.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
-    let (cluster, domain) = wounded();
-    let machine = TestHost::of(&cluster, &domain);
-    machine.refuse("cluster.join", "joined", "this node is in mycluster");
-    let late = bad(2, "Timed-out waiting for cluster\n");
-    assert_eq!(machine.run(cman_tool::run, "cman_tool join -q -t 1"), late);
+    let host = TestHost::of(&four(), &domain());
+    host.refuse("cluster.join", "joined", "this node is in mycluster");
+    assert_eq!(host.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
+    let (cluster, domain) = degraded();
+    let host = TestHost::of(&cluster, &domain);
+    host.refuse("cluster.join", "joined", "this node is in mycluster");
+    let timed_out = bad(2, "Timed-out waiting for cluster\n");
+    assert_eq!(host.run(cman_tool::run, "cman_tool join -q -t 1"), timed_out);
 }
 
 #[test]
 fn cman_tool_prints_usage_per_operation() {
-    let machine = TestHost::quiet();
+    let host = TestHost::quiet();
     let usage = |line| {
-        let (code, text, err) = machine.run(cman_tool::run, line);
+        let (code, text, err) = host.run(cman_tool::run, line);
         assert_eq!((code, err.as_str()), (0, ""));
         text
     };
@@ -199,7 +208,7 @@ fn cman_tool_prints_usage_per_operation() {
     let head = "Usage:\n\ncman_tool <join|leave|";
     assert!(all.starts_with(head) && all.contains("\njoin ") && all.contains("\nnodes "), "{all}");
     assert!(one.starts_with(head) && one.contains("\nleave\n") && !one.contains("\njoin "), "{one}");
-    assert!(one.ends_with("force            Leave even if something uses the cluster\n"), "{one}");
+    assert!(one.ends_with("force            Leave even if the cluster is in use\n"), "{one}");
 }
 
 #[test]
@@ -208,22 +217,22 @@ fn tools_report_when_no_cluster_is_running() {
     let ops = ["cluster.status", "fence.status", "cluster.leave"];
     let out = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
     let old = TestHost::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
-    for machine in [TestHost::quiet(), out, old] {
-        for word in ["status", "nodes", "services", "leave", "wait"] {
-            let line = format!("cman_tool {word}");
-            assert_eq!(machine.run(cman_tool::run, &line), bad(1, &format!("cman_tool: {none}\n")), "{line}");
+    for host in [TestHost::quiet(), out, old] {
+        for operation in ["status", "nodes", "services", "leave", "wait"] {
+            let line = format!("cman_tool {operation}");
+            assert_eq!(host.run(cman_tool::run, &line), bad(1, &format!("cman_tool: {none}\n")), "{line}");
         }
-        let words = "Could not connect to CMAN: No such file or directory\n";
-        assert_eq!(machine.run(clustat::run, "clustat"), bad(1, words));
-        assert_eq!(machine.run(clustat::run, "clustat -Q"), bad(1, words));
-        assert_eq!(machine.run(cluster::run, "cluster status").0, 20);
+        let expected = "Could not connect to CMAN: No such file or directory\n";
+        assert_eq!(host.run(clustat::run, "clustat"), bad(1, expected));
+        assert_eq!(host.run(clustat::run, "clustat -Q"), bad(1, expected));
+        assert_eq!(host.run(cluster::run, "cluster status").0, 20);
     }
 }
 
 #[test]
 fn clustat_shows_members() {
-    let machine = TestHost::of(&four(), &domain());
-    let (code, text, err) = machine.run(clustat::run, "clustat");
+    let host = TestHost::of(&four(), &domain());
+    let (code, text, err) = host.run(clustat::run, "clustat");
     let (first, rest) = text.split_once('\n').unwrap();
     assert!(first.starts_with("Cluster Status for mycluster @ "), "{first}");
     let members = " Member Name                             ID   Status
@@ -241,21 +250,21 @@ fn clustat_shows_members() {
 "
     );
     assert_eq!((code, rest, err.as_str()), (0, all.as_str(), ""));
-    assert_eq!(machine.run(clustat::run, "clustat -m web1"), ok(&format!("{members}{web1}")));
-    assert_eq!(machine.run(clustat::run, "clustat -m zork"), bad(255, ""));
-    assert_eq!(machine.run(clustat::run, "clustat -Q"), ok(""));
-    assert_eq!(machine.run(clustat::run, "clustat -I"), ok("0x00000001\n"));
+    assert_eq!(host.run(clustat::run, "clustat -m web1"), ok(&format!("{members}{web1}")));
+    assert_eq!(host.run(clustat::run, "clustat -m zork"), bad(255, ""));
+    assert_eq!(host.run(clustat::run, "clustat -Q"), ok(""));
+    assert_eq!(host.run(clustat::run, "clustat -I"), ok("0x00000001\n"));
     let both = "Error: Options '-i' and '-x' are mutually exclusive\n";
-    assert_eq!(machine.run(clustat::run, "clustat -i 1 -x"), (1, both.into(), String::new()));
+    assert_eq!(host.run(clustat::run, "clustat -i 1 -x"), (1, both.into(), String::new()));
 
-    let (mut cluster, domain) = wounded();
+    let (mut cluster, domain) = degraded();
     // Two nodes are missing from cluster.conf, and one of them is online.
     cluster.nodes[1].configured = false;
     cluster.nodes[3].configured = false;
-    let machine = TestHost::of(&cluster, &domain);
-    assert_eq!(machine.run(clustat::run, "clustat -Q"), bad(1, ""));
-    assert_eq!(machine.run(clustat::run, "clustat -m web3").0, 1);
-    let (_, text, _) = machine.run(clustat::run, "clustat");
+    let host = TestHost::of(&cluster, &domain);
+    assert_eq!(host.run(clustat::run, "clustat -Q"), bad(1, ""));
+    assert_eq!(host.run(clustat::run, "clustat -m web3").0, 1);
+    let (_, text, _) = host.run(clustat::run, "clustat");
     assert!(
         text.contains("Inquorate") && text.contains("2 Online, Estranged\n") && !text.contains("web4"),
         "{text}"
@@ -290,35 +299,32 @@ fn clustat_prints_xml() {
 
 #[test]
 fn cluster_status_prints_summary() {
-    let machine = TestHost::of(&four(), &domain());
-    let (code, text, _) = machine.run(cluster::run, "cluster status");
+    let host = TestHost::of(&four(), &domain());
+    let (code, text, _) = host.run(cluster::run, "cluster status");
     let begin = "Cluster mycluster, configuration 36, epoch 12
-quorate: 6 of 6 votes are here, 4 are needed
-a dead node is out of the view within 760 ms, and fencing begins 0 ms later
+quorate: 6 of 6 votes present, 4 needed
+a failed node is removed from the membership within 760 ms, and fencing starts 0 ms later
 
 Nodes
    1 web1  votes 1, member since ";
     assert!(code == 0 && text.starts_with(begin), "{code}\n{text}");
 
-    let (cluster, domain) = wounded();
-    let machine = TestHost::of(&cluster, &domain);
-    let (code, text, _) = machine.run(crate::cluster::run, "cluster status");
-    let end = "   3 web3  votes 1, has old state to give up
+    let (cluster, domain) = degraded();
+    let host = TestHost::of(&cluster, &domain);
+    let (code, text, _) = host.run(crate::cluster::run, "cluster status");
+    let end = "   3 web3  votes 1, must discard stale state
    4 web4  votes 1, away
 
 Quorum disk
-  /dev/sdb1: web1 is its master
+  /dev/sdb1: node 1 is the master
 
-To be fenced
-  web4: web1 fences it (failed attempts: 0)
+Pending fencing
+  web4: being fenced by web1 (failed attempts: 0)
 ";
     assert!(code == 3 && text.contains("\nNOT quorate: ") && text.ends_with(end), "{code}\n{text}");
 
-    machine.answer(
-        "cluster.explain",
-        json!(["web4 was lost without a clean leave.", "It is not proven harmless yet."]),
-    );
-    let said = ok("web4 was lost without a clean leave.\nIt is not proven harmless yet.\n");
-    assert_eq!(machine.run(crate::cluster::run, "cluster explain web4"), said);
-    assert_eq!(machine.asked(), [("cluster.explain".to_owned(), json!({ "node": "web4" }))]);
+    host.answer("cluster.explain", json!(["web4 left the cluster uncleanly.", "It is not fenced yet."]));
+    let output = ok("web4 left the cluster uncleanly.\nIt is not fenced yet.\n");
+    assert_eq!(host.run(crate::cluster::run, "cluster explain web4"), output);
+    assert_eq!(host.take_requests(), [("cluster.explain".to_owned(), json!({ "node": "web4" }))]);
 }

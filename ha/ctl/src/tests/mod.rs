@@ -30,8 +30,8 @@ type CommandOutput = (i32, String, String);
 /// A mock plinthd. It returns the queued replies for each operation in order, and repeats the last one.
 #[derive(Default)]
 struct MockDaemon {
-    answers: Mutex<BTreeMap<String, Vec<Result<Value, Failure>>>>,
-    asked: Mutex<Vec<(String, Value)>>,
+    replies: Mutex<BTreeMap<String, Vec<Result<Value, Failure>>>>,
+    requests: Mutex<Vec<(String, Value)>>,
 }
 
 impl ControlHandler for MockDaemon {
@@ -42,78 +42,78 @@ impl ControlHandler for MockDaemon {
         body: Value,
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        self.asked.lock().unwrap().push((op.to_owned(), body));
-        let mut all = self.answers.lock().unwrap();
+        self.requests.lock().unwrap().push((op.to_owned(), body));
+        let mut all = self.replies.lock().unwrap();
         if op == "services.status" && !all.contains_key(op) {
             // Behave like a daemon version without service support.
             return Err(Failure::new(Failure::UNKNOWN_OP, op));
         }
-        let answers = all.get_mut(op).unwrap_or_else(|| panic!("nobody expected {op}"));
-        if answers.len() > 1 { answers.remove(0) } else { answers[0].clone() }
+        let replies = all.get_mut(op).unwrap_or_else(|| panic!("unexpected request {op}"));
+        if replies.len() > 1 { replies.remove(0) } else { replies[0].clone() }
     }
 }
 
 /// A host's files and, optionally, its mock plinthd.
 struct TestHost {
-    folder: world::TestDir,
-    play: Arc<MockDaemon>,
+    dir: world::TestDir,
+    daemon: Arc<MockDaemon>,
     _server: Option<ControlServer>,
 }
 
 impl TestHost {
     /// Creates a host without a plinthd.
     fn quiet() -> TestHost {
-        TestHost { folder: world::TestDir::new(), play: Arc::default(), _server: None }
+        TestHost { dir: world::TestDir::new(), daemon: Arc::default(), _server: None }
     }
 
     /// Creates a host whose plinthd returns these values for `cluster.status` and `fence.status`.
     fn of(cluster: &ClusterStatus, domain: &FenceDomain) -> TestHost {
-        let mut machine = TestHost::quiet();
-        machine.answer("cluster.status", json!(cluster));
-        machine.answer("fence.status", json!(domain));
-        machine.listen();
-        machine
+        let mut host = TestHost::quiet();
+        host.answer("cluster.status", json!(cluster));
+        host.answer("fence.status", json!(domain));
+        host.listen();
+        host
     }
 
     /// Creates a host whose plinthd rejects all of `ops` with the given error.
     fn refusing(ops: &[&str], kind: &'static str, message: &str) -> TestHost {
-        let mut machine = TestHost::quiet();
-        ops.iter().for_each(|op| machine.refuse(op, kind, message));
-        machine.listen();
-        machine
+        let mut host = TestHost::quiet();
+        ops.iter().for_each(|op| host.refuse(op, kind, message));
+        host.listen();
+        host
     }
 
     fn listen(&mut self) {
-        let play = Arc::clone(&self.play) as Arc<dyn ControlHandler>;
-        self._server = Some(ControlServer::bind(&self.folder.path("run/plinth/control"), play).unwrap());
+        let daemon = Arc::clone(&self.daemon) as Arc<dyn ControlHandler>;
+        self._server = Some(ControlServer::bind(&self.dir.path("run/plinth/control"), daemon).unwrap());
     }
 
     fn answer(&self, op: &str, value: Value) {
-        self.play.answers.lock().unwrap().entry(op.into()).or_default().push(Ok(value));
+        self.daemon.replies.lock().unwrap().entry(op.into()).or_default().push(Ok(value));
     }
 
     fn refuse(&self, op: &str, kind: &'static str, message: &str) {
         let failure = Failure::new(control::FailureKind::new(kind), message);
-        self.play.answers.lock().unwrap().entry(op.into()).or_default().push(Err(failure));
+        self.daemon.replies.lock().unwrap().entry(op.into()).or_default().push(Err(failure));
     }
 
     /// Takes the requests received so far, excluding state queries.
-    fn asked(&self) -> Vec<(String, Value)> {
-        let mut all = std::mem::take(&mut *self.play.asked.lock().unwrap());
+    fn take_requests(&self) -> Vec<(String, Value)> {
+        let mut all = std::mem::take(&mut *self.daemon.requests.lock().unwrap());
         all.retain(|(op, _)| !op.ends_with(".status") && op != "services.configuration");
         all
     }
 
     fn path(&self, path: &str) -> PathBuf {
-        self.folder.path(path)
+        self.dir.path(path)
     }
 
     fn put(&self, path: &str, text: &str) {
-        self.folder.put(path, text);
+        self.dir.put(path, text);
     }
 
     fn text(&self, path: &str) -> String {
-        self.folder.text(path)
+        self.dir.text(path)
     }
 
     fn run(&self, command: CommandFn, line: &str) -> CommandOutput {
@@ -122,7 +122,7 @@ impl TestHost {
 
     fn run_with(&self, command: CommandFn, line: &str, input: &str) -> CommandOutput {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        Terminal::capture(self.folder.root(), input, |t| command(&args, t))
+        Terminal::capture(self.dir.root(), input, |t| command(&args, t))
     }
 }
 
@@ -170,7 +170,7 @@ fn four() -> ClusterStatus {
             device: Some(2),
             total: 6,
             quorum: 4,
-            why: "6 of 6 votes are here, 4 are needed".into(),
+            why: "6 of 6 votes present, 4 needed".into(),
         },
         two_node: false,
         has_state: true,
@@ -179,7 +179,7 @@ fn four() -> ClusterStatus {
             master: Some(NodeId(1)),
             device: "/dev/sdb1".into(),
             online: true,
-            state: "web1 is its master".into(),
+            state: "node 1 is the master".into(),
         }),
         nodes: (1..=4).map(node).collect(),
         budget: FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 },
@@ -204,17 +204,17 @@ fn record(node: u32, success: bool) -> FenceRecord {
         master: NodeId(1),
         by: "web1, storage (san)".into(),
         success,
-        why: (!success).then(|| "san: no answer within 60 s".into()),
+        why: (!success).then(|| "san: timed out after 60 s".into()),
         took_ms: 40,
     }
 }
 
 fn victim(node: u32) -> VictimStatus {
-    VictimStatus { node: NodeId(node), state: "web1 fences it".into(), attempts: 0 }
+    VictimStatus { node: NodeId(node), state: "being fenced by web1".into(), attempts: 0 }
 }
 
 /// A cluster in which the fourth node has failed and the third has returned with stale state.
-fn wounded() -> (ClusterStatus, FenceDomain) {
+fn degraded() -> (ClusterStatus, FenceDomain) {
     let (mut cluster, mut domain) = (four(), domain());
     let (third, fourth) = (2, 3);
     cluster.nodes[third].standing = NodeStanding::Stale;

@@ -5,19 +5,19 @@ use ha_manager::api::ServiceState::{Disabled, Failed, Started, Stopped};
 use ha_manager::api::{AdminRefusal, ManagerStatus};
 use serde_json::{Value, json};
 
-use super::service_status::{TREES, failure, idle, instance, machine, service, web};
+use super::service_status::{TREES, failure, host_with_services, idle, instance, service, web};
 use super::{CommandOutput, TestHost, ok};
 use crate::clusvcadm;
 
 /// Returns the command's output and the requests that it sent.
 fn call(before: &ManagerStatus, line: &str, after: &ManagerStatus) -> (CommandOutput, Vec<Value>) {
-    let machine = machine(TREES, before);
-    machine.answer("services.wish", json!(after));
-    (run(&machine, line), machine.asked().into_iter().map(|(_, wish)| wish).collect())
+    let host = host_with_services(TREES, before);
+    host.answer("services.wish", json!(after));
+    (run(&host, line), host.take_requests().into_iter().map(|(_, request)| request).collect())
 }
 
-fn run(machine: &TestHost, line: &str) -> CommandOutput {
-    machine.run(clusvcadm::run, format!("clusvcadm {line}").trim_end())
+fn run(host: &TestHost, line: &str) -> CommandOutput {
+    host.run(clusvcadm::run, format!("clusvcadm {line}").trim_end())
 }
 
 #[test]
@@ -29,8 +29,8 @@ fn each_command_sends_matching_request() {
     let at = |node: &str| format!("{s} is now running on {node}\n");
     let enable = |node: Option<&str>| json!({ "enable": { "service": s, "node": node } });
     let relocate = |node: Option<&str>| json!({ "move": { "service": s, "node": node } });
-    let plain = |wish: &str| json!({ wish: { "service": s } });
-    for (before, line, after, begin, end, wish) in [
+    let plain = |request: &str| json!({ request: { "service": s } });
+    for (before, line, after, begin, end, request) in [
         (&off, "-e web", &on1, "Local machine trying to enable %", at("web1"), enable(Some("web1"))),
         (&off, "-e web -F", &on2, "Local machine trying to enable %", at("web2"), enable(None)),
         (&off, "-e web -m WEB2", &on2, "Member web2 trying to enable %", at("web2"), enable(Some("web2"))),
@@ -58,7 +58,7 @@ fn each_command_sends_matching_request() {
         ),
     ] {
         let text = format!("{}...Success\n{end}", begin.replace('%', s));
-        assert_eq!(call(before, line, after), (ok(&text), vec![wish]), "{line}");
+        assert_eq!(call(before, line, after), (ok(&text), vec![request]), "{line}");
     }
     assert_eq!(call(&on1, "-q -d web", &off).0, ok(""));
     let all: Value = serde_json::from_str(&call(&on1, "--json -r web", &on2).0.1).unwrap();
@@ -96,17 +96,15 @@ fn promotable_clone_is_reported_on_promoted_node() {
         instances[promoted].role = Some(Role::Promoted);
         ManagerStatus { services: vec![service("disk", Started, &["web1", "web2"])], instances, ..idle() }
     };
-    let machine = machine(r#"<master id="disk"><primitive id="r0" agent="ocf:a:b"/></master>"#, &status(0));
-    machine.answer("services.wish", json!(status(1)));
-    assert_eq!(
-        run(&machine, "-r r0"),
-        ok("Trying to relocate disk...Success\ndisk is now running on web2\n")
-    );
+    let host =
+        host_with_services(r#"<master id="disk"><primitive id="r0" agent="ocf:a:b"/></master>"#, &status(0));
+    host.answer("services.wish", json!(status(1)));
+    assert_eq!(run(&host, "-r r0"), ok("Trying to relocate disk...Success\ndisk is now running on web2\n"));
 }
 
 #[test]
 fn error_messages_and_codes_match_rgmanager() {
-    for (refusal, code, words) in [
+    for (refusal, code, message) in [
         (AdminRefusal::NoQuorum, 247, "Operation requires quorum"),
         (AdminRefusal::UnknownService, 252, "Service does not exist"),
         (AdminRefusal::UnknownNode, 244, "Target node dead / nonexistent"),
@@ -117,18 +115,18 @@ fn error_messages_and_codes_match_rgmanager() {
         (AdminRefusal::Impossible, 241, "Service not runnable"),
         (AdminRefusal::Pending, 243, "Fencing operation pending; try again later"),
     ] {
-        let machine = machine(TREES, &web(Started, &["web1"]));
-        machine.refuse("services.wish", refusal.kind(), "the\nreason");
+        let host = host_with_services(TREES, &web(Started, &["web1"]));
+        host.refuse("services.wish", refusal.kind(), "the\nreason");
         let err = if code == 0 { "" } else { "clusvcadm: the\\nreason\n" };
         assert_eq!(
-            run(&machine, "-r web"),
-            (code, format!("Trying to relocate service:web...{words}\n"), err.into())
+            run(&host, "-r web"),
+            (code, format!("Trying to relocate service:web...{message}\n"), err.into())
         );
     }
-    let machine = machine(TREES, &web(Disabled, &[]));
-    machine.refuse("services.wish", AdminRefusal::Impossible.kind(), "web1 is not in its domain");
-    machine.answer("services.wish", json!(web(Started, &["web2"])));
-    assert!(run(&machine, "-e web").1.ends_with("Success\nservice:web is now running on web2\n"));
+    let host = host_with_services(TREES, &web(Disabled, &[]));
+    host.refuse("services.wish", AdminRefusal::Impossible.kind(), "web1 is not in its domain");
+    host.answer("services.wish", json!(web(Started, &["web2"])));
+    assert!(run(&host, "-e web").1.ends_with("Success\nservice:web is now running on web2\n"));
 }
 
 #[test]
@@ -143,17 +141,20 @@ fn resource_groups_can_be_locked_and_unlocked() {
 #[test]
 fn invalid_command_line_sends_no_request() {
     let on = web(Started, &["web1"]);
-    for (line, wanted, words) in [
+    for (line, wanted, message) in [
         ("", 1, "usage"),
-        ("-d web -e web", 1, "one command at a time"),
-        ("-r web web2", 1, "a node follows -m"),
+        ("-d web -e web", 1, "specify only one command"),
+        ("-r web web2", 1, "use -m to specify a node"),
         ("-e web -F -m web2", 1, "Cannot use '-F'"),
         ("-r web -m web9", 1, "No matches for 'web9' found"),
         ("-r web -m web", 1, "More than one possible match for 'web' found"),
         ("-M guest -m web2", 248, "Invalid operation for resource"),
     ] {
-        let ((code, text, err), wishes) = call(&on, line, &on);
-        assert!(code == wanted && wishes.is_empty() && (text + &err).contains(words), "{line}: {code} {err}");
+        let ((code, text, err), requests) = call(&on, line, &on);
+        assert!(
+            code == wanted && requests.is_empty() && (text + &err).contains(message),
+            "{line}: {code} {err}"
+        );
     }
     let text = call(&on, "-r web -m web2.example.org", &web(Started, &["web2"])).0.1;
     assert!(

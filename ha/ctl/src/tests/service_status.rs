@@ -93,11 +93,11 @@ pub fn web(state: ServiceState, owners: &[&str]) -> ManagerStatus {
     }
 }
 
-pub fn machine(rm: &str, status: &ManagerStatus) -> TestHost {
-    let machine = TestHost::of(&four(), &domain());
-    machine.answer("services.status", json!(status));
-    machine.answer("services.configuration", json!(configuration(rm)));
-    machine
+pub fn host_with_services(rm: &str, status: &ManagerStatus) -> TestHost {
+    let host = TestHost::of(&four(), &domain());
+    host.answer("services.status", json!(status));
+    host.answer("services.configuration", json!(configuration(rm)));
+    host
 }
 
 const HEADING: &str = " Service Name                   Owner (Last)                   State         \n \
@@ -107,8 +107,8 @@ const GUEST: &str = " vm:guest                       (none)                     
 
 #[test]
 fn clustat_lists_services_below_the_members() {
-    let machine = machine(TREES, &web(ServiceState::Started, &["web2"]));
-    let (code, text, err) = machine.run(clustat::run, "clustat");
+    let host = host_with_services(TREES, &web(ServiceState::Started, &["web2"]));
+    let (code, text, err) = host.run(clustat::run, "clustat");
     let end = format!(
         " web1                                        1 Online, Local, rgmanager
  web2                                        2 Online, rgmanager
@@ -119,17 +119,17 @@ fn clustat_lists_services_below_the_members() {
 {HEADING}{WEB}{GUEST}"
     );
     assert!(code == 0 && err.is_empty() && text.ends_with(&end), "{text}{err}");
-    assert_eq!(machine.run(clustat::run, "clustat -s web"), ok(&format!("{HEADING}{WEB}")));
+    assert_eq!(host.run(clustat::run, "clustat -s web"), ok(&format!("{HEADING}{WEB}")));
     assert_eq!(
-        machine.run(clustat::run, "clustat -s vm:guest"),
+        host.run(clustat::run, "clustat -s vm:guest"),
         (119, format!("{HEADING}{GUEST}"), String::new())
     );
     assert_eq!(
-        machine.run(clustat::run, "clustat -s zork"),
-        super::bad(255, "clustat: there is no service \"zork\"\n")
+        host.run(clustat::run, "clustat -s zork"),
+        super::bad(255, "clustat: unknown service \"zork\"\n")
     );
-    assert!(!machine.run(clustat::run, "clustat -m web2").1.contains("service:web"));
-    let all: Value = serde_json::from_str(&machine.run(clustat::run, "clustat --json -s web").1).unwrap();
+    assert!(!host.run(clustat::run, "clustat -m web2").1.contains("service:web"));
+    let all: Value = serde_json::from_str(&host.run(clustat::run, "clustat --json -s web").1).unwrap();
     assert_eq!((&all["name"], &all["services"][0]["owners"]), (&json!("mycluster"), &json!(["web2"])));
 }
 
@@ -139,7 +139,7 @@ fn clustat_shows_frozen_partial_and_recoverable_services() {
     (status.services[0].frozen, status.services[0].last_owner) = (true, Some("web3".into()));
     status.instances.pop();
     status.notices.push("service:web is frozen\n\x1b[2J".into());
-    let frozen = machine(TREES, &status);
+    let frozen = host_with_services(TREES, &status);
     let (_, text, err) = frozen.run(clustat::run, "clustat");
     assert!(text.contains(" web2                           started   [ZP]\n"), "{text}");
     assert_eq!(
@@ -164,16 +164,18 @@ fn clustat_shows_frozen_partial_and_recoverable_services() {
     assert_eq!(frozen.run(clustat::run, "clustat -x -s web"), ok(&xml));
     let whole = frozen.run(clustat::run, "clustat -x").1;
     assert!(whole.contains("groupmember=\"1\"") && whole.matches("rgmanager=\"1\"").count() == 3, "{whole}");
-    let (code, text, _) =
-        machine(TREES, &web(ServiceState::Recoverable, &["web2"])).run(clustat::run, "clustat -s web");
+    let (code, text, _) = host_with_services(TREES, &web(ServiceState::Recoverable, &["web2"]))
+        .run(clustat::run, "clustat -s web");
     assert!(code == 117 && text.contains(" (web2) "), "{text}");
 }
 
 #[test]
 fn inquorate_node_does_not_report_services_as_stopped() {
     let notices = vec!["this node has no quorum".into()];
-    let alone =
-        machine(TREES, &ManagerStatus { coordinator: None, notices, ..web(ServiceState::Stopped, &[]) });
+    let alone = host_with_services(
+        TREES,
+        &ManagerStatus { coordinator: None, notices, ..web(ServiceState::Stopped, &[]) },
+    );
     assert!(!alone.run(clustat::run, "clustat").1.contains("service:web"));
     assert_eq!(
         alone.run(clustat::run, "clustat -s web"),
@@ -183,13 +185,13 @@ fn inquorate_node_does_not_report_services_as_stopped() {
 
 #[test]
 fn clustat_without_services_matches_output_with_older_daemon() {
-    let (new, old) = (machine("", &idle()), TestHost::of(&four(), &domain()));
+    let (new, old) = (host_with_services("", &idle()), TestHost::of(&four(), &domain()));
     for line in ["clustat -x", "clustat --json", "clustat -m web1", "clustat -l"] {
-        let said = |machine: &TestHost| {
-            let (code, text, err) = machine.run(clustat::run, line);
+        let output = |host: &TestHost| {
+            let (code, text, err) = host.run(clustat::run, line);
             (code, text.lines().filter(|l| !l.contains(" @ ")).collect::<Vec<_>>().join("\n"), err)
         };
-        assert_eq!(said(&new), said(&old), "{line}");
+        assert_eq!(output(&new), output(&old), "{line}");
     }
     let broken = TestHost::of(&four(), &domain());
     broken.answer("services.status", json!("zork"));

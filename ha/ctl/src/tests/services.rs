@@ -16,10 +16,10 @@ const CONF: &str = r#"<cluster name="c" config_version="1">
 
 /// Runs a command. `FILE`, in `line` and in the error output, stands for a file that contains `conf`.
 fn run(command: super::CommandFn, conf: &str, line: &str) -> CommandOutput {
-    let machine = TestHost::quiet();
-    machine.put("/tmp/c.conf", conf);
-    let path = machine.path("/tmp/c.conf").display().to_string();
-    let (code, out, err) = machine.run(command, &line.replace("FILE", &path));
+    let host = TestHost::quiet();
+    host.put("/tmp/c.conf", conf);
+    let path = host.path("/tmp/c.conf").display().to_string();
+    let (code, out, err) = host.run(command, &line.replace("FILE", &path));
     (code, out, err.replace(&path, "FILE"))
 }
 
@@ -81,26 +81,27 @@ fn rg_test_simulates_start_and_stop_without_running_agents() {
         serde_json::from_str(&run(rg_test::run, CONF, "rg_test --json noop FILE stop service san").1)
             .unwrap();
     assert_eq!(down["steps"], json!(["script:tgt", "ip:10.9.0.5", "service:san"]));
-    let refused = "rg_test: agents are not run; `rg_test noop` shows what they would be asked\n";
+    let refused =
+        "rg_test: running agents is not supported; use `rg_test noop` to show which operations would run\n";
     assert_eq!(run(rg_test::run, CONF, "rg_test test FILE start service san"), bad(1, refused));
 }
 
 #[test]
 fn errors_are_reported_with_position() {
     let wrong = CONF.replace("ref=\"tgt\"", "ref=\"tgd\"");
-    let said = "FILE: line 7, column 40: there is no script \"tgd\" in resources; is it tgt?\n";
-    assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), bad(1, said));
+    let expected = "FILE: line 7, column 40: script \"tgd\" is not defined in resources; did you mean tgt?\n";
+    assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), bad(1, expected));
     let (code, out, _) = run(rg_test::run, &wrong, "rg_test test FILE --json");
     assert_eq!((code, &serde_json::from_str::<Value>(&out).unwrap()["problems"][0]["line"]), (1, &json!(7)));
-    let said = "plinth service: there is no service \"sam\"; is it san?\n";
-    assert_eq!(run(service::run, CONF, "service explain sam --config FILE"), bad(1, said));
-    let said = "plinth service: there is no node \"n4\"; there are n1, n2, n3\n";
-    assert_eq!(run(service::run, CONF, "service explain san --config FILE --without n4"), bad(1, said));
+    let expected = "plinth service: unknown service \"sam\"; did you mean san?\n";
+    assert_eq!(run(service::run, CONF, "service explain sam --config FILE"), bad(1, expected));
+    let expected = "plinth service: unknown node \"n4\"; the configured nodes are n1, n2, n3\n";
+    assert_eq!(run(service::run, CONF, "service explain san --config FILE --without n4"), bad(1, expected));
 }
 
 #[test]
 fn explain_shows_placement_and_failover() {
-    let service_status = "service:san would run on n2.
+    let expected = "service:san would run on n2.
 
 Nodes:
   n1, score 1990: n2 has a higher score
@@ -108,17 +109,17 @@ Nodes:
   n2, score 2000: chosen
          2000  priority 1 in failover domain d
   n3, score -INFINITY: not allowed
-    -INFINITY  no member of the restricted failover domain d
+    -INFINITY  not a member of restricted failover domain d
 
-Steps (those of one number go at once):
+Steps (steps with the same number run concurrently):
    1  start service:san on n2
    2  start service:san/ip:10.9.0.5 on n2
    3  start service:san/script:tgt on n2
 
-If a node died then, and the others kept quorum:
+If a node then failed and the others kept quorum:
   without n2 it would run on n1
 ";
-    assert_eq!(run(service::run, CONF, "service explain san --config FILE"), super::ok(service_status));
+    assert_eq!(run(service::run, CONF, "service explain san --config FILE"), super::ok(expected));
     let out = run(service::run, CONF, "service explain san --config FILE --without n2 --json").1;
     let all: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(all["explanation"]["steps"][0], json!(["fence n2"]));

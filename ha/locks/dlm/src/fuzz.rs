@@ -15,7 +15,7 @@ const FAULTY_NODE: NodeId = NodeId(3);
 /// The maximum number of frames and group messages that one input may cause. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 100_000;
 
-fn life(node: NodeId) -> NodeIncarnation {
+fn incarnation_of(node: NodeId) -> NodeIncarnation {
     NodeIncarnation { cluster: "fuzz".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
@@ -36,23 +36,26 @@ impl World {
                 world.machines.push(Lockspace::new(LockspaceConfig { me: node, id: 1, tail: 0 }));
             }
             all.push(node);
-            world.members(&all, vec![life(node)], Vec::new());
+            world.members(&all, vec![incarnation_of(node)], Vec::new());
             if node != FAULTY_NODE {
                 let machine = &mut world.machines[all.len() - 1];
-                machine.handle_group_event(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+                machine.handle_group_event(
+                    NOW,
+                    &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+                );
                 machine.handle_lease(NOW, Mono::NEVER);
             }
             world.carry();
         }
-        // The liar requests the state as an honest member would, so that its messages are accepted.
-        world.hear(FAULTY_NODE, LockspaceBroadcast::Ask { number: 1 }.encode());
+        // The faulty member requests the state as an honest member would, so that its messages are accepted.
+        world.deliver(FAULTY_NODE, LockspaceBroadcast::Ask { number: 1 }.encode());
         let mut held = Vec::new();
         for (n, name) in [b"one", b"two"].into_iter().enumerate() {
             let request = LockRequest { name, mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 7 };
             match world.machines[n].lock(NOW, &request) {
                 Ok(LockReply::Done(done)) => held.push(done.lock),
                 Ok(LockReply::Waits(lock)) => held.push(lock),
-                Err(refusal) => panic!("it may: {refusal}"),
+                Err(refusal) => panic!("the lock request was refused: {refusal}"),
             }
         }
         world.carry();
@@ -61,14 +64,14 @@ impl World {
 
     fn members(&mut self, all: &[NodeId], joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
-        let (all, feared) = (all.to_vec(), left.iter().map(|id| life(*id)).collect());
-        let news = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
-        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
+        let (all, feared) = (all.to_vec(), left.iter().map(|id| incarnation_of(*id)).collect());
+        let event = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
+        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
     }
 
-    fn hear(&mut self, from: NodeId, bytes: Vec<u8>) {
-        let news = GroupEvent::Message { from, bytes: bytes.into() };
-        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
+    fn deliver(&mut self, from: NodeId, bytes: Vec<u8>) {
+        let event = GroupEvent::Message { from, bytes: bytes.into() };
+        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
         self.carry();
     }
 
@@ -82,32 +85,36 @@ impl World {
                 while let Some((to, frame)) = self.machines[n].poll_frame() {
                     (moved, outputs) = (true, outputs + 1);
                     if let Some(to) = self.machines.iter_mut().find(|machine| machine.me() == to) {
-                        assert_eq!(to.handle_frame(NOW, me, &frame), Ok(()), "an honest frame");
+                        assert_eq!(
+                            to.handle_frame(NOW, me, &frame),
+                            Ok(()),
+                            "a frame from a correct member must be accepted"
+                        );
                     }
                 }
-                while let Some(word) = self.machines[n].poll_broadcast() {
+                while let Some(broadcast) = self.machines[n].poll_broadcast() {
                     (moved, outputs) = (true, outputs + 1);
-                    let news = GroupEvent::Message { from: me, bytes: word.into() };
-                    self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
+                    let event = GroupEvent::Message { from: me, bytes: broadcast.into() };
+                    self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
                 }
                 self.events.extend(std::iter::from_fn(|| self.machines[n].poll_event()));
-                assert!(outputs < OUTPUTS_MAX, "it never ends to answer");
+                assert!(outputs < OUTPUTS_MAX, "endless output loop");
             }
         }
     }
 }
 
-/// Reads `input` as messages from the liar, each preceded by one byte for the recipient and one for the length. Nothing may
-/// panic, and the honest members must keep their locks. After the liar has left and is fenced, they must be able to get a free
+/// Reads `input` as messages from the faulty member, each preceded by one byte for the recipient and one for the length. Nothing may
+/// panic, and the honest members must keep their locks. After the faulty member has left and is fenced, they must be able to get a free
 /// lock.
 pub fn fuzz(input: &[u8]) {
     let (mut world, held) = World::new();
     let mut rest = input;
     while let [to, len, after @ ..] = rest {
-        let (said, next) = after.split_at(usize::from(*len).min(after.len()));
+        let (bytes, next) = after.split_at(usize::from(*len).min(after.len()));
         rest = next;
         match to % 4 {
-            3 => world.hear(FAULTY_NODE, [&[wire::VERSION], said].concat()),
+            3 => world.deliver(FAULTY_NODE, [&[wire::VERSION], bytes].concat()),
             2 => world
                 .machines
                 .iter_mut()
@@ -115,7 +122,7 @@ pub fn fuzz(input: &[u8]) {
             n => {
                 let machine = &mut world.machines[usize::from(n)];
                 let mut frame = wire::head(1, machine.epoch());
-                frame.extend(said);
+                frame.extend(bytes);
                 if machine.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
                     machine.handle_connection_closed(NOW, FAULTY_NODE);
                 }
@@ -129,8 +136,8 @@ pub fn fuzz(input: &[u8]) {
         assert!(holds, "{} lost its lock", machine.me());
     }
     world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
-    let harmless = GroupEvent::Harmless(life(FAULTY_NODE));
-    world.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &harmless));
+    let fenced = GroupEvent::Harmless(incarnation_of(FAULTY_NODE));
+    world.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &fenced));
     world.carry();
     let late = NOW + Duration::from_secs(1);
     world.machines.iter_mut().for_each(|machine| machine.tick(late));
@@ -139,9 +146,9 @@ pub fn fuzz(input: &[u8]) {
     let request = LockRequest { name: b"free", mode: Mode::Nl, flags: Flags::EXPEDITE, pid: 1, token: 99 };
     let reply = world.machines[0].lock(late, &request);
     world.carry();
-    let answered = |event: &LockEvent| matches!(event, LockEvent::Done(done) if done.token == 99);
-    let done = matches!(reply, Ok(LockReply::Done(_))) || world.events.iter().any(answered);
-    assert!(done, "nobody answers any more: {reply:?}");
+    let is_completion = |event: &LockEvent| matches!(event, LockEvent::Done(done) if done.token == 99);
+    let done = matches!(reply, Ok(LockReply::Done(_))) || world.events.iter().any(is_completion);
+    assert!(done, "the lockspace no longer completes requests: {reply:?}");
 }
 
 #[cfg(test)]
@@ -197,16 +204,16 @@ mod tests {
             12 => Message::Blocks { family, id, mode: Mode::Ex },
             _ => Message::Convert { family, id, op, wanted: Mode::Ex, flags, value },
         };
-        let mut said = Vec::new();
-        wire::append(&mut said, &message);
-        said
+        let mut encoded = Vec::new();
+        wire::append(&mut encoded, &message);
+        encoded
     }
 
     /// A random group message.
-    fn word(random: &mut SeededRandom) -> Vec<u8> {
+    fn random_broadcast(random: &mut SeededRandom) -> Vec<u8> {
         let node = NodeId(1 + random.below(4) as u32);
         let number = random.below(3);
-        let word = match random.below(5) {
+        let broadcast = match random.below(5) {
             0 => LockspaceBroadcast::Ask { number },
             1 => LockspaceBroadcast::Move { to: node, families: vec![random.below(9000) as u16; 2] },
             2 => LockspaceBroadcast::Broken { peer: node, since: random.below(1 << 21) },
@@ -216,7 +223,7 @@ mod tests {
                 LockspaceBroadcast::State { to: node, number, epoch: u64::MAX, tail: 9, members, masters }
             }
         };
-        word.encode().split_off(1)
+        broadcast.encode().split_off(1)
     }
 
     #[test]
@@ -226,9 +233,9 @@ mod tests {
             let mut input = Vec::new();
             for _ in 0..1 + random.below(12) {
                 let to = random.below(4) as u8;
-                let said = if to == 3 { word(&mut random) } else { message(&mut random) };
-                input.extend([to, said.len() as u8]);
-                input.extend(said);
+                let bytes = if to == 3 { random_broadcast(&mut random) } else { message(&mut random) };
+                input.extend([to, bytes.len() as u8]);
+                input.extend(bytes);
             }
             fuzz(&input);
         });

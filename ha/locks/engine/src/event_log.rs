@@ -102,8 +102,8 @@ mod tests {
         let text = deadlock(&[wait(1, 2, "left"), wait(2, 1, "right")]);
         assert_eq!(
             text,
-            "deadlock: process 7 on node 1 wants left as EX and waits for process 7 on node 2; \
-             process 7 on node 2 wants right as EX and waits for process 7 on node 1; process 7 on node 1 gives way"
+            "deadlock: process 7 on node 1 requests left in mode EX and waits for process 7 on node 2; process 7 on node 2 requests \
+             right in mode EX and waits for process 7 on node 1; process 7 on node 1 was chosen as the victim"
         );
         let mut log = LockEventLog::default();
         log.note_deadlock("a", text);

@@ -133,6 +133,8 @@ mod tests {
         assert!(!child.wait().unwrap().success());
         receiver.recv().unwrap();
         let null = std::fs::File::open("/dev/null").unwrap();
-        assert!(pipe(std::process::id(), null.as_raw_fd()).unwrap_err().to_string().ends_with("is no pipe"));
+        assert!(
+            pipe(std::process::id(), null.as_raw_fd()).unwrap_err().to_string().ends_with("is not a pipe")
+        );
     }
 }

@@ -24,7 +24,7 @@ fn shared_lock_converts_to_exclusive_without_release() {
     let nodes = Nodes::start(1).unwrap();
     let locks = nodes.node(1);
     let convert =
-        |lock: u64, mode: Mode, patience: Duration| locks.convert(("clvmd", lock), "volume", mode, patience);
+        |lock: u64, mode: Mode, timeout: Duration| locks.convert(("clvmd", lock), "volume", mode, timeout);
     let modes = || {
         let mut all: Vec<_> =
             locks.why("clvmd", "volume").unwrap().holders.into_iter().map(|party| party.mode).collect();
@@ -32,20 +32,20 @@ fn shared_lock_converts_to_exclusive_without_release() {
         all
     };
     let (one, other) = (lock(locks, Mode::Cr).unwrap(), lock(locks, Mode::Cr).unwrap());
-    for patience in [Duration::ZERO, Duration::from_millis(20)] {
-        assert!(matches!(convert(one, Mode::Ex, patience), Err(LockManagerError::Busy(_))));
-        assert_eq!(modes(), [Some(Mode::Cr); 2], "it stays what it was");
+    for timeout in [Duration::ZERO, Duration::from_millis(20)] {
+        assert!(matches!(convert(one, Mode::Ex, timeout), Err(LockManagerError::Busy(_))));
+        assert_eq!(modes(), [Some(Mode::Cr); 2], "a failed conversion must keep the mode");
     }
-    let gives = |lock| HeldLockRef { lockspace: "clvmd".into(), lock, value: None };
-    locks.unlock(&gives(other)).unwrap();
+    let lock_ref = |lock| HeldLockRef { lockspace: "clvmd".into(), lock, value: None };
+    locks.unlock(&lock_ref(other)).unwrap();
     convert(one, Mode::Ex, Duration::ZERO).unwrap();
     assert!(matches!(lock(locks, Mode::Cr), Err(LockManagerError::Busy(_))));
     convert(one, Mode::Cr, Duration::ZERO).unwrap();
     lock(locks, Mode::Cr).unwrap();
-    locks.unlock(&gives(one)).unwrap();
+    locks.unlock(&lock_ref(one)).unwrap();
     assert!(
         matches!(convert(one, Mode::Ex, Duration::ZERO), Err(LockManagerError::Refused(_))),
-        "it is gone"
+        "a released lock cannot be converted"
     );
 }
 
@@ -56,11 +56,11 @@ const YIELDING_TOKEN: u64 = TOKEN_MAX;
 
 impl User {
     fn new(locks: &LockManager) -> User {
-        let (tell, told) = channel();
-        let hear = move |all: &[LockSessionEvent], asks: &mut Vec<LockSessionRequest>| {
-            for heard in all {
-                if let LockSessionEvent::Blocks { lock, token: YIELDING_TOKEN, .. } = *heard {
-                    asks.push(LockSessionRequest::Convert {
+        let (event_tx, event_rx) = channel();
+        let callback = move |all: &[LockSessionEvent], requests: &mut Vec<LockSessionRequest>| {
+            for event in all {
+                if let LockSessionEvent::Blocks { lock, token: YIELDING_TOKEN, .. } = *event {
+                    requests.push(LockSessionRequest::Convert {
                         lock,
                         mode: Mode::Nl,
                         flags: Flags::VALBLK,
@@ -68,12 +68,12 @@ impl User {
                         value: Some([7; 32]),
                     });
                 }
-                if !matches!(heard, LockSessionEvent::AwaitingFence(_) | LockSessionEvent::Harmless(_)) {
-                    drop(tell.send(heard.clone()));
+                if !matches!(event, LockSessionEvent::AwaitingFence(_) | LockSessionEvent::Harmless(_)) {
+                    drop(event_tx.send(event.clone()));
                 }
             }
         };
-        User(locks.open("fs", 0, hear).unwrap(), told)
+        User(locks.open("fs", 0, callback).unwrap(), event_rx)
     }
 
     fn next(&self) -> LockSessionEvent {
@@ -126,7 +126,9 @@ fn batched_requests_complete_and_holders_get_callbacks() {
         assert!((0..100).all(|_| holder.done().mode == Some(Mode::Nl)));
     }
     one.wants(0, 5);
-    let LockSessionEvent::Waits { lock, token: 5 } = one.next() else { panic!("the other one has it") };
+    let LockSessionEvent::Waits { lock, token: 5 } = one.next() else {
+        panic!("the request must wait for the other holder")
+    };
     let unlock = LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
     one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), LockSessionRequest::Cancel { lock }]).unwrap();
     assert_eq!(one.next(), LockSessionEvent::Refused { token: 6, why: LockRefusal::Busy });
@@ -137,12 +139,12 @@ fn batched_requests_complete_and_holders_get_callbacks() {
 #[test]
 fn locks_end_with_their_session_unless_they_are_persistent() {
     let nodes = Nodes::start(1).unwrap();
-    let [goes, stays] = [1, 1].map(|node| User::new(nodes.node(node)));
-    assert!(goes.tries(1, Flags::NONE).is_some() && stays.tries(3, Flags::NONE).is_some());
-    let left = goes.tries(2, Flags::PERSISTENT).unwrap();
-    drop(goes);
-    assert_eq!([1, 2, 3].map(|number| stays.tries(number, Flags::NONE).is_some()), [true, false, false]);
-    assert_eq!(stays.tries(2, Flags::ORPHAN).map(|done| done.lock), Some(left.lock));
+    let [closing, remaining] = [1, 1].map(|node| User::new(nodes.node(node)));
+    assert!(closing.tries(1, Flags::NONE).is_some() && remaining.tries(3, Flags::NONE).is_some());
+    let left = closing.tries(2, Flags::PERSISTENT).unwrap();
+    drop(closing);
+    assert_eq!([1, 2, 3].map(|number| remaining.tries(number, Flags::NONE).is_some()), [true, false, false]);
+    assert_eq!(remaining.tries(2, Flags::ORPHAN).map(|done| done.lock), Some(left.lock));
 }
 
 #[test]
@@ -154,17 +156,20 @@ fn non_member_queries_lockspace_without_joining() {
     holder.done();
     waiter.wants(1, 2);
     wait_for_value("a waiter", || nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
-    for stranger in [1, 4].map(|node| nodes.node(node)) {
-        let why = stranger.explain_contention_among(&all, "fs", "inode1").unwrap();
-        assert_eq!((why.holders[0].node, why.waiters[0].node, why.is_partial), (2, 3, false));
-        let explained = stranger.explain(&all).unwrap();
+    for non_member in [1, 4].map(|node| nodes.node(node)) {
+        let contention = non_member.explain_contention_among(&all, "fs", "inode1").unwrap();
+        assert_eq!(
+            (contention.holders[0].node, contention.waiters[0].node, contention.is_partial),
+            (2, 3, false)
+        );
+        let explained = non_member.explain(&all).unwrap();
         assert_eq!(
             (explained.len(), &*explained[0].lockspace, &*explained[0].contended[0].0),
             (1, "fs", "inode1")
         );
-        let nowhere = stranger.explain_contention_among(&all, "other", "inode1").unwrap_err().to_string();
-        assert_eq!(nowhere, "no node that answers is in lockspace other");
-        assert_eq!(stranger.lockspaces().unwrap(), []);
+        let nowhere = non_member.explain_contention_among(&all, "other", "inode1").unwrap_err().to_string();
+        assert_eq!(nowhere, "no reachable node is a member of lockspace other");
+        assert_eq!(non_member.lockspaces().unwrap(), []);
     }
     // The connections opened for the queries also work for locking.
     let late = User::new(nodes.node(4));
@@ -180,9 +185,9 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     lost.done();
     waiter.wants(1, 2);
     let explained = || nodes.node(1).explain(&[]).unwrap().remove(0);
-    let (resource, why) = wait_for_value("a contended resource", || explained().contended.pop());
-    assert_eq!((&*resource, why.holders[0].node, why.waiters[0].node), ("inode1", 3, 2));
-    assert!(!why.holders[0].command.is_empty() && why.holders[0].pid == std::process::id());
+    let (resource, contention) = wait_for_value("a contended resource", || explained().contended.pop());
+    assert_eq!((&*resource, contention.holders[0].node, contention.waiters[0].node), ("inode1", 3, 2));
+    assert!(!contention.holders[0].command.is_empty() && contention.holders[0].pid == std::process::id());
     nodes.lose(3);
     wait_for_value("the wait for fencing", || {
         explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3"))
@@ -190,10 +195,10 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     nodes.evict(3);
     wait_for_value("the loss of the lock", || (lost.next() == LockSessionEvent::Lost).then_some(()));
     assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(LockRefusal::NoMember.into()));
-    assert!(!nodes.has_released(3), "its session may still use what it had");
+    assert!(!nodes.has_released(3), "the session may still use its locks");
     drop(lost);
     wait_for_value("the release by node 3", || nodes.has_released(3).then_some(()));
-    assert!(waiter.1.try_iter().all(|heard| matches!(heard, LockSessionEvent::Waits { .. })));
+    assert!(waiter.1.try_iter().all(|event| matches!(event, LockSessionEvent::Waits { .. })));
     nodes.fence(3);
     assert!(matches!(
         waiter.done(),
@@ -202,11 +207,13 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     wait_for_value("the end of contention", || {
         Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty())
     });
-    let diary: Vec<String> = nodes.node(1).event_log().unwrap().into_iter().map(|line| line.text).collect();
-    for part in
-        ["members 1 2; joined; left 3; to be fenced 3", "node 3 is harmless", "change 2 is over after"]
-    {
-        assert!(diary.iter().any(|line| line.starts_with(part)), "{diary:#?}");
+    let log: Vec<String> = nodes.node(1).event_log().unwrap().into_iter().map(|line| line.text).collect();
+    for part in [
+        "members 1 2; joined; left 3; to be fenced 3",
+        "node 3 was fenced or has left",
+        "recovery from membership change 2 finished after",
+    ] {
+        assert!(log.iter().any(|line| line.starts_with(part)), "{log:#?}");
     }
 }
 
@@ -222,19 +229,21 @@ fn lock_granted_after_its_timeout_is_released() {
         locks.join("clvmd").unwrap();
     }
     let is_remote = |name: &String| one.why("clvmd", name).unwrap().master == 2;
-    let name = wait_for_value("node 2 is a master", || (0..64).map(|n| format!("volume{n}")).find(is_remote));
+    let name = wait_for_value("a resource that node 2 masters", || {
+        (0..64).map(|n| format!("volume{n}")).find(is_remote)
+    });
     // Block the lock manager of node 2 in a session's callback.
     let ((enter, entered), (stall, resumed)) = (channel(), channel::<()>());
-    let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
+    let callback = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
         if all.iter().any(|event| matches!(event, LockSessionEvent::Done(_))) {
             enter.send(()).unwrap();
             resumed.recv().unwrap_err();
         }
     };
-    let session = two.open("fs", 0, hear).unwrap();
+    let session = two.open("fs", 0, callback).unwrap();
     session.submit(vec![exclusive(1, 1)]).unwrap();
     entered.recv_timeout(TEST_TIMEOUT).unwrap();
     assert!(matches!(take(one, &name), Err(LockManagerError::Failed(_))));
     drop(stall);
-    wait_for_value("the lock is free", || take(two, &name).ok());
+    wait_for_value("the release of the lock", || take(two, &name).ok());
 }

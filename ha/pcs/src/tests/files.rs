@@ -24,8 +24,8 @@ const HAND_WRITTEN_CONF: &str = "<cluster name='shop'  config_version=\"7\">\r
 #[test]
 fn edits_preserve_comments_and_layout() {
     let node = TestNode::with(HAND_WRITTEN_CONF);
-    let said = node.ok("pcs resource disable a\npcs resource enable a\npcs resource enable a");
-    assert_eq!(said.matches("the other nodes need").count(), 2);
+    let output = node.ok("pcs resource disable a\npcs resource enable a\npcs resource enable a");
+    assert_eq!(output.matches("the other nodes also need").count(), 2);
     assert_eq!(node.text(), HAND_WRITTEN_CONF.replace("\"7\"", "\"9\""));
     node.ok("pcs resource clone a\npcs constraint order old then a-clone\npcs constraint remove location-a-clone-n1-5");
     let expected = "\t\t<!-- the first -->\r
@@ -49,36 +49,36 @@ fn edits_preserve_comments_and_layout() {
 fn rejected_commands_leave_the_config_unchanged() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x\npcs resource create b lsb:x\npcs constraint order a then b");
-    for (line, words) in [
+    for (line, expected) in [
         ("pcs resource create a lsb:x", "'a' already exists"),
         ("pcs resource delete a c", "'c' does not exist"),
         ("pcs resource move a n2", "not currently running"),
         ("pcs resource disable a --wait", "not currently running"),
         ("pcs status", "not currently running"),
-        ("pcs constraint order b then a", "a circle of orders"),
+        ("pcs constraint order b then a", "cycle of orders"),
         ("pcs constraint location a prefers n1 n3", "Node 'n3' does not appear"),
-        ("pcs constraint location a rule score=1 pingd gt 0", "there are no rules but"),
-        ("pcs resource meta a target-roll=Stopped", "is it target-role?"),
+        ("pcs constraint location a rule score=1 pingd gt 0", "only the rule `#uname eq NODE` is supported"),
+        ("pcs resource meta a target-roll=Stopped", "did you mean target-role?"),
         ("pcs resource meta a id=c", "'id' cannot be given"),
-        ("pcs resource meta a 'x=\"/><y z=1' --force", "primitive has no \"x\""),
-        ("pcs resource update a '/><y=1' --force", "cannot be a name"),
-        ("pcs resource update a x=\u{1} --force", "letters that XML cannot hold"),
+        ("pcs resource meta a 'x=\"/><y z=1' --force", "primitive has no attribute \"x\""),
+        ("pcs resource update a '/><y=1' --force", "invalid name"),
+        ("pcs resource update a x=\u{1} --force", "characters that XML does not allow"),
         ("pcs resource ban a n1 lifetime=soon", "not a valid lifetime"),
-        ("pcs stonith create f sh", "the names of fence agents begin with fence_"),
+        ("pcs stonith create f sh", "fence agent names must start with fence_"),
         ("pcs -f @nosuch resource config", "`pcs cluster cib"),
         ("pcs resource frobnicate", "pcs resource group add GROUP"),
         ("crm configure location l a", "syntax: crm configure location ID"),
     ] {
-        node.refuses(line, words);
+        node.refuses(line, expected);
     }
 }
 
 #[test]
 fn setting_without_effect_warns_once() {
     let node = TestNode::with(EMPTY);
-    let said = node.ok("pcs property set stonith-enabled=false\npcs resource create a lsb:x op reload timeout=1 meta interleave=true");
+    let output = node.ok("pcs property set stonith-enabled=false\npcs resource create a lsb:x op reload timeout=1 meta interleave=true");
     for name in ["stonith-enabled", "op reload", "interleave"] {
-        assert_eq!(said.matches(&format!("Warning: {name} has no effect")).count(), 1, "{said}");
+        assert_eq!(output.matches(&format!("Warning: {name} has no effect")).count(), 1, "{output}");
     }
     assert!(!node.ok("pcs property set stonith-enabled=true stop-all-resources=true").contains("no effect"));
     assert!(node.rm().resources[0].meta.stopped);
@@ -117,7 +117,7 @@ fn cib_push_preserves_concurrent_changes() {
     assert!(node.ok("pcs cluster cib-push @F diff-against=@O").contains("nothing to push"));
     node.refuses(
         "pcs cluster cib-push @G diff-against=@O",
-        "priority of primitive a was changed in the cluster as well",
+        "priority of primitive a has a conflicting change in the cluster",
     );
     node.0.put("cib", "<cib/>");
     node.refuses("pcs cluster cib-push @cib", "there is no CIB");
@@ -178,7 +178,7 @@ const TWO_SUPPLIES: &str = r#"<cluster name="shop" config_version="1"><clusterno
 "#;
 
 /// Returns, for each node, the parameters that its methods pass to their devices.
-fn said_to_devices(node: &TestNode) -> Vec<String> {
+fn device_parameters(node: &TestNode) -> Vec<String> {
     let device = |d: &ha_conf::MethodDevice| d.parameters.values().cloned().collect::<Vec<_>>().join("/");
     let method = |m: &ha_conf::Method| m.devices.iter().map(device).collect::<Vec<_>>().join("+");
     let of_node = |n: &ha_conf::ClusterNode| n.methods.iter().map(method).collect::<Vec<_>>().join(" ");
@@ -188,7 +188,7 @@ fn said_to_devices(node: &TestNode) -> Vec<String> {
 #[test]
 fn fence_device_update_preserves_all_ports_of_a_node() {
     let node = TestNode::with(TWO_SUPPLIES);
-    let (shown, before) = (node.run("crm configure show").1, said_to_devices(&node));
+    let (shown, before) = (node.run("crm configure show").1, device_parameters(&node));
     assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
     node.0.put("shown", &shown);
     node.0.put("changed", shown.replace("=old", "=new"));
@@ -199,23 +199,23 @@ fn fence_device_update_preserves_all_ports_of_a_node() {
         pcs stonith level clear
         pcs stonith level add 2 n1 apc");
     assert!(node.text().contains("passwd=\"new\""));
-    assert_eq!(said_to_devices(&node), before);
-    node.refuses("pcs stonith update apc pcmk_host_map=n1:7 --force", "n1 has the ports 1, 2");
+    assert_eq!(device_parameters(&node), before);
+    node.refuses("pcs stonith update apc pcmk_host_map=n1:7 --force", "n1 uses several ports (1, 2)");
     node.ok("pcs stonith update apc 'pcmk_host_map=n1:1,2;n2:4' --force");
-    assert_eq!(said_to_devices(&node)[1..], ["4", "n3"]);
+    assert_eq!(device_parameters(&node)[1..], ["4", "n3"]);
 }
 
 #[test]
 fn stonith_options_are_translated_or_rejected() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs stonith create a fence_plinth ipaddr=x 'pcmk_delay_base=n1:1min;n2:0'");
-    assert_eq!(said_to_devices(&node), ["60", "0"]);
+    assert_eq!(device_parameters(&node), ["60", "0"]);
     node.ok("pcs stonith update a pcmk_delay_base=1500ms meta provides=unfencing");
     let conf = ha_conf::parse(&node.text()).unwrap();
     assert_eq!(conf.request(&conf.nodes[0].methods[0].devices[0]).unwrap().delay.as_secs(), 2);
     assert_eq!(conf.nodes[1].unfence.len(), 1);
-    node.refuses("pcs stonith update a pcmk_delay_base=soon", "is no time");
-    node.refuses("pcs stonith update a pcmk_reboot_action=reboot", "would never fence");
+    node.refuses("pcs stonith update a pcmk_delay_base=soon", "invalid duration 'soon'");
+    node.refuses("pcs stonith update a pcmk_reboot_action=reboot", "would never be able to fence");
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn crm_scripts_parse_with_any_line_endings_and_whitespace() {
         assert_eq!((typed.rm().resources.len(), typed.text()), (2, loaded.text()), "{text:?}");
     }
     let node = TestNode::with(EMPTY);
-    let said =
+    let output =
         node.run_with("crm configure", &format!("{plain}group g a \\\n c\nprimitive d lsb:x\ncommit\n")).2;
-    assert_eq!(said, "ERROR: 5: g refers to missing object c\n");
+    assert_eq!(output, "ERROR: 5: g refers to missing object c\n");
     node.0.put("empty", "# the export has failed\n");
-    node.refuses("crm configure load replace @empty", "has no statements");
+    node.refuses("crm configure load replace @empty", "contains no statements");
 }
 
 #[test]
@@ -270,5 +270,7 @@ fn json_output_uses_the_keys_of_stock_pcs() {
     node.refuses("pcs constraint colocation remove c c", "No matching");
     node.refuses("pcs cluster enable --all", "systemctl enable plinthd");
     node.ok("pcs cluster cib @F\npcs resource create late lsb:x");
-    assert!(node.ok("pcs cluster cib-push @F --config").contains("the copy does not have 'late'"));
+    assert!(
+        node.ok("pcs cluster cib-push @F --config").contains("the push removes 'late', which the copy lacks")
+    );
 }

@@ -75,34 +75,32 @@ impl ControlHandler for MockDaemon {
         body: Value,
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        let mut played = self.0.lock().unwrap();
+        let mut state = self.0.lock().unwrap();
         match op {
             "cluster.status" => Ok(json!({
-                "name": "shop", "id": 1, "config_version": played.version(), "multicast": "", "me": 1, "way": "member",
+                "name": "shop", "id": 1, "config_version": state.version(), "multicast": "", "me": 1, "way": "member",
                 "generation": 1, "two_node": false, "has_state": true, "subsystems": [], "nodes": [],
                 "quorum": { "quorate": true, "expected": 2, "total": 2, "quorum": 2, "why": "" },
                 "budget": { "detection_ms": 0, "agreement_ms": 0, "post_fail_delay_ms": 0 },
             })),
-            "services.configuration" => Ok(json!(played.text)),
-            "cluster.configure" => played.configure(body["text"].as_str().unwrap()),
-            "services.status" if played.status_fails => {
-                Err(Failure::new(Failure::BUSY, "status unavailable"))
-            }
-            "services.status" | "services.wait" => Ok(played.status()),
+            "services.configuration" => Ok(json!(state.text)),
+            "cluster.configure" => state.configure(body["text"].as_str().unwrap()),
+            "services.status" if state.status_fails => Err(Failure::new(Failure::BUSY, "status unavailable")),
+            "services.status" | "services.wait" => Ok(state.status()),
             "services.preview" => Ok(json!([["stop a on n1"], ["start a on n2"]])),
             "services.wish" => {
-                played.history.push(body.to_string());
-                Ok(played.status())
+                state.history.push(body.to_string());
+                Ok(state.status())
             }
             _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
         }
     }
 }
 
-fn cluster(played: MockDaemonState) -> (TestNode, Arc<MockDaemon>, ControlServer) {
+fn cluster(state: MockDaemonState) -> (TestNode, Arc<MockDaemon>, ControlServer) {
     let (node, daemon) = (
-        TestNode::with("not looked at"),
-        Arc::new(MockDaemon(Mutex::new(MockDaemonState { text: EMPTY.into(), ..played }))),
+        TestNode::with("this file must not be read"),
+        Arc::new(MockDaemon(Mutex::new(MockDaemonState { text: EMPTY.into(), ..state }))),
     );
     let server = ControlServer::bind(
         &node.0.path("run/plinth/control"),
@@ -125,8 +123,8 @@ fn concurrent_commands_lose_no_updates_after_a_skipped_version() {
             });
         }
     });
-    let played = daemon.0.lock().unwrap();
-    assert_eq!((ha_conf::rm::read(&played.text).unwrap().rm.resources.len(), played.version()), (24, 29));
+    let state = daemon.0.lock().unwrap();
+    assert_eq!((ha_conf::rm::read(&state.text).unwrap().rm.resources.len(), state.version()), (24, 29));
 }
 
 #[test]
@@ -171,7 +169,7 @@ fn success_is_reported_only_for_completed_actions() {
     );
     assert_eq!(daemon.0.lock().unwrap().history.len(), 1);
     node.refuses("pcs resource move a n2", "resource 'a' is running on node 'n1'");
-    node.refuses("pcs resource move a", "it has not moved");
+    node.refuses("pcs resource move a", "the resource did not move");
     node.refuses("pcs resource ban a --wait", "resource 'a' is running on node 'n1'");
     node.refuses("pcs resource cleanup b", "does not exist");
     let failure = json!({
@@ -179,13 +177,13 @@ fn success_is_reported_only_for_completed_actions() {
         "unix": 1, "took_ms": 1,
     });
     {
-        let mut played = daemon.0.lock().unwrap();
-        (played.host, played.failures) = (None, vec![serde_json::from_value(failure).unwrap()]);
+        let mut state = daemon.0.lock().unwrap();
+        (state.host, state.failures) = (None, vec![serde_json::from_value(failure).unwrap()]);
     }
-    let said = node.ok("pcs resource cleanup");
+    let output = node.ok("pcs resource cleanup");
     assert!(
-        said.contains("resource 'a' is not running on any node\n  start of a has failed on n1: no disk\n"),
-        "{said}"
+        output.contains("resource 'a' is not running on any node\n  start of a failed on n1: no disk\n"),
+        "{output}"
     );
     assert_eq!(node.ok("pcs resource failcount show a"), "Failcounts for resource 'a'\n  n1: 3\n");
 }

@@ -55,11 +55,11 @@ impl TestNode {
         all
     }
 
-    /// Asserts that the command fails with an error that contains `words`, and that the node's file is unchanged.
+    /// Asserts that the command fails with an error that contains `expected`, and that the node's file is unchanged.
     #[track_caller]
-    fn refuses(&self, line: &str, words: &str) {
+    fn refuses(&self, line: &str, expected: &str) {
         let (before, (code, _, err)) = (self.text(), self.run(line));
-        assert!(code == 1 && err.contains(words), "{line}: {code} {err}");
+        assert!(code == 1 && err.contains(expected), "{line}: {code} {err}");
         assert_eq!(self.text(), before);
     }
 

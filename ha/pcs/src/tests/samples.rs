@@ -8,13 +8,13 @@ use super::{EMPTY, TestNode};
 fn drbd_and_filesystem_resources_are_created_in_a_cib_copy() {
     let node = TestNode::with(EMPTY);
     // Only the `plinth` binary has this agent's metadata, and the test binary does not.
-    let said = node.ok("pcs cluster cib @F
+    let output = node.ok("pcs cluster cib @F
         pcs -f @F resource create D ocf:linbit:drbd drbd_resource=r0 op monitor interval=60s --force
         pcs -f @F resource promotable D promoted-max=1 clone-max=2 notify=true
         pcs -f @F resource create FS lsb:x
         pcs -f @F constraint colocation add FS with D-clone INFINITY with-rsc-role=Master
         pcs -f @F constraint order promote D-clone then start FS");
-    assert!(said.contains("Warning: notify has no effect"), "{said}");
+    assert!(output.contains("Warning: notify has no effect"), "{output}");
     assert_eq!(node.text(), EMPTY);
     node.ok("pcs cluster cib-push @F --config");
     let rm = node.rm();
@@ -27,11 +27,11 @@ fn drbd_and_filesystem_resources_are_created_in_a_cib_copy() {
 #[test]
 fn legacy_pcs_clone_syntax_sets_interleave() {
     let node = TestNode::with(EMPTY);
-    let said = node.ok("pcs resource create core systemd:core --clone interleave=true --force
+    let output = node.ok("pcs resource create core systemd:core --clone interleave=true --force
         pcs resource create api systemd:api meta interleave=true op monitor interval=60s start interval=0s timeout=200s --clone --force
         pcs constraint order start core-clone then start api-clone");
     let rm = node.rm();
-    assert!(rm.is_interleaved(&rm.orders[0]) && !said.contains("no effect"), "{said}");
+    assert!(rm.is_interleaved(&rm.orders[0]) && !output.contains("no effect"), "{output}");
     let start = rm.resources[1].ops.iter().find(|op| op.operation == Operation::Start).unwrap();
     assert_eq!(start.timeout_ms, Some(200_000));
 }

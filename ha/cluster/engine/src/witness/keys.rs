@@ -123,6 +123,6 @@ mod tests {
         write("/etc/cluster/keys/mycluster", &[3; 32]);
         let (keys, problems) = read(&root);
         assert_eq!(keys.get("mycluster").map(|k| k.0), Some([2; 32]));
-        assert!(problems.iter().any(|p| p.contains("which counts")), "{problems:?}");
+        assert!(problems.iter().any(|p| p.contains("which takes precedence")), "{problems:?}");
     }
 }

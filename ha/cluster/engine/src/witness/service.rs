@@ -122,8 +122,8 @@ mod tests {
         let names = |all: &[&str]| all.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         let changes = |before: &[&str], now: &[&str]| describe_changes(&names(before), &names(now));
         assert_eq!(changes(&["a", "b"], &["a", "b"]), None);
-        assert_eq!(changes(&["a"], &["a", "b"]).unwrap(), "b served from now on");
-        assert!(changes(&["a"], &[]).unwrap().starts_with("a not served any more"));
-        assert!(changes(&["a"], &["b"]).unwrap().starts_with("b served from now on; a not served any more"));
+        assert_eq!(changes(&["a"], &["a", "b"]).unwrap(), "now serving b");
+        assert!(changes(&["a"], &[]).unwrap().starts_with("no longer serving a:"));
+        assert!(changes(&["a"], &["b"]).unwrap().starts_with("now serving b; no longer serving a:"));
     }
 }

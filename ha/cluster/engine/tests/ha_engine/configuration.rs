@@ -36,14 +36,14 @@ fn start(root: &Root) -> Engine {
 
 /// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
-    let here = |c: &ClusterStatus| -> Vec<bool> {
+    let usable = |c: &ClusterStatus| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
-    let ask = |e: &&Engine| e.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap();
+    let status = |e: &&Engine| e.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap();
     wait_for_state(
         &format!("{count} members"),
-        || engines.iter().map(ask).collect::<Vec<ClusterStatus>>(),
-        |all| all.iter().all(|c| c.quorum.quorate && here(c) == vec![true; count]),
+        || engines.iter().map(status).collect::<Vec<ClusterStatus>>(),
+        |all| all.iter().all(|c| c.quorum.quorate && usable(c) == vec![true; count]),
     );
 }
 
@@ -52,7 +52,7 @@ fn configure(engine: &Engine, text: String) -> Result<ConfChange, ConfRejection>
 }
 
 /// Waits until the node uses the configuration `text`, and checks that its file matches.
-fn goes_by(engine: &Engine, root: &Root, text: &str) {
+fn wait_for_config(engine: &Engine, root: &Root, text: &str) {
     let current = || engine.ask(TEST_TIMEOUT, |node, _, _| node.text().to_owned()).unwrap();
     wait_for_state("the new configuration", current, |current| current == text);
     assert_eq!(std::fs::read_to_string(root.join(CONF_PATH)).unwrap(), text);
@@ -70,22 +70,22 @@ fn configuration_update_applies_to_all_nodes_or_none() {
     let change = configure(&one, second.clone()).unwrap();
     assert_eq!((change.from, change.to, change.later.len()), (1, 2, 1), "{change:?}");
     for (engine, root) in [&one, &two, &three].into_iter().zip(&roots) {
-        goes_by(engine, root, &second);
+        wait_for_config(engine, root, &second);
         let old = std::fs::read_to_string(root.join("/etc/cluster/cluster.conf.old")).unwrap();
         assert_eq!(old, text(port, 1, 3, ""));
     }
-    for (text, kind, words) in [
+    for (text, kind, expected) in [
         (second.clone(), "not_newer", "Current config_version :: 2"),
-        (text(port, 3, 2, ""), "refused", "127.0.0.3, which is a member"),
-        (text(port + 1, 3, 3, ""), "refused", "another address or port"),
+        (text(port, 3, 2, ""), "refused", "127.0.0.3, which is still a member"),
+        (text(port + 1, 3, 3, ""), "refused", "changes this node's address or port"),
         (second.replace("mycluster", "other"), "other_cluster", "<other>"),
         ("<cluster/>".into(), "invalid", "line 1"),
     ] {
-        let why = configure(&two, text).unwrap_err();
+        let rejection = configure(&two, text).unwrap_err();
         assert!(
-            plinth_ha_engine::operations::rejection_failure(&why).kind.name() == kind
-                && why.to_string().contains(words),
-            "{why:?}"
+            plinth_ha_engine::operations::rejection_failure(&rejection).kind.name() == kind
+                && rejection.to_string().contains(expected),
+            "{rejection:?}"
         );
     }
 
@@ -94,21 +94,21 @@ fn configuration_update_applies_to_all_nodes_or_none() {
     members(&[&one, &two], 2);
     let third = text(port, 3, 4, "");
     assert_eq!(configure(&two, third.clone()).unwrap().to, 3);
-    goes_by(&one, &roots[0], &third);
+    wait_for_config(&one, &roots[0], &third);
     let fourth = prepare(dir.path(), port, 4);
     std::fs::write(fourth.join(CONF_PATH), &third).unwrap();
     let four = start(&fourth);
     members(&[&one, &two, &four], 3);
     let three = start(&roots[2]);
     members(&[&one, &two, &three, &four], 4);
-    goes_by(&three, &roots[2], &third);
+    wait_for_config(&three, &roots[2], &third);
 
     // A node that has left can be deleted.
     four.leave(TEST_TIMEOUT).unwrap();
     members(&[&one, &two, &three], 3);
     let last = text(port, 4, 3, "");
     assert_eq!(configure(&three, last.clone()).unwrap().from, 3);
-    goes_by(&two, &roots[1], &last);
+    wait_for_config(&two, &roots[1], &last);
     for engine in [one, two, three] {
         engine.leave(TEST_TIMEOUT).unwrap();
     }

@@ -51,18 +51,18 @@ fn status(engine: &Engine) -> ClusterStatus {
     engine.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap()
 }
 
-/// Waits until the status of every engine satisfies `fits`.
-fn wait(engines: &[&Engine], fits: impl Fn(&ClusterStatus) -> bool) {
+/// Waits until the status of every engine satisfies `condition`.
+fn wait(engines: &[&Engine], condition: impl Fn(&ClusterStatus) -> bool) {
     let all = || engines.iter().map(|e| status(e)).collect::<Vec<_>>();
-    wait_for_state("the cluster status", all, |all| all.iter().all(&fits));
+    wait_for_state("the cluster status", all, |all| all.iter().all(&condition));
 }
 
 /// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
-    let here = |c: &ClusterStatus| -> Vec<bool> {
+    let usable = |c: &ClusterStatus| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
-    wait(engines, |c| c.quorum.quorate && here(c) == vec![true; count]);
+    wait(engines, |c| c.quorum.quorate && usable(c) == vec![true; count]);
 }
 
 #[test]
@@ -73,28 +73,31 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
     members(&[&one, &two, &three], 3);
     let second = start(&roots[0]);
-    let why = second.ask(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
-    assert!(why.contains("another node") && second.problems() == [why.clone()], "{why}");
+    let error = second.ask(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
+    assert!(
+        error.contains("locked by another cluster node instance") && second.problems() == [error.clone()],
+        "{error}"
+    );
     second.leave(TEST_TIMEOUT).unwrap();
 
-    let life = |engine: &Engine| {
+    let incarnation = |engine: &Engine| {
         engine
             .ask(TEST_TIMEOUT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0)
             .unwrap()
     };
-    let first = life(&three);
+    let first = incarnation(&three);
     three.leave(TEST_TIMEOUT).unwrap();
     assert!(!three.is_running() && three.ask(TEST_TIMEOUT, |_, _, _| ()).is_err());
     members(&[&one, &two], 2);
     let domain = one.ask(TEST_TIMEOUT, |node, report, cx| report.fencing(cx, node)).unwrap();
     assert!(
         domain.victims.is_empty() && domain.history.is_empty(),
-        "nobody fences who left cleanly: {domain:?}"
+        "a node that left cleanly must not be fenced: {domain:?}"
     );
 
     let three = start(&roots[2]);
     members(&[&one, &two, &three], 3);
-    assert_eq!(life(&three), first + 1);
+    assert_eq!(incarnation(&three), first + 1);
     for engine in [one, two, three] {
         engine.leave(TEST_TIMEOUT).unwrap();
     }
@@ -109,30 +112,33 @@ fn group_members_receive_same_events_and_one_leaves() {
     let groups = engines.each_ref().map(|e| e.join("g", TEST_TIMEOUT).unwrap().unwrap());
     let again = engines[0].join("g", TEST_TIMEOUT).unwrap().map(|_| ());
     assert_eq!(again, Err(GroupJoinError::Joined("g".into())));
-    let hear = |group: &Group, fits: &dyn Fn(&GroupEvent) -> bool| {
+    let wait_for_event = |group: &Group, condition: &dyn Fn(&GroupEvent) -> bool| {
         let until = Instant::now() + TEST_TIMEOUT;
-        while !group.next(TEST_TIMEOUT).is_some_and(|news| fits(&news)) {
+        while !group.next(TEST_TIMEOUT).is_some_and(|event| condition(&event)) {
             assert!(Instant::now() < until);
         }
     };
-    let both = |news: &GroupEvent| matches!(news, GroupEvent::Members(m) if m.all.len() == 2);
-    groups.iter().for_each(|group| hear(group, &both));
+    let both = |event: &GroupEvent| matches!(event, GroupEvent::Members(m) if m.all.len() == 2);
+    groups.iter().for_each(|group| wait_for_event(group, &both));
     wait_for("valid leases", || groups.iter().all(Group::may_act));
     groups[0].send(b"hello", TEST_TIMEOUT).unwrap();
-    let hello = |news: &GroupEvent| matches!(news, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
-    groups.iter().for_each(|group| hear(group, &hello));
+    let hello = |event: &GroupEvent| matches!(event, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
+    groups.iter().for_each(|group| wait_for_event(group, &hello));
     let [one, two] = groups;
     drop(one);
-    hear(&two, &|news| matches!(news, GroupEvent::Harmless(life) if life.node == NodeId(1)));
+    wait_for_event(
+        &two,
+        &|event| matches!(event, GroupEvent::Harmless(incarnation) if incarnation.node == NodeId(1)),
+    );
     let [first, second] = engines;
     let leaves = std::thread::spawn(move || second.leave(TEST_TIMEOUT));
-    hear(&two, &|news| matches!(news, GroupEvent::Ended { .. }));
+    wait_for_event(&two, &|event| matches!(event, GroupEvent::Ended { .. }));
     assert!(
-        two.may_act() && two.send(b"the last word", TEST_TIMEOUT).is_ok(),
-        "it has to give up what it holds"
+        two.may_act() && two.send(b"last message", TEST_TIMEOUT).is_ok(),
+        "the lease must stay valid while the member releases its resources"
     );
     std::thread::sleep(Duration::from_millis(100));
-    assert!(!leaves.is_finished(), "it may still have to give something up");
+    assert!(!leaves.is_finished(), "the leave must wait until the member has released its resources");
     drop(two);
     leaves.join().unwrap().unwrap();
     first.leave(TEST_TIMEOUT).unwrap();
@@ -143,7 +149,7 @@ struct NoStorage;
 
 impl Admission for NoStorage {
     fn close(&self, _: &NodeIncarnation, _: &[String], _: Duration) -> Result<(), AdmissionError> {
-        Err("there is nothing to close".into())
+        Err("this host has no storage".into())
     }
     fn open(&self, _: &NodeIncarnation) -> Result<(), AdmissionError> {
         Ok(())
@@ -152,7 +158,7 @@ impl Admission for NoStorage {
         None
     }
     fn check(&self) -> Result<(), AdmissionError> {
-        Err("there is nothing to close".into())
+        Err("this host has no storage".into())
     }
 }
 
@@ -179,7 +185,7 @@ fn either_of_two_nodes_stays_quorate_with_witness() {
     let other = server.status().clusters["mycluster"];
     assert!(other.is_some() && other != holder, "{other:?}");
     let disk = status(&second).disk.unwrap();
-    assert!(disk.online && disk.state == "this node has its vote", "{disk:?}");
+    assert!(disk.online && disk.state == "this node holds the vote", "{disk:?}");
 
     // The node's lease survives the witness's restart.
     drop(server);
@@ -228,10 +234,13 @@ fn quorum_disk_votes_for_its_master() {
     }
     let shown = status(&two).disk.unwrap();
     assert!(shown.online && shown.device.ends_with("/dev/sdb"), "{shown:?}");
-    assert_eq!(shown.state, "node 1 is the master: its side has the votes; score 2/3, 2 is needed");
+    assert_eq!(
+        shown.state,
+        "node 1 is the master, so its partition has the disk's votes; score 2/3, minimum 2"
+    );
 
     one.leave(TEST_TIMEOUT).unwrap();
-    until("quorate by the disk", &two, &|c| {
+    until("quorum with the disk's vote", &two, &|c| {
         let q = &c.quorum;
         q.quorate && (q.total, q.quorum, q.device) == (2, 2, Some(1))
     });
@@ -254,9 +263,9 @@ fn quorum_disk_whose_header_is_wiped_loses_its_vote() {
     make_quorum_disk(&disk, "wiped");
     let quorumd = format!("<quorumd device=\"{}\" votes=\"1\" interval=\"1\" tko=\"3\"/>", disk.display());
     let node = start(&configure(dir.path(), reserve_port(), 1, 2, &quorumd));
-    wait_for_state("the disk votes", || status(&node), |c: &ClusterStatus| c.quorum.total == 2);
+    wait_for_state("the disk's vote", || status(&node), |c: &ClusterStatus| c.quorum.total == 2);
     File::options().write(true).open(&disk).unwrap().write_all_at(&[0; 512], 0).unwrap();
-    wait_for_state("the disk has no vote", || status(&node), |c: &ClusterStatus| c.quorum.total == 1);
+    wait_for_state("the loss of the disk's vote", || status(&node), |c: &ClusterStatus| c.quorum.total == 1);
     node.leave(TEST_TIMEOUT).unwrap();
 }
 
@@ -270,13 +279,13 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
     let conf = conf.replacen("/></clusternodes>", &format!("{fence}</clusternodes>"), 1);
     let device = "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"x\"/></fencedevices></cluster>";
     std::fs::write(root.join(CONF_PATH), conf.replace("</cluster>", device)).unwrap();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (run_tx, run_rx) = std::sync::mpsc::channel();
     // The agent fails on its first call.
     let agent = move |run: &FenceRun, _: &str| {
-        let first = tell.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
+        let first = run_tx.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
         let again = FAILED.swap(true, Ordering::Relaxed);
         Some(if first && !again {
-            Err(plinth_ha_engine::FenceAgentError::failed("it is not there"))
+            Err(plinth_ha_engine::FenceAgentError::failed("the device is unreachable"))
         } else {
             Ok(())
         })
@@ -284,10 +293,13 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
     static FAILED: AtomicBool = AtomicBool::new(false);
     let engine =
         Engine::start(&root, DaemonServices { agent: Arc::new(agent), ..DaemonServices::default() }).unwrap();
-    let runs = [told.recv_timeout(TEST_TIMEOUT).unwrap(), told.recv_timeout(TEST_TIMEOUT).unwrap()];
-    assert_eq!(runs[0], runs[1], "tried again");
-    let life = engine.ask(TEST_TIMEOUT, |node, _, _| node.life()).unwrap();
-    assert!(runs[0].verb == DeviceAction::On && runs[0].last() == life && life.epoch.0 > 0, "{runs:?}");
+    let runs = [run_rx.recv_timeout(TEST_TIMEOUT).unwrap(), run_rx.recv_timeout(TEST_TIMEOUT).unwrap()];
+    assert_eq!(runs[0], runs[1], "the retry must repeat the same request");
+    let incarnation = engine.ask(TEST_TIMEOUT, |node, _, _| node.life()).unwrap();
+    assert!(
+        runs[0].verb == DeviceAction::On && runs[0].last() == incarnation && incarnation.epoch.0 > 0,
+        "{runs:?}"
+    );
     assert_eq!(runs[0].parameters["initiator"], "iqn.a");
     engine.leave(TEST_TIMEOUT).unwrap();
 }
@@ -308,8 +320,9 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
     let unhealthy = Arc::new(AtomicU32::new(2));
     let engines = [1, 2].map(|id| {
         let unhealthy = Arc::clone(&unhealthy);
-        let node_problem =
-            Arc::new(move || (unhealthy.load(Ordering::Relaxed) == id).then(|| "it hangs".to_owned()));
+        let node_problem = Arc::new(move || {
+            (unhealthy.load(Ordering::Relaxed) == id).then(|| "a thread is hung".to_owned())
+        });
         Engine::start(&roots[id as usize - 1], DaemonServices { node_problem, ..DaemonServices::default() })
             .unwrap()
     });
@@ -347,14 +360,16 @@ fn fence_device_that_cannot_fence_is_reported_until_it_works() {
         let agent = Arc::new(move |run: &FenceRun, _: &str| {
             let fails = run.verb == DeviceAction::Status && !works.load(Ordering::Relaxed);
             Some(if fails {
-                Err(plinth_ha_engine::FenceAgentError::failed("no target runs"))
+                Err(plinth_ha_engine::FenceAgentError::failed("the target is not running"))
             } else {
                 Ok(())
             })
         });
         Engine::start(&root, DaemonServices { agent, ..DaemonServices::default() }).unwrap()
     });
-    wait(&engines.each_ref(), |c| c.problems.iter().any(|p| p.contains("san cannot fence: no target runs")));
+    wait(&engines.each_ref(), |c| {
+        c.problems.iter().any(|p| p.contains("san cannot fence: the target is not running"))
+    });
     works.store(true, Ordering::Relaxed);
     wait(&engines.each_ref(), |c| c.problems.is_empty());
     engines.iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
@@ -400,7 +415,7 @@ fn member_without_quorum_disk_is_reported_by_peer() {
     std::os::unix::fs::symlink(&disk, roots[0].join("/dev/sdb")).unwrap();
     let [one, two] = roots.each_ref().map(start);
     wait(&[&one], |c| {
-        c.problems.iter().any(|p| p.starts_with("127.0.0.2 does not write to the quorum disk"))
+        c.problems.iter().any(|p| p.starts_with("127.0.0.2 is not writing to the quorum disk"))
     });
     [two, one].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }

@@ -25,7 +25,7 @@ const FLOOD_MAX: u64 = 1_000_000;
 /// The state that must not change: the view count, the epoch, quorum, and the number of handshakes computed.
 type StateSnapshot = (u64, u64, bool, u64);
 
-fn sight(engine: &Engine) -> StateSnapshot {
+fn snapshot(engine: &Engine) -> StateSnapshot {
     let seen = engine.ask(TEST_TIMEOUT, |node, _, _| {
         let epoch = node.view().map_or(0, |v| v.id.epoch.0);
         (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
@@ -61,7 +61,7 @@ impl ThirdNode {
     }
 
     /// Exchanges datagrams briefly, and returns the number of connected peers.
-    fn talk(&mut self) -> usize {
+    fn exchange(&mut self) -> usize {
         let now = Mono::from_nanos(1 + self.start.elapsed().as_nanos() as u64);
         let mut cx = Cx { now, entropy: &mut self.random };
         self.links.tick(&mut cx);
@@ -113,10 +113,10 @@ fn traffic_without_cluster_key_has_no_effect() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(dir.path(), port, id));
-    wait_for("quorum of two", || engines.iter().all(|e| sight(e).2));
+    wait_for("quorum of two", || engines.iter().all(|e| snapshot(e).2));
     // Record an exchange with the correct key, to replay later.
     let mut third = ThirdNode::new(port, CLUSTER_KEY);
-    wait_for("the third node is connected", || third.talk() == 2);
+    wait_for("the third node to connect", || third.exchange() == 2);
     let recorded = std::mem::take(&mut third.recorded);
     drop(third);
     let connected = |engine: &Engine| {
@@ -124,46 +124,47 @@ fn traffic_without_cluster_key_has_no_effect() {
             .ask(TEST_TIMEOUT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
         count.unwrap()
     };
-    wait_for("the third node is forgotten", || engines.iter().all(|e| connected(e) == 1));
-    wait_for("nothing changes any more", || {
-        let before = [0, 1].map(|n: usize| sight(&engines[n]));
+    wait_for("the third node's links to time out", || engines.iter().all(|e| connected(e) == 1));
+    wait_for("a stable state", || {
+        let before = [0, 1].map(|n: usize| snapshot(&engines[n]));
         std::thread::sleep(Duration::from_millis(300));
-        before == [0, 1].map(|n: usize| sight(&engines[n]))
+        before == [0, 1].map(|n: usize| snapshot(&engines[n]))
     });
 
-    let before = [0, 1].map(|n: usize| sight(&engines[n]));
-    let still = |what: &str| assert_eq!(before, [0, 1].map(|n: usize| sight(&engines[n])), "{what}");
+    let before = [0, 1].map(|n: usize| snapshot(&engines[n]));
+    let assert_unchanged =
+        |what: &str| assert_eq!(before, [0, 1].map(|n: usize| snapshot(&engines[n])), "{what}");
     let targets = [1, 2].map(|id| SocketAddr::from(([127, 0, 0, id], port)));
 
     let mut other = ThirdNode::new(port, [8; 32]);
-    (0..100).for_each(|_| assert_eq!(other.talk(), 0, "connected with another key"));
+    (0..100).for_each(|_| assert_eq!(other.exchange(), 0, "connected with a wrong key"));
     drop(other);
-    still("another key");
+    assert_unchanged("a wrong key");
 
-    let stranger = UdpSocket::bind("127.0.0.4:0").unwrap();
-    stranger.set_nonblocking(true).unwrap();
-    let hit = |bytes: &[u8]| {
+    let unauthenticated = UdpSocket::bind("127.0.0.4:0").unwrap();
+    unauthenticated.set_nonblocking(true).unwrap();
+    let send_to_all = |bytes: &[u8]| {
         for to in &targets {
-            stranger.send_to(bytes, to).unwrap();
+            unauthenticated.send_to(bytes, to).unwrap();
         }
     };
-    recorded.iter().chain(recorded.iter().rev()).for_each(|bytes| hit(bytes));
-    still("a recorded conversation");
+    recorded.iter().chain(recorded.iter().rev()).for_each(|bytes| send_to_all(bytes));
+    assert_unchanged("replayed datagrams");
 
     let mut random = SeededRandom::new(4);
     let mut garbage = vec![0; 65_000];
     random.fill(&mut garbage);
     for n in 0..2000 {
         garbage[0] = 0x50 + random.below(8) as u8;
-        hit(&garbage[..if n % 100 == 0 { garbage.len() } else { random.below(1500) as usize }]);
+        send_to_all(&garbage[..if n % 100 == 0 { garbage.len() } else { random.below(1500) as usize }]);
     }
-    still("garbage, and datagrams that are too long");
+    assert_unchanged("random and oversized datagrams");
 
     let counted = engines.iter().map(foreign).sum::<u64>();
     std::thread::scope(|scope| (0..FLOODERS).for_each(|_| drop(scope.spawn(|| flood(&targets)))));
-    still("a flood");
-    assert!(engines.iter().map(foreign).sum::<u64>() > counted, "it came");
-    assert!(stranger.recv_from(&mut [0; 64]).is_err(), "a stranger got an answer");
+    assert_unchanged("a flood");
+    assert!(engines.iter().map(foreign).sum::<u64>() > counted, "the flood must reach the nodes");
+    assert!(unauthenticated.recv_from(&mut [0; 64]).is_err(), "a node replied to an unauthenticated sender");
     for engine in engines {
         engine.leave(TEST_TIMEOUT).unwrap();
     }

@@ -41,7 +41,7 @@ impl Admission for MockStorage {
         let drains = self.drains.lock().unwrap();
         let drained = self.drained.wait_timeout_while(drains, limit, |drains| *drains).unwrap();
         if drained.1.timed_out() {
-            return Err("it still writes".into());
+            return Err("writes are still in flight".into());
         }
         self.closed.lock().unwrap().push(last.clone());
         Ok(())
@@ -49,9 +49,9 @@ impl Admission for MockStorage {
     fn open(&self, _back: &NodeIncarnation) -> Result<(), AdmissionError> {
         Ok(())
     }
-    fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
+    fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String> {
         let closed = self.closed.lock().unwrap();
-        closed.iter().find(|last| life.is_covered_by(last)).map(|last| format!("{last} was fenced"))
+        closed.iter().find(|last| incarnation.is_covered_by(last)).map(|last| format!("{last} was fenced"))
     }
     fn check(&self) -> Result<(), AdmissionError> {
         Ok(())
@@ -107,7 +107,7 @@ impl World {
             epoch: Epoch(17),
             incarnation: None,
             power: false,
-            by: life(by, 3),
+            by: node_incarnation(by, 3),
             limit: TEST_TIMEOUT,
             cluster_id: 1,
             has_seen_all: false,
@@ -121,7 +121,7 @@ impl World {
     }
 }
 
-fn life(node: u32, incarnation: u64) -> NodeIncarnation {
+fn node_incarnation(node: u32, incarnation: u64) -> NodeIncarnation {
     NodeIncarnation {
         cluster: "mycluster".into(),
         node: NodeId(node),
@@ -137,7 +137,7 @@ fn number() -> u64 {
 }
 
 fn claim(node: u32, holds: bool) -> WitnessRequest {
-    let by = IncarnationId::from(&life(node, 1));
+    let by = IncarnationId::from(&node_incarnation(node, 1));
     WitnessRequest::Vote(VoteRequest { by, number: number(), lease_ms: 60_000, handover_ms: 0, holds })
 }
 
@@ -146,12 +146,15 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
     let world = world();
     assert_eq!(fence_plinth(&world.run(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
     assert_eq!(world.fence(1, 2), Ok(()));
-    assert_eq!(*world.storage.closed.lock().unwrap(), [life(2, u64::MAX)]);
+    assert_eq!(*world.storage.closed.lock().unwrap(), [node_incarnation(2, u64::MAX)]);
     assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
     let refused = world.fence(2, 1).unwrap_err();
-    assert!(matches!(&refused, FenceAgentError::Refused(why) if why.contains("was fenced")), "{refused}");
+    assert!(
+        matches!(&refused, FenceAgentError::Refused(reason) if reason.contains("was fenced")),
+        "{refused}"
+    );
     let drill = fence_plinth(&world.run(2, 1, DeviceAction::Status), &ClusterKey(KEY)).unwrap_err();
-    assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill hurts nobody: {drill}");
+    assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
 }
 
 #[test]
@@ -181,40 +184,42 @@ fn fencing_fails_if_storage_does_not_drain_in_time() {
 #[test]
 fn errors_suggest_the_fix() {
     let world = world();
-    let said = |cluster: &str, key: u8| {
+    let error_for = |cluster: &str, key: u8| {
         WitnessClient::open(&world.name(), cluster, &ClusterKey([key; 32]), TEST_TIMEOUT)
             .err()
             .unwrap()
             .to_string()
     };
-    assert!(said("mycluster", 9).contains("another key for cluster mycluster: copy /etc/cluster/key"));
-    assert!(said("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
+    assert!(
+        error_for("mycluster", 9).contains("a different key for cluster mycluster: copy /etc/cluster/key")
+    );
+    assert!(error_for("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
     let free = format!("127.0.0.1:{}", reserve_port());
-    let nobody =
+    let unreachable =
         WitnessClient::open(&free, "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).err().unwrap().to_string();
-    assert!(nobody.contains("plinthd has to run there"), "{nobody}");
+    assert!(unreachable.contains("check that plinthd is running there"), "{unreachable}");
     let mut run = world.run(1, 2, DeviceAction::Off);
     run.parameters.remove("ipaddr");
     assert!(fence_plinth(&run, &ClusterKey(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
 }
 
 /// Sends bytes, and waits until the server closes the connection.
-fn say(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+fn send_raw(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     socket.write_all(bytes).unwrap();
-    let mut answer = Vec::new();
+    let mut reply = Vec::new();
     // The connection may be reset if the server did not read all of the bytes.
-    let _ = socket.read_to_end(&mut answer);
-    answer
+    let _ = socket.read_to_end(&mut reply);
+    reply
 }
 
 #[test]
 fn malformed_or_oversized_frame_closes_only_its_connection() {
     let world = world();
-    assert_eq!(say(world.address(), b"\x00\x10GET / HTTP/1.1\r\n"), [0, 1, 1]);
-    assert_eq!(say(world.address(), &[0xff; 5000]), [0u8; 0]);
-    assert_eq!(say(world.address(), &[0, 0]), [0, 1, 1]);
+    assert_eq!(send_raw(world.address(), b"\x00\x10GET / HTTP/1.1\r\n"), [0, 1, 1]);
+    assert_eq!(send_raw(world.address(), &[0xff; 5000]), [0u8; 0]);
+    assert_eq!(send_raw(world.address(), &[0, 0]), [0, 1, 1]);
     assert_eq!(world.fence(1, 2), Ok(()));
     let status = world.server.status();
     assert_eq!((status.requests, status.refused), (1, 3));
@@ -229,14 +234,14 @@ fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
             let mut near = listener.accept().unwrap().0;
             let mut far = TcpStream::connect(to).unwrap();
             let (mut back, mut from) = (near.try_clone().unwrap(), far.try_clone().unwrap());
-            let answers = std::thread::spawn(move || std::io::copy(&mut from, &mut back));
-            let (mut piece, mut sent) = ([0; 4096], Vec::new());
-            while let Ok(n @ 1..) = near.read(&mut piece) {
-                far.write_all(&piece[..n]).unwrap();
-                sent.extend_from_slice(&piece[..n]);
+            let replies = std::thread::spawn(move || std::io::copy(&mut from, &mut back));
+            let (mut chunk, mut sent) = ([0; 4096], Vec::new());
+            while let Ok(n @ 1..) = near.read(&mut chunk) {
+                far.write_all(&chunk[..n]).unwrap();
+                sent.extend_from_slice(&chunk[..n]);
             }
             far.shutdown(std::net::Shutdown::Both).unwrap();
-            answers.join().unwrap().unwrap();
+            replies.join().unwrap().unwrap();
             sent
         });
         client(name);
@@ -253,8 +258,8 @@ fn replayed_request_is_rejected() {
         assert_eq!(fence_plinth(&run, &ClusterKey(KEY)), Ok(()));
     });
     assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
-    let answer = say(world.address(), &sent);
-    assert_eq!(answer.len(), 50, "the second message of a handshake, and no more");
+    let reply = send_raw(world.address(), &sent);
+    assert_eq!(reply.len(), 50, "the server must send only the second handshake message");
     assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
     assert_eq!(world.server.status().refused, 1);
 }
@@ -292,7 +297,7 @@ fn cluster_is_refused_after_its_key_is_removed() {
     assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
     world.server.set_keys(ClusterKeys::new());
     assert!(
-        matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(why)) if why.contains("its key is gone"))
+        matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
     );
     assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
@@ -302,14 +307,14 @@ fn cluster_is_refused_after_its_key_is_removed() {
 #[test]
 fn concurrent_claims_give_vote_to_one_node() {
     let world = world();
-    let ask = |node| {
+    let count_grants = |node| {
         let mut channel = world.open();
-        let answers: Vec<WitnessReply> =
+        let replies: Vec<WitnessReply> =
             (0..20).map(|_| channel.ask(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
-        answers.iter().filter(|a| matches!(a, WitnessReply::Granted { .. })).count()
+        replies.iter().filter(|a| matches!(a, WitnessReply::Granted { .. })).count()
     };
     let won: Vec<usize> = std::thread::scope(|scope| {
-        let all: Vec<_> = (1..=16).map(|node| scope.spawn(move || ask(node))).collect();
+        let all: Vec<_> = (1..=16).map(|node| scope.spawn(move || count_grants(node))).collect();
         all.into_iter().map(|t| t.join().unwrap()).collect()
     });
     assert_eq!(won.iter().filter(|n| **n > 0).count(), 1, "{won:?}");
@@ -327,7 +332,7 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
         one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(),
         WitnessReply::Granted { memory: Vec::new() }
     );
-    let by = IncarnationId::from(&life(1, 1));
+    let by = IncarnationId::from(&node_incarnation(1, 1));
     let remember = || WitnessRequest::StoreRecord { by, number: number(), memory: vec![1, 2, 3] };
     assert_eq!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
     let World { server, dir, .. } = world;
@@ -336,12 +341,12 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
 
     let world = start("127.0.0.1:0", dir);
     let mut two = world.open();
-    let answer = two.ask(&claim(2, false), TEST_TIMEOUT).unwrap();
-    assert!(matches!(answer, WitnessReply::Taken { by: None, left_ms: 1.. }), "{answer:?}");
+    let reply = two.ask(&claim(2, false), TEST_TIMEOUT).unwrap();
+    assert!(matches!(reply, WitnessReply::Taken { by: None, left_ms: 1.. }), "{reply:?}");
     let mut one = world.open();
     assert!(
         matches!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Taken { .. }),
-        "it has to ask first"
+        "the node must request the vote before it can store a record"
     );
     assert!(matches!(one.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Granted { .. }));
     assert_eq!(

@@ -46,11 +46,11 @@ struct Net {
     closed: Vec<(u32, usize)>,
 }
 
-fn config(id: u32, life: u64, paths: usize) -> LinkConfig {
+fn config(id: u32, incarnation: u64, paths: usize) -> LinkConfig {
     LinkConfig {
         cluster: "mycluster".into(),
         me: NodeId(id),
-        incarnation: Incarnation(life),
+        incarnation: Incarnation(incarnation),
         key: ClusterKey([9; 32]),
         peers: vec![peer(3 - id, paths)],
         timers: Timers::default(),
@@ -163,7 +163,7 @@ impl Net {
     fn changes(&mut self) -> Vec<String> {
         let name = |(_, id, event): (Mono, u32, LinkEvent)| match event {
             LinkEvent::Up { .. } => Some(format!("{id} up")),
-            LinkEvent::Down { why, .. } => Some(format!("{id} down: {why}")),
+            LinkEvent::Down { why: reason, .. } => Some(format!("{id} down: {reason}")),
             _ => None,
         };
         std::mem::take(&mut self.events).into_iter().filter_map(name).collect()
@@ -183,14 +183,14 @@ fn small_message_is_sent_immediately_and_acks_are_piggybacked() {
     // Neither node's next keepalive is due soon.
     net.run(5 * MS);
     let before = net.log.len();
-    net.send(1, b"question").unwrap();
-    assert_eq!(net.log.len(), before + 1, "it left within the call");
+    net.send(1, b"request").unwrap();
+    assert_eq!(net.log.len(), before + 1, "the message must be sent immediately");
     net.run(ONE_WAY_DELAY);
-    assert_eq!(net.messages(2), [b"question"]);
-    net.send(2, b"answer").unwrap();
+    assert_eq!(net.messages(2), [b"request"]);
+    net.send(2, b"reply").unwrap();
     net.run(ONE_WAY_DELAY);
-    assert_eq!(net.messages(1), [b"answer"]);
-    assert!(net.with(1, |l, _| l.is_flushed()), "the answer acknowledged the question");
+    assert_eq!(net.messages(1), [b"reply"]);
+    assert!(net.with(1, |l, _| l.is_flushed()), "the reply must acknowledge the request");
     assert_eq!(net.log.len(), before + 2);
 }
 
@@ -210,7 +210,7 @@ fn messages_of_every_size_arrive_and_queue_is_bounded() {
     while net.send(1, &message(MESSAGE_BYTES_MAX)).is_ok() {
         taken += 1;
     }
-    assert_eq!(taken, QUEUE_BYTES_MAX / MESSAGE_BYTES_MAX - 1, "heads take room too");
+    assert_eq!(taken, QUEUE_BYTES_MAX / MESSAGE_BYTES_MAX - 1, "headers count toward the queue limit");
     assert_eq!(net.send(1, &message(MESSAGE_BYTES_MAX)), Err(LinkSendError::Full(NodeId(2))));
     net.run(5000 * MS);
     assert_eq!(net.messages(2).len(), taken);
@@ -238,13 +238,16 @@ fn wrong_key_cluster_or_node_gets_no_reply() {
         let mut net = Net::new([config(1, 1, 1), other]);
         net.run(2000 * MS);
         assert!(net.events.is_empty());
-        assert!(net.log.iter().all(|f| f.bytes.len() < 40), "nothing but calls and knocks");
+        assert!(
+            net.log.iter().all(|f| f.bytes.len() < 40),
+            "only the first datagrams of a handshake may be sent"
+        );
         assert!(net.nodes.iter().flatten().all(|l| l.foreign() > 5));
     }
     let mut net = Net::new([config(1, 1, 1), config(2, 1, 1)]);
     let mut cx = Cx { now: net.now(), entropy: &mut net.random };
-    let mut stranger = Links::new(&mut cx, other_node);
-    let knock = stranger.poll_datagram(&mut cx).unwrap();
+    let mut unknown_node = Links::new(&mut cx, other_node);
+    let knock = unknown_node.poll_datagram(&mut cx).unwrap();
     net.collect();
     let before = net.log.len();
     net.with(1, |l, cx| l.handle_datagram(cx, 0, address(7, 0), &knock.bytes));
@@ -259,7 +262,7 @@ fn replayed_or_reflected_datagrams_have_no_effect() {
     net.start(config(2, 2, 2));
     net.run(500 * MS);
     assert_eq!(net.messages(2), [b"once"]);
-    assert_eq!(net.changes().len(), 3, "1 sees the new life, and that sees 1");
+    assert_eq!(net.changes().len(), 3, "node 1 reports down and up, and the new incarnation reports up");
     let log = std::mem::take(&mut net.log);
     for datagram in &log {
         let back = InFlightDatagram { from: datagram.to, to: datagram.from, ..datagram.clone() };
@@ -289,13 +292,13 @@ fn new_incarnation_replaces_old_one_immediately() {
         let mut changes = net.changes();
         changes.sort();
         let mut expected =
-            vec![format!("{id} up"), format!("{other} down: it was started again"), format!("{other} up")];
+            vec![format!("{id} up"), format!("{other} down: the peer restarted"), format!("{other} up")];
         expected.sort();
         assert_eq!(changes, expected);
         // An earlier incarnation cannot return.
         net.start(config(id, 1, 1));
         net.run(2000 * MS);
-        assert_eq!(net.changes(), [format!("{other} down: it was not heard for 500 ms")]);
+        assert_eq!(net.changes(), [format!("{other} down: no heartbeat for 500 ms")]);
         assert_eq!(net.with(other, |l, _| l.status()[0].refused), Some(Incarnation(1)));
     }
 }
@@ -323,7 +326,7 @@ fn one_way_failure_is_detected_by_both_ends_within_deadtime() {
         downs.sort_unstable();
         assert_eq!(downs, [1, 2]);
         net.run(2000 * MS);
-        assert_eq!(net.downs().len(), 2, "nothing comes up while one end is deaf");
+        assert_eq!(net.downs().len(), 2, "no link may come up while one end receives nothing");
         net.cut.clear();
         net.run(250 * MS);
         assert_eq!(net.changes().iter().filter(|c| c.ends_with("up")).count(), 2);
@@ -336,7 +339,10 @@ fn node_tracks_last_datagram_its_peer_received() {
     let mut net = Net::up(2);
     net.run(200 * MS);
     let (sent, deadtime) = net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))).unwrap();
-    assert!(deadtime == 500 * MS && net.now().since(sent) <= 101 * MS, "two keepalives and the way");
+    assert!(
+        deadtime == 500 * MS && net.now().since(sent) <= 101 * MS,
+        "the age is at most two keepalives plus the latency"
+    );
     // Node 1 still receives from node 2.
     net.cut.extend([(1, 0), (1, 1)]);
     let last = net.now();
@@ -345,7 +351,7 @@ fn node_tracks_last_datagram_its_peer_received() {
     assert!(sent <= last);
     net.run(200 * MS);
     let dead = net.events.iter().find(|e| e.1 == 2 && matches!(e.2, LinkEvent::Down { .. })).unwrap().0;
-    assert!(dead >= sent + deadtime, "not before");
+    assert!(dead >= sent + deadtime, "the peer must not declare the node dead before its lease expires");
     assert_eq!(net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))), None);
 }
 
@@ -362,12 +368,12 @@ fn paused_node_detects_timeout_before_handling_queued_datagrams() {
     net.deliver(&waited[0]);
     let down = net.changes().pop().unwrap();
     let silent: u64 =
-        down.strip_prefix("2 down: it was not heard for ").unwrap().replace(" ms", "").parse().unwrap();
+        down.strip_prefix("2 down: no heartbeat for ").unwrap().replace(" ms", "").parse().unwrap();
     assert!((520..=570).contains(&silent), "the pause, and the time since the last keepalive: {silent}");
     waited.iter().for_each(|datagram| net.deliver(datagram));
     assert_eq!(net.changes(), [""; 0]);
     net.run(300 * MS);
-    assert_eq!(net.changes().len(), 2, "and both are connected anew");
+    assert_eq!(net.changes().len(), 2, "both ends must reconnect");
 }
 
 #[test]
@@ -388,14 +394,14 @@ fn path_failover_is_transparent() {
         assert_ne!(active(&mut net), first);
         net.run(400 * MS);
         let left = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { works: false, path, .. } if *path == first);
-        assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends say that the path is gone");
+        assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends must report the failed path");
         net.cut.clear();
         net.run(200 * MS);
         let works = |l: &Links| l.status()[0].paths.iter().all(|path| path.works);
         assert!(net.nodes.iter().flatten().all(works));
         assert_eq!(net.changes(), [""; 0]);
         net.run(600 * MS);
-        assert!(active(&mut net) == 0, "the first path is the one to go back to");
+        assert!(active(&mut net) == 0, "traffic must fail back to the first path");
     }
 }
 
@@ -409,7 +415,7 @@ fn graceful_disconnect_is_detected_immediately() {
             Err(LinkSendError::Down(NodeId(3 - id)))
         );
         net.run(ONE_WAY_DELAY);
-        assert_eq!(net.changes(), [format!("{} down: it said good-bye", 3 - id)]);
+        assert_eq!(net.changes(), [format!("{} down: the peer closed the connection", 3 - id)]);
         net.run(1000 * MS);
         assert_eq!(net.changes(), [""; 0]);
         assert_eq!(net.nodes[id as usize - 1].as_ref().unwrap().next_deadline(), Mono::NEVER);
@@ -471,8 +477,8 @@ fn peers_can_be_added_removed_and_readdressed() {
     assert_eq!(
         net.changes(),
         [
-            "1 down: the configuration does not name it any more",
-            "2 down: its configuration does not name this node"
+            "1 down: it was removed from the configuration",
+            "2 down: this node is not in the peer's configuration"
         ]
     );
     net.run(1000 * MS);
@@ -499,7 +505,7 @@ fn corrupt_datagrams_are_ignored() {
         let before = net.log.len();
         let path = random.below(3) as usize;
         net.with(1 + random.below(2) as u32, |l, cx| l.handle_datagram(cx, path, address(1, 0), &bytes));
-        assert_eq!(net.log.len(), before, "an answer to {bytes:x?}");
+        assert_eq!(net.log.len(), before, "unexpected reply to {bytes:x?}");
     }
     assert_eq!(net.changes(), [""; 0]);
 }
@@ -528,7 +534,7 @@ fn longer_timers_apply_when_peers_disagree() {
 }
 
 /// Returns a configuration that detects a silent node after ten seconds, as RHCS does.
-fn patient(id: u32) -> LinkConfig {
+fn slow_config(id: u32) -> LinkConfig {
     let timers = Timers { keepalive: 250 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
     LinkConfig { timers, ..config(id, 1, 2) }
 }
@@ -536,15 +542,16 @@ fn patient(id: u32) -> LinkConfig {
 #[test]
 fn exited_process_is_detected_before_deadtime() {
     for closed in [&[(2, 0), (2, 1)][..], &[(2, 0)], &[]] {
-        let mut net = Net::new([patient(1), patient(2)]);
+        let mut net = Net::new([slow_config(1), slow_config(2)]);
         net.run(1000 * MS);
         assert_eq!(net.changes(), ["1 up", "2 up"]);
         net.nodes[1] = None;
         net.closed = closed.to_vec();
         net.run(1500 * MS);
         let all = closed.len() == 2;
-        let told = if all { vec!["1 down: its machine answers, and it has ended there"] } else { vec![] };
-        assert_eq!(net.changes(), told, "a path that says nothing may lead to it");
+        let expected =
+            if all { vec!["1 down: its host is reachable, but the daemon has exited"] } else { vec![] };
+        assert_eq!(net.changes(), expected, "the peer may still be alive behind a silent path");
         net.run(10_000 * MS);
         assert_eq!(net.changes().len(), usize::from(!all));
     }
@@ -552,7 +559,7 @@ fn exited_process_is_detected_before_deadtime() {
 
 #[test]
 fn port_unreachable_is_ignored_while_peer_responds() {
-    let mut net = Net::new([patient(1), patient(2)]);
+    let mut net = Net::new([slow_config(1), slow_config(2)]);
     net.run(1000 * MS);
     net.changes();
     net.closed = vec![(2, 0), (2, 1)];
@@ -562,15 +569,15 @@ fn port_unreachable_is_ignored_while_peer_responds() {
 
 #[test]
 fn pause_does_not_inflate_retransmission_timeout() {
-    let mut net = Net::new([patient(1), patient(2)]);
+    let mut net = Net::new([slow_config(1), slow_config(2)]);
     net.run(1000 * MS);
     let (two, before) = (net.nodes[1].take(), net.log.len());
     net.run(3000 * MS);
     // The node's socket has queued the datagrams that arrived during the pause.
-    let kept: Vec<InFlightDatagram> = net.log[before..].to_vec();
+    let queued: Vec<InFlightDatagram> = net.log[before..].to_vec();
     net.nodes[1] = two;
     net.run(Duration::ZERO);
-    kept.iter().for_each(|datagram| net.deliver(datagram));
+    queued.iter().for_each(|datagram| net.deliver(datagram));
     net.run(300 * MS);
     net.send(1, b"lost once").unwrap();
     net.time.cancel_all(|datagram| datagram.from == 1);

@@ -41,7 +41,7 @@ struct AssociationEnd {
 struct Node {
     links: Option<Links>,
     entropy: SeededRandom,
-    life: u64,
+    current_incarnation: u64,
     paused: bool,
     /// When the node started, or last resumed and read its socket's backlog.
     resumed: Mono,
@@ -64,7 +64,7 @@ struct World {
     paths: usize,
     net: DatagramNetwork,
     /// The number of datagrams, per thousand sent, that an eavesdropper without the key injects.
-    enemy: u64,
+    injection_rate: u64,
     nodes: BTreeMap<NodeId, Node>,
     /// When a path was last repaired.
     healed: Mono,
@@ -75,13 +75,21 @@ struct World {
 }
 
 impl World {
-    fn new(n: u32, paths: usize, seed: u64, weather: NetworkConditions, enemy: u64) -> World {
+    fn new(n: u32, paths: usize, seed: u64, weather: NetworkConditions, injection_rate: u64) -> World {
         let start = Mono::ZERO + MS;
         let node = |id| {
             let entropy = SeededRandom::new(seed << 8 | u64::from(id));
             let (ends, counts, socket) = Default::default();
-            let node =
-                Node { links: None, entropy, life: 0, paused: false, resumed: start, socket, ends, counts };
+            let node = Node {
+                links: None,
+                entropy,
+                current_incarnation: 0,
+                paused: false,
+                resumed: start,
+                socket,
+                ends,
+                counts,
+            };
             (NodeId(id), node)
         };
         let mut world = World {
@@ -89,7 +97,7 @@ impl World {
             random: SeededRandom::new(seed),
             paths,
             net: DatagramNetwork::new(paths, weather),
-            enemy,
+            injection_rate,
             nodes: (1..=n).map(node).collect(),
             healed: Mono::ZERO,
             recorded: VecDeque::new(),
@@ -121,14 +129,14 @@ impl World {
         let peers = peers.map(|id| PeerConfig { id, addresses: self.net.addresses(id) }).collect();
         let now = self.now();
         let node = self.nodes.get_mut(&id).unwrap();
-        node.life += 1;
+        node.current_incarnation += 1;
         node.ends.clear();
         node.socket.clear();
         (node.paused, node.resumed) = (false, now);
         let config = LinkConfig {
             cluster: "mycluster".into(),
             me: id,
-            incarnation: Incarnation(node.life),
+            incarnation: Incarnation(node.current_incarnation),
             key: ClusterKey([7; 32]),
             peers,
             timers: Timers::default(),
@@ -137,8 +145,8 @@ impl World {
         self.drain(id);
     }
 
-    fn stop(&mut self, id: NodeId, politely: bool) {
-        if politely && !self.nodes[&id].paused {
+    fn stop(&mut self, id: NodeId, gracefully: bool) {
+        if gracefully && !self.nodes[&id].paused {
             self.with(id, |links, cx| links.close(cx));
         }
         let node = self.nodes.get_mut(&id).unwrap();
@@ -161,7 +169,7 @@ impl World {
             let node = self.nodes.get_mut(&id).unwrap();
             let links = node.links.as_mut().unwrap();
             if let Some(event) = links.poll_event() {
-                self.happened(id, event);
+                self.handle_event(id, event);
             } else if let Some(datagram) = links.poll_datagram(&mut Cx { now, entropy: &mut node.entropy }) {
                 self.carry(id, datagram);
             } else {
@@ -175,14 +183,14 @@ impl World {
         assert!(bytes.len() <= 1400);
         self.note("datagram", from, &bytes);
         let to = self.ids().into_iter().find(|id| DatagramNetwork::address(*id, path) == to);
-        let to = to.expect("an address of path n");
+        let to = to.expect("the address must belong to the datagram's path");
         let arrivals = self.net.carry(self.now(), from, to, path, &mut self.random);
         if arrivals.is_empty() {
             return;
         }
         // Lost datagrams are not recorded. An attacker who delivered them would act as a slow network and keep the association
         // alive.
-        if self.enemy > 0 {
+        if self.injection_rate > 0 {
             self.recorded.push_back(bytes.clone());
             if self.recorded.len() > 300 {
                 self.recorded.pop_front();
@@ -191,7 +199,7 @@ impl World {
         for delay in arrivals {
             self.time.after(delay, InFlightDatagram { from, to, path, bytes: bytes.clone() });
         }
-        if self.random.permille(self.enemy) {
+        if self.random.permille(self.injection_rate) {
             self.attack();
         }
     }
@@ -215,7 +223,7 @@ impl World {
         self.time.after(delay, InFlightDatagram { from, to, path, bytes });
     }
 
-    fn happened(&mut self, id: NodeId, event: LinkEvent) {
+    fn handle_event(&mut self, id: NodeId, event: LinkEvent) {
         match &event {
             LinkEvent::Message { bytes, .. } => self.note("message", id, bytes),
             other => {
@@ -236,22 +244,24 @@ impl World {
                     ..AssociationEnd::default()
                 };
                 assert!(node.ends.insert(peer, end).is_none(), "{id}: {peer} is up twice");
-                assert!(incarnation.0 <= self.nodes[&peer].life);
+                assert!(incarnation.0 <= self.nodes[&peer].current_incarnation);
             }
             LinkEvent::Down { peer, .. } => {
                 assert!(node.ends.remove(&peer).is_some(), "{id}: {peer} was not up");
                 self.downs += 1;
             }
             LinkEvent::Message { peer, bytes } => {
-                let end =
-                    node.ends.get_mut(&peer).unwrap_or_else(|| panic!("{id}: {peer} speaks, and is down"));
+                let end = node
+                    .ends
+                    .get_mut(&peer)
+                    .unwrap_or_else(|| panic!("{id}: message from {peer}, which is down"));
                 let field = |n: usize| u64::from_le_bytes(bytes[8 * n..8 * n + 8].try_into().unwrap());
-                assert_eq!(field(0), end.incarnation, "{id}: {peer}'s message of another life");
+                assert_eq!(field(0), end.incarnation, "{id}: message from another incarnation of {peer}");
                 let source = (field(0), field(1));
                 assert_eq!(
                     *end.source.get_or_insert(source),
                     source,
-                    "{id}: {peer}'s of another association"
+                    "{id}: message from another association with {peer}"
                 );
                 assert_eq!(field(2), end.next, "{id}: {peer}'s message out of order");
                 assert_eq!(bytes.len() as u64, field(3));
@@ -259,8 +269,10 @@ impl World {
                 end.next += 1;
                 self.delivered += 1;
             }
-            LinkEvent::Refused { peer, .. } => panic!("{id}: {peer} calls in an earlier life"),
-            LinkEvent::Outdated { peer, .. } => panic!("{id}: {peer} has seen a later incarnation of it"),
+            LinkEvent::Refused { peer, .. } => panic!("{id}: {peer} connects as an earlier incarnation"),
+            LinkEvent::Outdated { peer, .. } => {
+                panic!("{id}: {peer} has seen a later incarnation of this node")
+            }
             LinkEvent::Late { peer, silent } => {
                 assert!(node.ends.contains_key(&peer) && silent >= 250 * MS);
             }
@@ -290,7 +302,7 @@ impl World {
             if !node.paused && node.links.as_ref().is_some_and(due) {
                 self.with(id, |links, cx| {
                     links.tick(cx);
-                    assert!(links.next_deadline() > cx.now, "a deadline stays after its tick");
+                    assert!(links.next_deadline() > cx.now, "the deadline did not advance after a tick");
                 });
             }
         }
@@ -320,12 +332,12 @@ impl World {
                     );
                 }
                 let other = &self.nodes[&peer];
-                let hears = other.links.is_some() && !other.paused && since(peer, id).is_none();
-                if let Some(since) = since(id, peer).filter(|_| hears) {
+                let receives = other.links.is_some() && !other.paused && since(peer, id).is_none();
+                if let Some(since) = since(id, peer).filter(|_| receives) {
                     let again = if self.net.weather.lost == 0 { 1 } else { 8 };
                     let since = since.max(self.healed);
                     let late = since + (2 * LATENCY_MAX + DEADTIME + again * KEEPALIVE);
-                    assert!(self.now() <= late, "{id} does not notice that {peer} is deaf");
+                    assert!(self.now() <= late, "{id} does not notice that {peer} receives nothing");
                 }
             }
         }
@@ -352,24 +364,26 @@ impl World {
         let node = &self.nodes[&id];
         for (peer, count) in before.into_iter().filter(|_| time >= DEADTIME) {
             let same = node.ends.get(&peer).is_some_and(|end| end.count == count);
-            assert!(!same, "{id} slept for {time:?}, and still trusts {peer}");
+            assert!(!same, "{id} was paused for {time:?}, but kept its association with {peer}");
         }
     }
 
-    fn say(&mut self, id: NodeId, peer: NodeId, len: usize) -> bool {
+    fn send_message(&mut self, id: NodeId, peer: NodeId, len: usize) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         if node.paused || node.links.is_none() {
             return false;
         }
-        let life = node.life;
+        let current_incarnation = node.current_incarnation;
         let Some(end) = node.ends.get_mut(&peer) else {
             let refused = self.with(id, |links, cx| links.send(cx, peer, b"lost").err());
             assert_eq!(refused, Some(LinkSendError::Down(peer)));
             return false;
         };
         let len = len.max(32);
-        let mut bytes: Vec<u8> =
-            [life, end.count, end.sent, len as u64].into_iter().flat_map(u64::to_le_bytes).collect();
+        let mut bytes: Vec<u8> = [current_incarnation, end.count, end.sent, len as u64]
+            .into_iter()
+            .flat_map(u64::to_le_bytes)
+            .collect();
         let sent = end.sent;
         bytes.extend((0..len as u64 - 32).map(|n| (n + sent) as u8));
         end.sent += 1;
@@ -382,7 +396,7 @@ impl World {
         refused.is_none()
     }
 
-    fn talk(&mut self) {
+    fn send_random_messages(&mut self) {
         for id in self.ids() {
             for peer in self.ids().into_iter().filter(|peer| *peer != id) {
                 let len = match self.random.below(1000) {
@@ -391,23 +405,23 @@ impl World {
                     10..200 => self.random.below(400),
                     _ => continue,
                 };
-                self.say(id, peer, len as usize);
+                self.send_message(id, peer, len as usize);
             }
         }
     }
 
-    fn accident(&mut self) {
+    fn inject_fault(&mut self) {
         let ids = self.ids();
         let one = self.random.pick(&ids);
         let others: Vec<_> = ids.into_iter().filter(|id| *id != one).collect();
         let other = self.random.pick(&others);
         let path = self.random.below(self.paths as u64) as usize;
         let (now, what) = (self.now(), self.random.below(12));
-        self.trace.say(now, format_args!("accident {what}: {one}, {other}, path {path}"));
+        self.trace.say(now, format_args!("fault {what}: {one}, {other}, path {path}"));
         match what {
             0 | 1 if self.nodes[&one].links.is_some() => {
-                let politely = self.random.one_in(2);
-                self.stop(one, politely);
+                let gracefully = self.random.one_in(2);
+                self.stop(one, gracefully);
                 if self.random.one_in(2) {
                     self.start(one);
                 }
@@ -449,8 +463,11 @@ impl World {
         let pairs: BTreeSet<_> =
             ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b).collect();
         for &(a, b) in &pairs {
-            assert!(self.nodes[&a].ends.contains_key(&b), "{a} has no association with {b} after all healed");
-            assert!(self.say(a, b, 5000));
+            assert!(
+                self.nodes[&a].ends.contains_key(&b),
+                "{a} has no association with {b} after all faults were repaired"
+            );
+            assert!(self.send_message(a, b, 5000));
         }
         let end = self.now() + 2000 * MS;
         while self.now() < end && !self.nodes.values().all(|n| n.links.as_ref().unwrap().is_flushed()) {
@@ -458,8 +475,8 @@ impl World {
         }
         for &(a, b) in &pairs {
             let (from, to) = (&self.nodes[&a].ends[&b], &self.nodes[&b].ends[&a]);
-            assert_eq!(to.source, Some((self.nodes[&a].life, from.count)));
-            assert_eq!(from.sent, to.next, "what {a} said has not all arrived at {b}");
+            assert_eq!(to.source, Some((self.nodes[&a].current_incarnation, from.count)));
+            assert_eq!(from.sent, to.next, "not all messages from {a} arrived at {b}");
         }
     }
 }
@@ -472,10 +489,10 @@ fn play(seed: u64) -> (u64, u64) {
     for _ in 0..12 {
         let until = world.now() + world.random.time(Duration::ZERO, 600 * MS);
         while world.now() < until {
-            world.talk();
+            world.send_random_messages();
             world.run(until.since(world.now()).min(10 * MS));
         }
-        world.accident();
+        world.inject_fault();
     }
     world.heal();
     (world.trace.hash(), world.delivered)
@@ -504,7 +521,7 @@ fn lossy_network_alone_breaks_no_association() {
         world.run(500 * MS);
         let downs = world.downs;
         for _ in 0..200 {
-            world.talk();
+            world.send_random_messages();
             world.run(10 * MS);
         }
         assert_eq!(world.downs, downs, "seed {seed}");
@@ -519,7 +536,7 @@ fn rekeying_succeeds_on_lossy_network() {
         world.run(599_000 * MS);
         let downs = world.downs;
         for _ in 0..300 {
-            world.talk();
+            world.send_random_messages();
             world.run(10 * MS);
         }
         assert_eq!(world.downs, downs, "seed {seed}");

@@ -195,7 +195,7 @@ fn fenced_node_cannot_write_while_others_can() {
     let [one, ..] = &hosts;
     assert!(
         error_text(one.run(DeviceAction::Off, 3, &[])).contains("<unfence>"),
-        "who is not registered cannot fence"
+        "an unregistered node must not fence"
     );
     for host in &hosts {
         host.run(DeviceAction::On, host.id.0, &[]).unwrap();
@@ -219,7 +219,7 @@ fn fenced_node_cannot_write_while_others_can() {
     three.registrations.is_joining = true;
     assert!(
         matches!(three.run(DeviceAction::Off, 1, &[]), Err(FenceAgentError::Failed(_))),
-        "it has rejoined"
+        "a node that has rejoined must not be evicted again"
     );
     three.run(DeviceAction::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
@@ -234,15 +234,15 @@ fn fenced_node_cannot_write_while_others_can() {
     let device = one.initiator.disks().unwrap().remove(0).device;
     two.run(DeviceAction::Off, 1, &[("devices", &device)]).unwrap();
     assert_eq!((one.write(), two.write()), (Err(IoErrorKind::ReservationConflict), Ok(())));
-    for (result, word) in [
+    for (result, expected) in [
         (two.run(DeviceAction::Off, 3, &[("devices", "/dev/none")]), "/dev/none"),
         (two.run(DeviceAction::Off, 2, &[]), "itself"),
-        (two.run(DeviceAction::On, 3, &[]), "only the node itself"),
+        (two.run(DeviceAction::On, 3, &[]), "can only register itself"),
         (two.run(DeviceAction::Reboot, 3, &[]), "on, off and status"),
         (two.run(DeviceAction::Off, 3, &[("key", "melon")]), "hexadecimal"),
     ] {
-        let said = error_text(result);
-        assert!(said.contains(word), "{said}");
+        let message = error_text(result);
+        assert!(message.contains(expected), "{message}");
     }
     drop(hosts);
     target.stop();
@@ -272,7 +272,7 @@ fn fence_without_devices_fails_unless_it_covers_the_disks_of_all_nodes() {
     assert!(error_text(one.run(DeviceAction::Off, 3, &[])).contains("has not registered"));
     let sessions = two.initiator.sessions().unwrap();
     sessions.iter().for_each(|session| two.initiator.logout(session.sid).unwrap());
-    testkit::wait::wait_for("the disk to go", || two.initiator.disk_ids().is_empty());
+    testkit::wait::wait_for("the disk to be removed", || two.initiator.disk_ids().is_empty());
     drop(hosts);
     target.stop();
 }

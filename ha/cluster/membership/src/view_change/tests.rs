@@ -22,7 +22,7 @@ impl QuorumJudge for NullJudge {
     fn installed(&mut self, _view: &View) {}
 }
 
-fn life(id: u32) -> MemberIncarnation {
+fn incarnation_of(id: u32) -> MemberIncarnation {
     (NodeId(id), Incarnation(1))
 }
 
@@ -45,10 +45,11 @@ fn member(me: u32) -> Membership {
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     let mut machine = Membership::new(&mut cx, config);
     let standing = MemberStanding::Continuing;
-    let members = (1..=3).map(life).map(|(id, incarnation)| Member { id, incarnation, standing }).collect();
+    let members =
+        (1..=3).map(incarnation_of).map(|(id, incarnation)| Member { id, incarnation, standing }).collect();
     let (left, left_cleanly) = (Vec::new(), Vec::new());
     machine.view = Some(View { id: ViewId::default(), quorate: true, members, left, left_cleanly });
-    for (id, incarnation) in (1..=3).map(life).filter(|l| l.0.0 != me) {
+    for (id, incarnation) in (1..=3).map(incarnation_of).filter(|l| l.0.0 != me) {
         machine.peer_up(&mut cx, id, incarnation);
         let row = StatusRow { node: id, ..machine.rows[&NodeId(me)].clone() };
         machine.rows.insert(id, row);
@@ -60,31 +61,31 @@ fn member(me: u32) -> Membership {
 #[test]
 fn proposal_is_delayed_until_peers_notice_the_link_change() {
     let ms = |machine: &Membership, members: &[u32]| {
-        machine.proposal_delay(&members.iter().map(|&id| life(id)).collect::<Vec<_>>()).as_millis()
+        machine.proposal_delay(&members.iter().map(|&id| incarnation_of(id)).collect::<Vec<_>>()).as_millis()
     };
     let mut three = member(3);
-    assert_eq!(ms(&three, &[3]), 111, "two that are here seem to be without this one");
+    assert_eq!(ms(&three, &[3]), 111, "two connected peers appear to exclude this node");
     three.links.clear();
-    assert_eq!(ms(&three, &[3]), 1, "nobody is here");
+    assert_eq!(ms(&three, &[3]), 1, "no peer is connected");
 
     let mut one = member(1);
-    assert_eq!(ms(&one, &[1, 2]), 21, "the second one may not have lost the third one yet");
+    assert_eq!(ms(&one, &[1, 2]), 21, "node 2 may not have noticed the loss of node 3 yet");
     one.links.remove(&NodeId(3));
     let has_third = |machine: &mut Membership, has: bool| {
-        let row = machine.rows.get_mut(&NodeId(2)).expect("a row");
-        row.reaches = if has { vec![life(1), life(3)] } else { vec![life(1)] };
+        let row = machine.rows.get_mut(&NodeId(2)).expect("node 2 must have a status row");
+        row.reaches = if has { vec![incarnation_of(1), incarnation_of(3)] } else { vec![incarnation_of(1)] };
     };
     has_third(&mut one, true);
-    assert_eq!(ms(&one, &[1, 2]), 21, "the second one still has whom this one lost");
+    assert_eq!(ms(&one, &[1, 2]), 21, "node 2 still reaches node 3");
     has_third(&mut one, false);
-    assert_eq!(ms(&one, &[1, 2]), 1, "nobody has the third one");
+    assert_eq!(ms(&one, &[1, 2]), 1, "no node reaches node 3");
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     one.peer_down(&mut cx, NodeId(2));
     one.peer_up(&mut cx, NodeId(2), Incarnation(1));
-    assert_eq!(ms(&one, &[1, 2]), 21, "the third one may be found again, too");
+    assert_eq!(ms(&one, &[1, 2]), 21, "node 3 may reconnect too");
     one.abandon_round(&cx);
-    assert_eq!(ms(&one, &[1, 2]), 22, "also after a round that failed");
+    assert_eq!(ms(&one, &[1, 2]), 22, "the delay also applies after a failed round");
 }
 
 #[test]
@@ -93,7 +94,7 @@ fn view_is_not_installed_after_its_round_times_out() {
         let mut machine = member(1);
         let mut judge = NullJudge;
         let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
-        machine.propose(&mut cx, (1..=3).map(life).collect());
+        machine.propose(&mut cx, (1..=3).map(incarnation_of).collect());
         let ballot = machine.promised;
         let promise = machine.own_promise(&cx);
         for id in 1..=3 {
@@ -126,7 +127,7 @@ fn group_state_source_is_a_continuing_member() {
     let machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
-    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let all: Vec<MemberIncarnation> = (1..=3).map(incarnation_of).collect();
     let promises = all.iter().map(|m| (m.0, machine.own_promise(&cx))).collect();
     let standing = |first| {
         BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), if id == 2 { first } else { MemberStanding::Fresh })))
@@ -136,7 +137,7 @@ fn group_state_source_is_a_continuing_member() {
         machine.compose(&mut cx, ViewId::default(), &all, &promises, &decision).groups_sender
     };
     assert_eq!(groups_sender(MemberStanding::Continuing), Some(NodeId(2)));
-    assert_eq!(groups_sender(MemberStanding::Fresh), None, "there are none");
+    assert_eq!(groups_sender(MemberStanding::Fresh), None, "no member is continuing");
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     machine.joining_since = Some(Mono::ZERO);
     assert!(machine.next_deadline() <= cx.now);
     let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
-    machine.proposed(&mut cx, NodeId(2), ballot, &(1..=3).map(life).collect::<Vec<_>>());
+    machine.proposed(&mut cx, NodeId(2), ballot, &(1..=3).map(incarnation_of).collect::<Vec<_>>());
     assert!(matches!(machine.phase, ViewChangePhase::Promised { .. }) && machine.next_deadline() > cx.now);
     machine.abandon_round(&cx);
     assert!(machine.next_deadline() <= cx.now);
@@ -162,19 +163,19 @@ fn group_rejoin_by_new_incarnation_reports_leave_then_join() {
     machine.groups.insert("cpg".into(), [NodeId(1), NodeId(2)].into());
     machine.outputs.clear();
     machine.apply(LogEntry { from: NodeId(2), local: 0, body: EntryBody::Join("cpg".into()) });
-    let told = machine.outputs.drain(..).filter_map(|output| match output {
+    let changes = machine.outputs.drain(..).filter_map(|output| match output {
         MembershipOutput::Group { members, joined, left, .. } => Some((members.len(), joined, left)),
         _ => None,
     });
-    assert_eq!(told.collect::<Vec<_>>(), [(1, vec![], vec![NodeId(2)]), (2, vec![NodeId(2)], vec![])]);
+    assert_eq!(changes.collect::<Vec<_>>(), [(1, vec![], vec![NodeId(2)]), (2, vec![NodeId(2)], vec![])]);
 }
 
 #[test]
 fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
-    let asks = |judge: &mut NullJudge| {
+    let start_proposal = |judge: &mut NullJudge| {
         let mut machine = member(1);
         let mut cx = Cx { now: Mono::ZERO, judge };
-        machine.propose(&mut cx, (1..=3).map(life).collect());
+        machine.propose(&mut cx, (1..=3).map(incarnation_of).collect());
         let (ballot, promise) = (machine.promised, machine.own_promise(&cx));
         machine.persisted(&mut cx, 1);
         machine.handle_view_promise(&mut cx, NodeId(2), ballot, promise);
@@ -182,7 +183,7 @@ fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
     };
     let proposes = |machine: &Membership| matches!(machine.phase, ViewChangePhase::Proposing(_));
     let mut judge = NullJudge;
-    let mut machine = asks(&mut judge);
+    let mut machine = start_proposal(&mut judge);
     while machine.next_deadline() < Mono::ZERO + Duration::from_millis(6000) {
         assert!(proposes(&machine) && machine.unresponsive.is_empty());
         let now = machine.next_deadline();
@@ -190,13 +191,13 @@ fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
     }
     let now = machine.next_deadline();
     machine.tick(&mut Cx { now, judge: &mut judge });
-    assert!(!proposes(&machine) && machine.unresponsive.keys().eq([&NodeId(3)]), "not for ever");
+    assert!(!proposes(&machine) && machine.unresponsive.keys().eq([&NodeId(3)]), "the wait must be bounded");
 
-    let mut machine = asks(&mut judge);
+    let mut machine = start_proposal(&mut judge);
     let row = StatusRow { version: 9, reaches: Vec::new(), ..machine.rows[&NodeId(3)].clone() };
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     machine.handle_message(&mut cx, NodeId(3), &MembershipMessage::Rows(vec![row]).encode());
-    assert!(!proposes(&machine), "it says that it stays out");
+    assert!(!proposes(&machine), "node 3 reports that it stays out");
 }
 
 #[test]
@@ -205,10 +206,10 @@ fn node_that_cannot_persist_stays_out_until_its_write_completes() {
     let mut machine = member(2);
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     machine.publish_reachability();
-    let others = vec![life(1), life(3)];
+    let others = vec![incarnation_of(1), incarnation_of(3)];
     let reaches = |machine: &Membership| machine.rows[&NodeId(2)].reaches.clone();
     assert_eq!(reaches(&machine), others);
-    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let all: Vec<MemberIncarnation> = (1..=3).map(incarnation_of).collect();
     let ballot = |epoch| ViewId { epoch: Epoch(epoch), proposer: 1 };
     machine.proposed(&mut cx, NodeId(1), ballot(5), &all);
     cx.now = machine.next_deadline();
@@ -216,7 +217,7 @@ fn node_that_cannot_persist_stays_out_until_its_write_completes() {
     machine.tick(&mut cx);
     assert_eq!((reaches(&machine), machine.next_deadline()), (Vec::new(), Mono::NEVER));
     machine.proposed(&mut cx, NodeId(1), ballot(6), &all);
-    assert_eq!(machine.persists.len(), 1, "nothing more waits for the disk");
+    assert_eq!(machine.persists.len(), 1, "no further write may be queued");
     machine.persisted(&mut cx, 1);
     assert_eq!(reaches(&machine), others);
 }
@@ -226,7 +227,7 @@ fn accepted_view_blocks_other_proposals_until_its_round_ends() {
     let mut machine = member(3);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
-    let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
+    let all: Vec<MemberIncarnation> = (1..=3).map(incarnation_of).collect();
     let ballot = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
     machine.proposed(&mut cx, NodeId(2), ballot(5, 2), &all);
     let promises = all.iter().map(|m| (m.0, machine.own_promise(&cx))).collect();
@@ -235,10 +236,13 @@ fn accepted_view_blocks_other_proposals_until_its_round_ends() {
     machine.proposed(&mut cx, NodeId(1), ballot(6, 1), &all);
     assert!(
         matches!(machine.phase, ViewChangePhase::Accepted { .. }),
-        "the second node may install it at any moment"
+        "node 2 may install the view at any moment"
     );
     machine.refused(&cx, NodeId(1), ballot(5, 2), Epoch(6));
-    assert!(matches!(machine.phase, ViewChangePhase::Accepted { .. }), "that is for the second node to say");
+    assert!(
+        matches!(machine.phase, ViewChangePhase::Accepted { .. }),
+        "only the proposer can abort its round"
+    );
     machine.refused(&cx, NodeId(2), ballot(5, 2), Epoch(6));
     machine.proposed(&mut cx, NodeId(1), ballot(7, 1), &all);
     assert!(matches!(machine.phase, ViewChangePhase::Promised { ballot: now, .. } if now == ballot(7, 1)));

@@ -57,7 +57,11 @@ impl CorrectNode {
         let conf = ha_conf::parse(&self.file.text);
         let version = conf.as_ref().map_or(0, |c| c.version);
         assert!(version >= self.version, "version {version} after {}", self.version);
-        assert!(conf.is_ok_and(|c| c.name == "fuzz"), "no cluster.conf of this cluster: {}", self.file.text);
+        assert!(
+            conf.is_ok_and(|c| c.name == "fuzz"),
+            "not a valid cluster.conf of this cluster: {}",
+            self.file.text
+        );
         self.version = version;
         self.machine.done(now, number, Ok(Addresses::new()));
     }
@@ -105,7 +109,7 @@ impl World {
             for h in &mut self.honest {
                 while let Some(output) = h.machine.poll_output() {
                     count += 1;
-                    assert!(count < OUTPUTS_MAX, "this never ends: {output:?}");
+                    assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
                     match output {
                         ConfOutput::Broadcast(bytes) => self.order.push_back((h.id, bytes)),
                         ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
@@ -164,13 +168,13 @@ pub fn fuzz_configuration(input: &[u8]) {
         } else {
             let (bytes, after) = after.split_at(length.min(after.len()));
             rest = after;
-            say(&mut world, kind, epoch, bytes);
+            inject(&mut world, kind, epoch, bytes);
         }
         world.settle();
     }
 }
 
-fn say(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
+fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
     if kind == 4 {
         let text = String::from_utf8_lossy(bytes).into_owned();
         let number = ha_conf::parse(&text).map_or(8, |c| c.version);
@@ -185,8 +189,8 @@ fn say(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
     }
     world.settle();
     let (before, now) = (world.files(), world.now);
-    let (word, direct) = (ConfBroadcast::decode(bytes), DirectMessage::decode(bytes));
-    assert!(word.as_ref().is_none_or(|w| ConfBroadcast::decode(&w.encode()).as_ref() == Some(w)));
+    let (broadcast, direct) = (ConfBroadcast::decode(bytes), DirectMessage::decode(bytes));
+    assert!(broadcast.as_ref().is_none_or(|w| ConfBroadcast::decode(&w.encode()).as_ref() == Some(w)));
     assert!(direct.as_ref().is_none_or(|d| DirectMessage::decode(&d.encode()).as_ref() == Some(d)));
     if kind == 0 {
         world.order.push_back((FAULTY_NODE, bytes.to_vec()));
@@ -194,8 +198,8 @@ fn say(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
         world.honest[usize::from(kind) - 1].machine.heard(now, FAULTY_NODE, bytes);
     }
     world.settle();
-    let noise = if kind == 0 { word.is_none() } else { direct.is_none() };
-    assert!(!noise || before == world.files(), "noise changed a file");
+    let is_invalid = if kind == 0 { broadcast.is_none() } else { direct.is_none() };
+    assert!(!is_invalid || before == world.files(), "an invalid message changed a file");
 }
 
 #[cfg(test)]
@@ -208,7 +212,7 @@ mod tests {
 
     #[test]
     fn corrupted_member_messages_do_not_panic() {
-        let (epoch, here) = (Epoch(1), ConfVersion::of(7, &text(7)));
+        let (epoch, current) = (Epoch(1), ConfVersion::of(7, &text(7)));
         let ballot = Ballot { epoch, number: 1 };
         let piece = |text: &str| TextChunk { first: true, last: true, text: text.into() };
         let next = text(8);
@@ -217,9 +221,9 @@ mod tests {
             file: ConfVersion::of(9, "x"),
             prepared: None,
             settled: epoch,
-            current: Some(here),
+            current: Some(current),
         };
-        let words = [
+        let broadcasts = [
             offer,
             ConfBroadcast::Have { epoch, have },
             ConfBroadcast::Yes(ballot),
@@ -228,16 +232,19 @@ mod tests {
         let version = ConfVersion::of(9, "");
         let direct = [
             DirectMessage::Here { version, valid: true },
-            DirectMessage::Ask(here),
+            DirectMessage::Ask(current),
             DirectMessage::Text { version, piece: piece("") },
         ];
-        let said: Vec<(u8, Vec<u8>)> =
-            words.iter().map(|w| (0, w.encode())).chain(direct.iter().map(|d| (1, d.encode()))).collect();
+        let samples: Vec<(u8, Vec<u8>)> = broadcasts
+            .iter()
+            .map(|w| (0, w.encode()))
+            .chain(direct.iter().map(|d| (1, d.encode())))
+            .collect();
         let mut random = SeededRandom::new(7);
         for round in 0..300_u64 {
             let mut input = Vec::new();
             for _ in 0..10 {
-                let (mut kind, mut bytes) = said[random.below(said.len() as u64) as usize].clone();
+                let (mut kind, mut bytes) = samples[random.below(samples.len() as u64) as usize].clone();
                 for _ in 0..random.below(3) {
                     let at = random.below(bytes.len() as u64) as usize;
                     bytes[at] = random.below(if round % 2 == 0 { 6 } else { 256 }) as u8;

@@ -9,10 +9,10 @@ struct World {
     order: VecDeque<(NodeId, Vec<u8>)>,
     links: VecDeque<(NodeId, NodeId, Vec<u8>)>,
     jobs: VecDeque<(NodeId, ConfigurationJob)>,
-    answers: Vec<Result<ConfChange, ConfRejection>>,
+    results: Vec<Result<ConfChange, ConfRejection>>,
     lines: Vec<String>,
     /// Each node's objection to the next configuration.
-    against: BTreeMap<NodeId, String>,
+    objections: BTreeMap<NodeId, String>,
     /// Disk jobs do not complete.
     slow: bool,
     epoch: u64,
@@ -38,9 +38,9 @@ impl World {
             order: VecDeque::new(),
             links: VecDeque::new(),
             jobs: VecDeque::new(),
-            answers: Vec::new(),
+            results: Vec::new(),
             lines: Vec::new(),
-            against: BTreeMap::new(),
+            objections: BTreeMap::new(),
             slow: false,
             epoch: 0,
             now: base::Mono::default() + Duration::from_secs(1),
@@ -84,7 +84,7 @@ impl World {
 
     fn run(&mut self) {
         loop {
-            self.obey();
+            self.execute_outputs();
             if let Some((from, bytes)) = self.order.pop_front() {
                 self.nodes.values_mut().for_each(|(node, _)| node.delivered(self.now, from, &bytes));
             } else if let Some((from, to, bytes)) = self.links.pop_front() {
@@ -105,16 +105,16 @@ impl World {
         }
     }
 
-    fn obey(&mut self) {
+    fn execute_outputs(&mut self) {
         for (&id, (node, _)) in &mut self.nodes {
             while let Some(output) = node.poll_output() {
                 match output {
                     ConfOutput::Broadcast(bytes) => self.order.push_back((id, bytes)),
                     ConfOutput::Send { to, bytes } => self.links.push_back((id, to, bytes)),
-                    ConfOutput::Consider(_) => node.conf_offer_checked(self.against.get(&id).cloned()),
+                    ConfOutput::Consider(_) => node.conf_offer_checked(self.objections.get(&id).cloned()),
                     ConfOutput::Job(job) => self.jobs.push_back((id, job)),
                     ConfOutput::Apply { .. } => {}
-                    ConfOutput::Answer { result, .. } => self.answers.push(result),
+                    ConfOutput::Answer { result, .. } => self.results.push(result),
                     ConfOutput::Log(line) => self.lines.push(format!("{id}: {line}")),
                 }
             }
@@ -125,7 +125,7 @@ impl World {
         let now = self.now;
         self.node(id).ask(now, text.to_owned());
         self.run();
-        self.answers.pop().unwrap()
+        self.results.pop().unwrap()
     }
 
     fn texts(&self) -> Vec<&str> {
@@ -144,10 +144,10 @@ fn config_change_applies_to_all_nodes_or_none() {
     assert_eq!(world.texts(), [&two; 3]);
     assert!(matches!(world.ask(3, &two), Err(ConfRejection::Text(ha_conf::UpdateError::NotNewer { .. }))));
 
-    world.against.insert(NodeId(3), "no".into());
+    world.objections.insert(NodeId(3), "no".into());
     assert_eq!(world.ask(1, &text(3, "")), Err(ConfRejection::Refused("web3: no".into())));
     assert!(world.nodes.values().all(|(_, file)| file.text == two && file.record.prepared.is_none()));
-    world.against.clear();
+    world.objections.clear();
     assert_eq!(world.ask(1, &text(3, "")).unwrap().to, 3);
 }
 
@@ -157,20 +157,20 @@ fn only_one_concurrent_config_change_succeeds() {
     let mut world = World::new([one.clone(), one.clone(), one]);
     world.view(&[1, 2, 3], &[]);
     let now = world.now;
-    world.node(2).ask(now, text(2, "of web2"));
-    world.node(1).ask(now, text(2, "of web1"));
-    world.node(1).ask(now, text(3, "at once again"));
+    world.node(2).ask(now, text(2, "from web2"));
+    world.node(1).ask(now, text(2, "from web1"));
+    world.node(1).ask(now, text(3, "concurrent"));
     world.run();
-    let kind = |answer: &Result<_, ConfRejection>| match answer {
+    let kind = |result: &Result<_, ConfRejection>| match result {
         Ok(_) => "ok",
         Err(ConfRejection::Busy(_)) => "busy",
         Err(_) => "other",
     };
-    let mut kinds: Vec<&str> = world.answers.iter().map(kind).collect();
+    let mut kinds: Vec<&str> = world.results.iter().map(kind).collect();
     kinds.sort_unstable();
     assert_eq!(kinds, ["busy", "busy", "ok"]);
     let texts = world.texts();
-    assert!(texts[0].contains("of web") && texts.iter().all(|t| *t == texts[0]), "{texts:?}");
+    assert!(texts[0].contains("from web") && texts.iter().all(|t| *t == texts[0]), "{texts:?}");
 }
 
 #[test]
@@ -187,8 +187,8 @@ fn change_is_aborted_if_a_member_fails_before_voting() {
     let prepared = world.nodes[&NodeId(1)].0.record.clone();
     assert!(prepared.prepared.is_some());
     world.view(&[1, 2], &[1, 2]);
-    let said = world.answers.pop().unwrap().unwrap_err().to_string();
-    assert_eq!(said, "web3 went before all had agreed: nothing has changed");
+    let message = world.results.pop().unwrap().unwrap_err().to_string();
+    assert_eq!(message, "web3 left before all members had agreed; nothing was changed");
     world.boot(NodeId(3), StoredConf { text: one.clone(), record: prepared });
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&one; 3]);
@@ -230,19 +230,19 @@ fn manually_edited_configs_are_reconciled() {
     world.boot(NodeId(3), StoredConf { text: text(4, "mine"), record: ConfRecord::default() });
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&text(4, ""); 3]);
-    let says = |world: &World, id: u32| {
-        world.lines.iter().any(|l| l.starts_with(&format!("{id}: ERROR: the cluster.conf of web3")))
+    let has_logged = |world: &World, id: u32| {
+        world.lines.iter().any(|l| l.starts_with(&format!("{id}: ERROR: cluster.conf on web3")))
     };
-    assert!(says(&world, 1) && says(&world, 2) && says(&world, 3), "{:?}", world.lines);
+    assert!(has_logged(&world, 1) && has_logged(&world, 2) && has_logged(&world, 3), "{:?}", world.lines);
 
     // A newer file is proposed to all members. If any member rejects it, the node that has it is not used.
     world.view(&[1, 2], &[1, 2]);
     world.boot(NodeId(3), StoredConf { text: text(9, "mine"), record: ConfRecord::default() });
-    world.against.insert(NodeId(2), "no".into());
+    world.objections.insert(NodeId(2), "no".into());
     world.view(&[1, 2, 3], &[1, 2]);
     assert!(world.node(1).has_conflicting_conf(NodeId(3)) && !world.node(1).has_conflicting_conf(NodeId(2)));
-    assert!(world.lines.iter().any(|l| l.starts_with("3: this node's cluster.conf has version 9")));
-    world.against.clear();
+    assert!(world.lines.iter().any(|l| l.starts_with("3: this node has cluster.conf version 9")));
+    world.objections.clear();
     assert_eq!(world.ask(1, &text(10, "")).unwrap().from, 4);
     assert_eq!(world.texts(), [&text(10, ""); 3]);
     assert!(!world.node(1).has_conflicting_conf(NodeId(3)));
@@ -250,22 +250,29 @@ fn manually_edited_configs_are_reconciled() {
 
 #[test]
 fn version_used_by_an_absent_node_is_not_reused() {
-    let (one, three) = (text(1, ""), text(3, "of web3 alone"));
+    let (one, three) = (text(1, ""), text(3, "only on web3"));
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
     // The other nodes continued, and know only the version of node 3's change.
     let taken = HighestVersion::from(ConfVersion::of(3, &three));
     world.node(1).taken = taken;
     world.node(2).taken = taken;
     world.view(&[1, 2], &[1, 2]);
-    assert!(world.lines.iter().any(|l| l.contains("up to 3 may have been given out")), "{:?}", world.lines);
-    assert!(world.node(1).used_version_warning().is_some_and(|said| said.contains("up to 3")));
-    let why = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
-    assert_eq!(world.ask(1, &text(3, "another")), why(3));
-    assert_eq!(world.ask(1, &text(2, "")), why(2));
+    assert!(
+        world.lines.iter().any(|l| l.contains("absent nodes may have versions up to 3")),
+        "{:?}",
+        world.lines
+    );
+    assert!(world.node(1).used_version_warning().is_some_and(|message| message.contains("up to 3")));
+    let not_newer = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
+    assert_eq!(world.ask(1, &text(3, "another")), not_newer(3));
+    assert_eq!(world.ask(1, &text(2, "")), not_newer(2));
     // A node that does not know that the version is taken learns it from a node that does.
     world.node(1).taken = HighestVersion::default();
-    let said = world.ask(1, &text(3, "another")).unwrap_err();
-    assert!(matches!(&said, ConfRejection::Refused(why) if why.starts_with("web2: Proposed")), "{said}");
+    let message = world.ask(1, &text(3, "another")).unwrap_err();
+    assert!(
+        matches!(&message, ConfRejection::Refused(reason) if reason.starts_with("web2: Proposed")),
+        "{message}"
+    );
     assert_eq!(world.texts()[..2], [&one; 2]);
     // The configuration comes back with node 3.
     world.node(1).taken = taken.and(ConfVersion::of(4, "lost").into());
@@ -298,8 +305,8 @@ fn config_change_timeout_reports_its_cause() {
     world.node(1).tick(now);
     world.run();
     assert_eq!(
-        world.answers.pop().unwrap().unwrap_err().to_string(),
-        "there is no quorum: nothing has changed"
+        world.results.pop().unwrap().unwrap_err().to_string(),
+        "there is no quorum; nothing was changed"
     );
 
     world.view(&[1, 2, 3], &[]);
@@ -310,6 +317,6 @@ fn config_change_timeout_reports_its_cause() {
     let now = world.now;
     world.node(1).tick(now);
     world.run();
-    let said = world.answers.pop().unwrap().unwrap_err().to_string();
-    assert_eq!(said, "web1: web1, web2, web3 did not answer in 20 s");
+    let message = world.results.pop().unwrap().unwrap_err().to_string();
+    assert_eq!(message, "web1: web1, web2, web3 did not answer within 20 s");
 }

@@ -87,8 +87,8 @@ fn last_of_four_nodes_loses_quorum_without_a_quorum_disk() {
     assert!(c.all(&[2, 3, 4]) && c.all(&[3, 4]));
     c.fence(&[3, 4], 2);
     assert!(c.all(&[3, 4]) && !c.all(&[4]));
-    let why = c.0[&NodeId(4)].status().why;
-    assert_eq!(why, "1 of 3 votes are here, 2 are needed; missing: node 2, node 3");
+    let reason = c.0[&NodeId(4)].status().why;
+    assert_eq!(reason, "1 of 3 votes present, 2 needed; missing: node 2, node 3");
     c.0.get_mut(&NodeId(4)).unwrap().set_expected(1).unwrap();
     assert!(c.all(&[4]), "cman_tool expected -e 1");
 }
@@ -105,13 +105,13 @@ fn manual_expected_votes_never_create_two_quorate_partitions() {
     let mut c = Cluster::new(&rules(4, 0));
     assert!(c.all(&[1, 2, 3, 4]) && c.all(&[1, 2, 3]));
     set(&mut c, 1, 1);
-    assert!(!c.all(&[1]), "the others were lost before they heard of it");
+    assert!(!c.all(&[1]), "the other nodes were lost before they learned of the override");
     assert!(c.all(&[1, 2, 3]));
-    assert_eq!(counted(&c, 3), (3, 3, 2), "who is here is expected");
+    assert_eq!(counted(&c, 3), (3, 3, 2), "the votes of present nodes are expected");
     assert!(!c.all(&[3, 4]), "node 4 does not vote");
     assert!(c.all(&[1, 2]) && !c.all(&[3]));
     assert!(c.all(&[1, 2, 3, 4]));
-    assert_eq!(counted(&c, 1), (4, 4, 3), "it came back, and is expected again");
+    assert_eq!(counted(&c, 1), (4, 4, 3), "a node that has rejoined is expected again");
 
     // The quorum device is lost, and an operator lowers the expected votes.
     let mut c = Cluster::new(&rules(4, 3));
@@ -121,7 +121,7 @@ fn manual_expected_votes_never_create_two_quorate_partitions() {
     assert!(c.all(&[1, 2, 3]));
     assert_eq!(counted(&c, 2), (3, 3, 2));
     c.1 = Some(NodeId(3));
-    assert!(!c.all(&[3]), "it votes once all have heard of it");
+    assert!(!c.all(&[3]), "the device votes only after all members have agreed to it");
     assert!(c.all(&[1, 2]) && c.all(&[1, 2, 3]));
     assert_eq!(counted(&c, 2), (6, 6, 4));
 }
@@ -135,9 +135,9 @@ fn cluster_starts_after_quorum_disk_is_removed_from_config() {
     c.fence(&[2, 3], 1);
     assert!(c.all(&[2, 3]));
     c.1 = None;
-    assert!(!c.all(&[1, 2, 3]), "it may come yet");
+    assert!(!c.all(&[1, 2, 3]), "the disk may still appear");
     c.0.values_mut().for_each(|node| node.set_rules(rules(3, 0)));
-    assert!(!c.all(&[1, 2]), "node 3 may have gone on with it");
+    assert!(!c.all(&[1, 2]), "node 3 may have continued with the disk");
     assert!(c.all(&[1, 2, 3]));
     let status = c.0[&NodeId(1)].status();
     assert_eq!((status.expected, status.total, status.quorum), (3, 3, 2));
@@ -151,21 +151,21 @@ fn fenced_node_does_not_vote_in_another_partition() {
     c.fence(&[1, 2, 3], 5);
     // The fenced nodes' votes count until the cluster has agreed to remove them.
     assert!(!c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 2]));
-    assert!(!c.all(&[3, 4, 5]), "two of them were voted out, and one is not enough");
+    assert!(!c.all(&[3, 4, 5]), "two of these nodes have lost their votes, and one vote is not enough");
 }
 
 #[test]
 fn two_node_survivor_is_quorate_after_fencing_its_peer() {
     let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
     let start = ids(&[1]);
-    assert!(!c.view(&start, false, usize::MAX), "nobody knows what the other one does");
+    assert!(!c.view(&start, false, usize::MAX), "the peer's state is unknown");
     assert!(c.all(&[1, 2]) && !c.all(&[1]));
     let known = [(NodeId(1), c.0[&NodeId(1)].knowledge())];
     let case = QuorumInput { members: &start, left_cleanly: &[], known: &known, continues: true };
     assert!(c.0[&NodeId(1)].judge(&case, false).may_fence);
     c.fence(&[1], 2);
     assert!(c.all(&[1]));
-    assert!(!c.view(&ids(&[2]), false, usize::MAX), "back from the dead, it waits for the other one");
+    assert!(!c.view(&ids(&[2]), false, usize::MAX), "a restarted node must wait for its peer");
     assert!(c.all(&[1, 2]));
 }
 
@@ -181,7 +181,10 @@ fn last_man_standing_survives_sequential_node_losses() {
             let status = c.0[&NodeId(1)].status();
             assert_eq!((status.expected, status.total), (members.len() as u32, members.len() as u32));
         }
-        assert!(!c.all(&[3, 4, 5, 6, 7, 8]), "they are six of eight, and know that others went on");
+        assert!(
+            !c.all(&[3, 4, 5, 6, 7, 8]),
+            "six of eight nodes know that the others continued without them"
+        );
         assert_eq!((c.all(&[2]), c.all(&[1])), (false, tie));
         // A node that returns is expected again.
         assert!(c.all(&[1, 2, 3, 4]));
@@ -204,13 +207,13 @@ fn any_two_of_three_nodes_are_quorate_after_full_shutdown() {
             for absent in 1..=3 {
                 let mut c = Cluster(c.0.clone(), None);
                 c.0.values_mut().for_each(|node| *node = Quorum::new(rules(3, 0), &node.knowledge()));
-                let here: Vec<u32> = (1..=3).filter(|n| *n != absent).collect();
-                let why = || c.0[&NodeId(here[0])].status();
+                let present: Vec<u32> = (1..=3).filter(|n| *n != absent).collect();
+                let reason = || c.0[&NodeId(present[0])].status();
                 let quorate = {
                     let mut c = Cluster(c.0.clone(), None);
-                    c.view(&ids(&here), false, usize::MAX)
+                    c.view(&ids(&present), false, usize::MAX)
                 };
-                assert!(quorate, "{here:?} after {gone} and {stays}: {:?}", why());
+                assert!(quorate, "{present:?} after {gone} and {stays}: {:?}", reason());
             }
         }
     }
@@ -237,7 +240,7 @@ fn two_partitions_are_never_both_quorate() {
         let mut c = Cluster::new(&rules(n, device));
         let (mut memory, mut term) = (Vec::new(), 0);
         // For each node: its view, whether the view is quorate, and the holder's term if quorum depends on the device.
-        let mut place: BTreeMap<NodeId, (u32, bool, Option<u32>)> = BTreeMap::new();
+        let mut positions: BTreeMap<NodeId, (u32, bool, Option<u32>)> = BTreeMap::new();
         for step in 0..60 {
             let all = ids(&(1..=n).collect::<Vec<_>>());
             if device > 0 && random.below(4) == 0 {
@@ -268,15 +271,15 @@ fn two_partitions_are_never_both_quorate() {
                 let stands = (quorate && whole && !c.0[id].would_stay_quorate(false)).then_some(term);
                 by_device += u32::from(stands.is_some());
                 // A node that has promised to join another view has left its previous one.
-                place.insert(*id, (step, quorate && whole, stands));
+                positions.insert(*id, (step, quorate && whole, stands));
             }
-            let there = |p: &(u32, bool, Option<u32>)| p.1 && p.2.is_none_or(|t| t == term);
-            let sides: BTreeSet<u32> = place.values().filter(|p| there(p)).map(|p| p.0).collect();
+            let live = |p: &(u32, bool, Option<u32>)| p.1 && p.2.is_none_or(|t| t == term);
+            let sides: BTreeSet<u32> = positions.values().filter(|p| live(p)).map(|p| p.0).collect();
             let whole_sides = sides.iter().filter(|&&side| {
-                let there: Vec<_> = place.iter().filter(|p| p.1.0 == side).map(|p| *p.0).collect();
-                c.0[&there[0]].present.len() == there.len()
+                let live: Vec<_> = positions.iter().filter(|p| p.1.0 == side).map(|p| *p.0).collect();
+                c.0[&live[0]].present.len() == live.len()
             });
-            assert!(whole_sides.count() <= 1, "seed {seed}, step {step}: {place:?}");
+            assert!(whole_sides.count() <= 1, "seed {seed}, step {step}: {positions:?}");
             if quorate && whole {
                 for dead in all.iter().filter(|id| !members.contains(id) && random.below(2) == 0) {
                     for id in &members {
@@ -301,7 +304,7 @@ fn fencing_an_old_incarnation_does_not_cover_the_current_one() {
     let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
     assert!(c.all(&[1, 2]));
     assert!(!c.0.get_mut(&NodeId(1)).unwrap().fenced(NodeId(2)));
-    assert!(!c.all(&[1]), "the other one is lost, and was not fenced since");
+    assert!(!c.all(&[1]), "the peer is lost and has not been fenced since");
     c.fence(&[1], 2);
     assert!(c.all(&[1]));
 }
@@ -311,10 +314,10 @@ fn node_without_history_does_not_vote_among_nodes_with_history() {
     let mut c = Cluster::new(&rules(3, 0));
     assert!(c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 3]));
     c.0.insert(NodeId(3), Quorum::new(rules(3, 0), &[]));
-    assert!(!c.all(&[2, 3]), "neither knows of the view before");
-    assert!(!c.all(&[2, 3]), "and that is not forgotten");
-    let why = c.0[&NodeId(2)].status().why;
-    assert!(why.contains("node 3 is new"), "{why}");
+    assert!(!c.all(&[2, 3]), "neither node knows the previous view");
+    assert!(!c.all(&[2, 3]), "a second view must not change that");
+    let reason = c.0[&NodeId(2)].status().why;
+    assert!(reason.contains("node 3 has no stored state"), "{reason}");
     assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
 }
 
@@ -330,8 +333,8 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
     c.0.get_mut(&NodeId(1)).unwrap().recall(&memory);
     assert!(!c.view(&ids(&[1]), false, 1));
     let first = c.0.get_mut(&NodeId(1)).unwrap();
-    let why = first.status().why;
-    assert!(why.contains("node 1 has no vote") && !why.contains("quorum device"), "{why}");
+    let reason = first.status().why;
+    assert!(reason.contains("node 1 has no vote") && !reason.contains("quorum device"), "{reason}");
     // Apply the repair that `plinth cluster explain` suggests.
     first.set_expected(1).unwrap();
     assert!(first.would_stay_quorate(true));

@@ -29,7 +29,11 @@ fn started(nodes: u32, seed: u64) -> World {
 #[test]
 fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     let mut w = started(3, 1);
-    assert!(w.said(1, "Assuming master role") && w.said(2, "Node 1 is the master"), "{:#?}", w.logs());
+    assert!(
+        w.has_logged(1, "Assuming master role") && w.has_logged(2, "Node 1 is the master"),
+        "{:#?}",
+        w.logs()
+    );
     let status = w.all[&2].disk.as_ref().unwrap().status(w.cx(2));
     assert_eq!((status.online, status.master, status.nodes.len()), (true, Some(NodeId(1)), 3), "{status:?}");
 
@@ -39,7 +43,7 @@ fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     assert!((3500..9000).contains(&took), "{took} ms");
     w.run(seconds(8));
     assert!(
-        w.said(2, "Writing eviction notice for node 1") && w.said(3, "Node 1 evicted"),
+        w.has_logged(2, "Writing eviction notice for node 1") && w.has_logged(3, "Node 1 evicted"),
         "{:#?}",
         w.logs()
     );
@@ -49,12 +53,12 @@ fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     w.start(1);
     w.run(seconds(10));
     assert_eq!(w.holders(), [2]);
-    assert!(w.said(2, "Node 1 is UP"));
+    assert!(w.has_logged(2, "Node 1 is UP"));
     // A master that shuts down announces it, so the others do not wait for its lease to expire.
     w.call(2, Qdisk::shut_down);
     let took = w.master(1);
     assert!(took < 5000, "{took} ms");
-    assert!(w.all[&2].ended && w.said(3, "Node 2 shutdown"), "{:#?}", w.logs());
+    assert!(w.all[&2].ended && w.has_logged(3, "Node 2 shutdown"), "{:#?}", w.logs());
 }
 
 #[test]
@@ -65,7 +69,7 @@ fn fenced_master_is_replaced_without_waiting_for_its_lease() {
         w.call(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
     }
     let took = w.master(2);
-    assert!(took < 4500, "{took} ms: the lease is not waited for");
+    assert!(took < 4500, "{took} ms: the new master must not wait for the lease");
 }
 
 /// A node that is fenced by storage may keep running and keep writing to the quorum disk.
@@ -96,7 +100,7 @@ fn new_master_waits_for_the_previous_masters_handover_time() {
     assert!((9000..12_000).contains(&took), "{took} ms");
     w.call(2, Qdisk::shut_down);
     let took = w.master(3);
-    assert!(took < 5000, "{took} ms: the times of an earlier one do not count any more");
+    assert!(took < 5000, "{took} ms: an earlier master's handover time must no longer apply");
 }
 
 #[test]
@@ -104,8 +108,11 @@ fn master_that_cannot_write_steps_down_and_logs_why() {
     let mut w = started(2, 3);
     w.at(1).cut = true;
     w.master(2);
-    let why = &w.all[&1].let_go;
-    assert!(why.len() == 1 && why[0].contains("no write to the quorum disk succeeded for 4.5s"), "{why:?}");
+    let reasons = &w.all[&1].release_reasons;
+    assert!(
+        reasons.len() == 1 && reasons[0].contains("no write to the quorum disk succeeded for 4.5s"),
+        "{reasons:?}"
+    );
     w.at(1).cut = false;
     w.run(LONG_WAIT);
     assert_eq!(w.holders(), [2]);
@@ -117,8 +124,8 @@ fn master_steps_down_on_low_score_or_if_it_cannot_use_the_votes() {
     w.call(1, |d, cx| d.set_heuristic_score(cx, 0));
     assert_eq!(w.holders(), [0; 0]);
     w.master(2);
-    let why = &w.all[&1].let_go[0];
-    assert_eq!(why, "Score insufficient for master operation (0/1; required=1); downgrading");
+    let reason = &w.all[&1].release_reasons[0];
+    assert_eq!(reason, "Score insufficient for master operation (0/1; required=1); downgrading");
     w.run(seconds(5));
     // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
     w.call(1, |d, cx| d.set_heuristic_score(cx, 1));
@@ -138,7 +145,7 @@ fn paused_master_detects_lease_expiry_before_acting() {
     w.at(1).paused = w.now() + seconds(60);
     w.master(2);
     w.run(seconds(60));
-    assert_eq!((w.holders(), w.all[&1].let_go.len()), (vec![2], 1));
+    assert_eq!((w.holders(), w.all[&1].release_reasons.len()), (vec![2], 1));
 }
 
 #[test]
@@ -150,15 +157,15 @@ fn stale_foreign_and_torn_slots_are_not_heartbeats() {
     w.run(seconds(3));
     w.stop(1);
     let began = w.now();
-    let mut turn = 0;
+    let mut round = 0;
     while w.holders() != [2] {
-        turn += 1;
-        match turn % 3 {
+        round += 1;
+        match round % 3 {
             0 => w.bytes[at..at + 4096].copy_from_slice(&old),
             1 => w.bytes[at + 40] ^= 0xff,
             _ => {
-                let other = StatusBlock::unused(NodeId(2), 9_000_000 + turn);
-                let other = StatusBlock { state: SlotState::Master, writes: turn, ..other };
+                let other = StatusBlock::unused(NodeId(2), 9_000_000 + round);
+                let other = StatusBlock { state: SlotState::Master, writes: round, ..other };
                 w.bytes[at..at + 512].copy_from_slice(&other.encode(layout));
             }
         }
@@ -180,9 +187,9 @@ fn quorum_disk_never_has_two_holders() {
             let id = 1 + w.random.below(4) as u32;
             match w.random.below(14) {
                 0 => {
-                    let life = Incarnation(w.stop(id));
+                    let incarnation = Incarnation(w.stop(id));
                     for other in (1..=4).filter(|o| *o != id) {
-                        w.call(other, |d, cx| d.fenced(cx, NodeId(id), Some(life)));
+                        w.call(other, |d, cx| d.fenced(cx, NodeId(id), Some(incarnation)));
                     }
                 }
                 1 | 2 => w.start(id),
@@ -212,5 +219,5 @@ fn quorum_disk_never_has_two_holders() {
         w.run(LONG_WAIT);
         assert_eq!(w.holders().len(), 1, "{:#?}", w.logs());
     });
-    assert!(masters > 1000, "there was a master {masters} times only");
+    assert!(masters > 1000, "a master existed only {masters} times");
 }

@@ -26,7 +26,7 @@ struct IoCompletion(u32, u64, Io);
 #[derive(Default)]
 pub struct SimHost {
     pub disk: Option<Qdisk>,
-    life: u64,
+    incarnation: u64,
     clock: SkewedClock,
     waits: bool,
     pub paused: Mono,
@@ -37,7 +37,7 @@ pub struct SimHost {
     pub side: LocalPartition,
     log: Vec<String>,
     pub killed: Vec<NodeId>,
-    pub let_go: Vec<String>,
+    pub release_reasons: Vec<String>,
     pub ended: bool,
 }
 
@@ -67,16 +67,16 @@ impl World {
             put(layout.slot(node).unwrap(), &StatusBlock::unused(node, 5).encode(layout));
         }
         let mut random = SeededRandom::new(seed);
-        let mut machine = |id| {
+        let mut host = |id| {
             let members = (1..=nodes).map(|n| (NodeId(n), Incarnation(1))).collect();
-            let machine = SimHost {
+            let host = SimHost {
                 clock: SkewedClock { origin: 0, rate: 990 + random.below(21) },
                 side: LocalPartition { members, enough: true, handover: HANDOVER },
                 ..SimHost::default()
             };
-            (id, machine)
+            (id, host)
         };
-        let all = (1..=nodes).map(&mut machine).collect();
+        let all = (1..=nodes).map(&mut host).collect();
         let time = Timeline::starting(Mono::ZERO + 1000 * MS);
         World { time, random, bytes, all, faults: false, remembered: 0, number: 0 }
     }
@@ -98,10 +98,10 @@ impl World {
         self.stop(id);
         let cx = self.cx(id);
         let m = self.at(id);
-        m.life += 1;
+        m.incarnation += 1;
         let config = DiskConfig {
             me: NodeId(id),
-            incarnation: Incarnation(m.life),
+            incarnation: Incarnation(m.incarnation),
             layout: Layout::new(512).unwrap(),
             disk_created_s: 5,
             settings: Quorumd::timed(1, 4),
@@ -117,7 +117,7 @@ impl World {
     pub fn stop(&mut self, id: u32) -> u64 {
         let m = self.at(id);
         (m.disk, m.holds, m.ended, m.waits) = (None, None, false, false);
-        m.life
+        m.incarnation
     }
 
     pub fn call(&mut self, id: u32, f: impl FnOnce(&mut Qdisk, Cx)) {
@@ -125,11 +125,11 @@ impl World {
         let Some(disk) = self.at(id).disk.as_mut() else { return };
         f(disk, cx);
         while let Some(output) = self.at(id).disk.as_mut().and_then(Qdisk::poll_output) {
-            self.obey(id, output);
+            self.execute(id, output);
         }
     }
 
-    fn obey(&mut self, id: u32, output: QdiskOutput) {
+    fn execute(&mut self, id: u32, output: QdiskOutput) {
         let remembered = self.remembered;
         let m = self.at(id);
         match output {
@@ -143,8 +143,8 @@ impl World {
                 }
                 m.holds = Some(until);
             }
-            QdiskOutput::ReleaseVote { why } => {
-                m.let_go.push(why);
+            QdiskOutput::ReleaseVote { why: reason } => {
+                m.release_reasons.push(reason);
                 m.holds = None;
                 self.call(id, Qdisk::let_go);
             }
@@ -162,8 +162,8 @@ impl World {
         let hangs = self.faults && self.random.one_in(60);
         let time = self.random.time(MS, if hangs { 12_000 * MS } else { 20 * MS });
         let m = self.at(id);
-        assert!(!std::mem::replace(&mut m.waits, true), "one at a time");
-        let done = IoCompletion(id, m.life, io);
+        assert!(!std::mem::replace(&mut m.waits, true), "only one request may be in flight");
+        let done = IoCompletion(id, m.incarnation, io);
         self.time.after(time, done);
     }
 
@@ -177,10 +177,10 @@ impl World {
         }
     }
 
-    fn finish(&mut self, IoCompletion(id, life, io): IoCompletion) {
+    fn finish(&mut self, IoCompletion(id, incarnation, io): IoCompletion) {
         let now = self.now();
         let m = self.at(id);
-        if m.disk.is_none() || m.life != life {
+        if m.disk.is_none() || m.incarnation != incarnation {
             // The write of a crashed node may still reach the disk.
             if let Io::Write { offset, data } = io {
                 let whole = !self.random.one_in(3);
@@ -190,13 +190,13 @@ impl World {
         }
         if m.paused > now {
             let paused = m.paused;
-            self.time.at(paused, IoCompletion(id, life, io));
+            self.time.at(paused, IoCompletion(id, incarnation, io));
             return;
         }
         m.waits = false;
         let cut = m.cut;
         let fails = cut || self.faults && self.random.one_in(40);
-        let error = || "an error".to_owned();
+        let error = || "I/O error".to_owned();
         match io {
             Io::Read { offset, bytes } => {
                 let data = self.bytes[offset as usize..offset as usize + bytes].to_vec();
@@ -223,7 +223,7 @@ impl World {
                 TimelineStep::Over => return,
             }
             let holders = self.holders();
-            assert!(holders.len() <= 1, "two hold the disk: {holders:?}: {:#?}", self.logs());
+            assert!(holders.len() <= 1, "more than one node holds the disk: {holders:?}: {:#?}", self.logs());
         }
     }
 
@@ -256,7 +256,7 @@ impl World {
         self.now().since(began).as_millis() as u64
     }
 
-    pub fn said(&self, id: u32, text: &str) -> bool {
+    pub fn has_logged(&self, id: u32, text: &str) -> bool {
         self.all[&id].log.iter().any(|line| line == text)
     }
 }

@@ -19,7 +19,7 @@ impl SingleResource {
         SingleResource { core, r, now: Mono::from_nanos(1) }
     }
 
-    fn ask(&mut self, mode: Mode, flags: Flags) -> u32 {
+    fn submit(&mut self, mode: Mode, flags: Flags) -> u32 {
         let l = self.core.create_lock(self.r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
         (lock.wanted, lock.flags, lock.since) = (mode, flags, self.now);
@@ -28,8 +28,8 @@ impl SingleResource {
     }
 
     fn has(&mut self, mode: Mode) -> u32 {
-        let l = self.ask(mode, Flags::NONE);
-        assert_eq!(self.told(), [(l, LockStatus::Granted)]);
+        let l = self.submit(mode, Flags::NONE);
+        assert_eq!(self.completed(), [(l, LockStatus::Granted)]);
         l
     }
 
@@ -40,7 +40,7 @@ impl SingleResource {
     }
 
     /// Returns the requests that completed since the last call.
-    fn told(&mut self) -> Vec<(u32, LockStatus)> {
+    fn completed(&mut self) -> Vec<(u32, LockStatus)> {
         let effects = std::mem::take(&mut self.core.effects);
         let done = effects.into_iter().filter_map(|effect| match effect {
             HolderNotification::Done(done) => Some((done.id as u32, done.status)),
@@ -64,33 +64,33 @@ impl SingleResource {
 fn requests_are_granted_in_order() {
     let mut one = SingleResource::new();
     let a = one.has(Pr);
-    let b = one.ask(Ex, Flags::NONE);
-    let c = one.ask(Pr, Flags::NONE);
-    assert_eq!(one.told(), [], "though the last one goes with what is held");
+    let b = one.submit(Ex, Flags::NONE);
+    let c = one.submit(Pr, Flags::NONE);
+    assert_eq!(one.completed(), [], "a compatible request must still wait behind an earlier one");
     one.core.unlock(one.now, a);
-    assert_eq!(one.told(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
     one.core.unlock(one.now, b);
-    assert_eq!(one.told(), [(b, LockStatus::Unlocked), (c, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [(b, LockStatus::Unlocked), (c, LockStatus::Granted)]);
 }
 
 #[test]
 fn queue_flags_bypass_grant_order() {
     let mut one = SingleResource::new();
     let a = one.has(Pr);
-    let b = one.ask(Ex, Flags::NONE);
-    let nl = one.ask(Nl, Flags::NONE);
-    assert_eq!(one.told(), [], "even a null lock");
-    let fast = one.ask(Nl, Flags::EXPEDITE);
-    let free = one.ask(Pr, Flags::NOORDER);
-    assert_eq!(one.told(), [(fast, LockStatus::Granted), (free, LockStatus::Granted)]);
-    let first = one.ask(Pw, Flags::HEADQUE);
+    let b = one.submit(Ex, Flags::NONE);
+    let nl = one.submit(Nl, Flags::NONE);
+    assert_eq!(one.completed(), [], "even an NL request must wait");
+    let fast = one.submit(Nl, Flags::EXPEDITE);
+    let free = one.submit(Pr, Flags::NOORDER);
+    assert_eq!(one.completed(), [(fast, LockStatus::Granted), (free, LockStatus::Granted)]);
+    let first = one.submit(Pw, Flags::HEADQUE);
     one.core.unlock(one.now, free);
     one.core.unlock(one.now, a);
     let gone = [(free, LockStatus::Unlocked), (a, LockStatus::Unlocked)];
-    assert_eq!(one.told(), [gone[0], gone[1], (first, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [gone[0], gone[1], (first, LockStatus::Granted)]);
     one.core.unlock(one.now, first);
     assert_eq!(
-        one.told(),
+        one.completed(),
         [(first, LockStatus::Unlocked), (b, LockStatus::Granted), (nl, LockStatus::Granted)]
     );
 }
@@ -99,25 +99,29 @@ fn queue_flags_bypass_grant_order() {
 fn noqueue_request_is_not_queued() {
     let mut one = SingleResource::new();
     let a = one.has(Ex);
-    let b = one.ask(Cr, Flags::NOQUEUE);
-    assert_eq!(one.blocked(), [], "the holder is left alone");
-    let c = one.ask(Cr, Flags::NOQUEUE | Flags::NOQUEUEBAST);
+    let b = one.submit(Cr, Flags::NOQUEUE);
+    assert_eq!(one.blocked(), [], "the holder must not be notified");
+    let c = one.submit(Cr, Flags::NOQUEUE | Flags::NOQUEUEBAST);
     assert_eq!(one.blocked(), [(a, Cr)]);
-    assert_eq!((b, c, one.core.lock_count), (b, b, 1), "nothing stays of them");
+    assert_eq!((b, c, one.core.lock_count), (b, b, 1), "refused requests must leave no lock behind");
 }
 
 #[test]
 fn conversions_take_priority_and_are_granted_in_place() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Cr));
-    let new = one.ask(Ex, Flags::NONE);
+    let new = one.submit(Ex, Flags::NONE);
     one.convert(a, Pr, Flags::NONE);
-    assert_eq!(one.told(), [(a, LockStatus::Granted)], "past those who wait");
+    assert_eq!(
+        one.completed(),
+        [(a, LockStatus::Granted)],
+        "a conversion must be granted before waiting requests"
+    );
     one.convert(b, Ex, Flags::NONE);
     one.core.unlock(one.now, a);
-    assert_eq!(one.told(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [(a, LockStatus::Unlocked), (b, LockStatus::Granted)]);
     one.convert(b, Nl, Flags::NONE);
-    assert_eq!(one.told(), [(b, LockStatus::Granted), (new, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [(b, LockStatus::Granted), (new, LockStatus::Granted)]);
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn quecvt_queues_conversion_behind_others() {
         let (a, b, _c) = (one.has(Nl), one.has(Nl), one.has(Cr));
         one.convert(a, Ex, Flags::NONE);
         one.convert(b, Cr, flags);
-        assert_eq!(one.told().len(), expected);
+        assert_eq!(one.completed().len(), expected);
     }
 }
 
@@ -137,10 +141,10 @@ fn conversion_deadlock_is_detected_and_resolved() {
     let (a, b) = (one.has(Pr), one.has(Pr));
     one.convert(a, Ex, Flags::NONE);
     one.convert(b, Ex, Flags::NONE);
-    assert_eq!(one.told(), [(b, LockStatus::Deadlock)]);
-    assert_eq!(one.core.lock(b).mode, Some(Pr), "it keeps what it has");
+    assert_eq!(one.completed(), [(b, LockStatus::Deadlock)]);
+    assert_eq!(one.core.lock(b).mode, Some(Pr), "the victim must keep its granted mode");
     one.convert(b, Ex, Flags::CONVDEADLK);
-    assert_eq!(one.told(), [(a, LockStatus::Granted)], "the other one gives its mode up");
+    assert_eq!(one.completed(), [(a, LockStatus::Granted)], "CONVDEADLK must demote the other lock");
     one.core.unlock(one.now, a);
     let done = std::mem::take(&mut one.core.effects);
     let Some(HolderNotification::Done(last)) = done.last() else { panic!("{done:?}") };
@@ -154,12 +158,12 @@ fn conversion_deadlock_is_detected_and_resolved() {
 fn alternate_mode_is_granted_if_compatible() {
     let mut one = SingleResource::new();
     let _a = one.has(Pr);
-    one.ask(Ex, Flags::ALTPR);
+    one.submit(Ex, Flags::ALTPR);
     let done = std::mem::take(&mut one.core.effects);
     let Some(HolderNotification::Done(last)) = done.first() else { panic!("{done:?}") };
     assert_eq!((last.status, last.mode, last.marks), (LockStatus::Granted, Some(Pr), ALTMODE));
-    let other = one.ask(Ex, Flags::ALTCW);
-    assert_eq!(one.told(), [], "that one cannot be had either");
+    let other = one.submit(Ex, Flags::ALTCW);
+    assert_eq!(one.completed(), [], "the alternate mode is incompatible too");
     assert_eq!(one.core.lock(other).wanted, Ex);
 }
 
@@ -167,15 +171,15 @@ fn alternate_mode_is_granted_if_compatible() {
 fn holders_get_one_blocking_callback_per_stronger_mode() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Cr));
-    let cw = one.ask(Cw, Flags::NONE);
+    let cw = one.submit(Cw, Flags::NONE);
     assert_eq!(one.blocked(), [(a, Cw)]);
-    let ex = one.ask(Ex, Flags::NONE);
-    one.ask(Ex, Flags::NONE);
+    let ex = one.submit(Ex, Flags::NONE);
+    one.submit(Ex, Flags::NONE);
     assert_eq!(one.blocked(), [(a, Ex), (b, Ex)]);
     one.core.cancel(one.now, ex, LockStatus::Cancelled);
     assert_eq!(one.blocked(), []);
     one.convert(a, Cr, Flags::NONE);
-    assert_eq!(one.blocked(), [(a, Ex), (cw, Ex)], "it has another mode now, and is in the way again");
+    assert_eq!(one.blocked(), [(a, Ex), (cw, Ex)], "a holder must be notified again after its mode changes");
 }
 
 #[test]
@@ -183,11 +187,11 @@ fn cancelled_conversion_keeps_mode_and_unblocks_waiters() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Pw));
     one.convert(a, Ex, Flags::NONE);
-    let c = one.ask(Cr, Flags::NONE);
+    let c = one.submit(Cr, Flags::NONE);
     one.core.cancel(one.now, a, LockStatus::Cancelled);
-    assert_eq!(one.told(), [(a, LockStatus::Cancelled), (c, LockStatus::Granted)]);
+    assert_eq!(one.completed(), [(a, LockStatus::Cancelled), (c, LockStatus::Granted)]);
     one.core.cancel(one.now, b, LockStatus::Cancelled);
-    assert_eq!((one.told(), one.core.lock(a).mode), (vec![], Some(Cr)));
+    assert_eq!((one.completed(), one.core.lock(a).mode), (vec![], Some(Cr)));
 }
 
 #[test]
@@ -203,7 +207,7 @@ fn recovered_pr_cw_conversion_gets_compatible_mode() {
     one.core.lock_mut(b).mode = Some(Cw);
     one.core.put(b, LockQueue::Granted, false);
     one.core.settle(one.now, one.r, true);
-    assert_eq!((one.told(), one.core.lock(a).mode), (vec![(a, LockStatus::Granted)], Some(Cw)));
+    assert_eq!((one.completed(), one.core.lock(a).mode), (vec![(a, LockStatus::Granted)], Some(Cw)));
 }
 
 #[test]
@@ -219,7 +223,7 @@ fn lock_and_resource_slots_are_reused() {
         }
         let found = |n: u32| core.find(name(n).as_bytes()).is_some();
         assert!((0..1000).all(|n| found(n) != n.is_multiple_of(2 + round as u32)));
-        let listed: usize = (0..7).map(|family| core.shard_resources(family).len()).sum();
+        let listed: usize = (0..7).map(|shard| core.shard_resources(shard).len()).sum();
         assert_eq!(listed, core.resource_count);
     }
     let r = core.find_or_create_resource(&name(1), 0);
@@ -229,6 +233,6 @@ fn lock_and_resource_slots_are_reused() {
     assert_eq!(
         (core.create_lock(r, LOCAL_HOLDER, 0), core.own(id)),
         (old, None),
-        "who used the place before is not found"
+        "the ID of the slot's previous lock must not be found"
     );
 }

@@ -15,18 +15,18 @@ struct Nodes {
     now: Mono,
     place: u64,
     frames: usize,
-    heard: Vec<(usize, LockEvent)>,
+    events: Vec<(usize, LockEvent)>,
 }
 
-fn life(node: usize) -> NodeIncarnation {
+fn incarnation_of(node: usize) -> NodeIncarnation {
     let (node, incarnation, epoch) = (NodeId(node as u32 + 1), Incarnation(1), Epoch(1));
     NodeIncarnation { cluster: "c".into(), node, incarnation, epoch }
 }
 
 impl Nodes {
     fn new(count: usize, tail: u8) -> Nodes {
-        let (now, heard) = (Mono::from_nanos(1_000_000_000), Vec::new());
-        let mut nodes = Nodes { all: Vec::new(), now, place: 0, frames: 0, heard };
+        let (now, events) = (Mono::from_nanos(1_000_000_000), Vec::new());
+        let mut nodes = Nodes { all: Vec::new(), now, place: 0, frames: 0, events };
         (0..count).for_each(|_| nodes.begin_join(tail));
         nodes.wait(2);
         nodes
@@ -34,31 +34,32 @@ impl Nodes {
 
     fn begin_join(&mut self, tail: u8) {
         let node = self.all.len();
-        self.all.push(Some(Lockspace::new(LockspaceConfig { me: life(node).node, id: 1, tail })));
-        self.members(vec![life(node)], &[]);
+        self.all.push(Some(Lockspace::new(LockspaceConfig { me: incarnation_of(node).node, id: 1, tail })));
+        self.members(vec![incarnation_of(node)], &[]);
         let now = self.now;
-        self.node(node).handle_group_event(now, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+        self.node(node)
+            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
         self.node(node).handle_lease(now, Mono::NEVER);
         self.carry();
-        assert!(self.heard.contains(&(node, LockEvent::Joined)));
+        assert!(self.events.contains(&(node, LockEvent::Joined)));
     }
 
     fn node(&mut self, node: usize) -> &mut Lockspace {
         self.all[node].as_mut().unwrap()
     }
 
-    fn hear(&mut self, news: &GroupEvent) {
+    fn deliver(&mut self, event: &GroupEvent) {
         let now = self.now;
-        self.all.iter_mut().flatten().for_each(|machine| machine.handle_group_event(now, news));
+        self.all.iter_mut().flatten().for_each(|machine| machine.handle_group_event(now, event));
         self.carry();
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
         self.place += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
-        let feared = left.iter().map(|n| life(*n)).collect();
-        let left = left.iter().map(|n| life(*n).node).collect();
-        self.hear(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
+        let feared = left.iter().map(|n| incarnation_of(*n)).collect();
+        let left = left.iter().map(|n| incarnation_of(*n).node).collect();
+        self.deliver(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
     }
 
     fn lose(&mut self, node: usize) {
@@ -73,18 +74,18 @@ impl Nodes {
                 let now = self.now;
                 let Some(machine) = self.all[n].as_mut() else { continue };
                 let me = machine.me();
-                let (frame, word) = (machine.poll_frame(), machine.poll_broadcast());
-                self.heard.extend(std::iter::from_fn(|| machine.poll_event()).map(|event| (n, event)));
-                moved |= frame.is_some() || word.is_some();
+                let (frame, broadcast) = (machine.poll_frame(), machine.poll_broadcast());
+                self.events.extend(std::iter::from_fn(|| machine.poll_event()).map(|event| (n, event)));
+                moved |= frame.is_some() || broadcast.is_some();
                 if let Some((to, frame)) = frame {
                     self.frames += 1;
                     if let Some(to) = self.all[to.0 as usize - 1].as_mut() {
                         to.handle_frame(now, me, &frame).unwrap();
                     }
                 }
-                if let Some(word) = word {
-                    let news = GroupEvent::Message { from: me, bytes: word.into() };
-                    self.all.iter_mut().flatten().for_each(|m| m.handle_group_event(now, &news));
+                if let Some(broadcast) = broadcast {
+                    let group_event = GroupEvent::Message { from: me, bytes: broadcast.into() };
+                    self.all.iter_mut().flatten().for_each(|m| m.handle_group_event(now, &group_event));
                 }
             }
         }
@@ -104,7 +105,7 @@ impl Nodes {
         self.carry();
         match reply.unwrap() {
             LockReply::Done(done) => Some(done),
-            LockReply::Waits(id) => self.heard.iter().rev().find_map(|(n, event)| match event {
+            LockReply::Waits(id) => self.events.iter().rev().find_map(|(n, event)| match event {
                 LockEvent::Done(done) if *n == node && done.lock == id => Some(*done),
                 _ => None,
             }),
@@ -132,7 +133,7 @@ impl Nodes {
 
     /// Returns a resource name that this node masters.
     fn name_of(&mut self, master: usize) -> String {
-        let is_its = |name: &String| self.node(master).master(name.as_bytes()) == life(master).node;
+        let is_its = |name: &String| self.node(master).master(name.as_bytes()) == incarnation_of(master).node;
         (0..).map(|n| format!("name{n}")).find(is_its).unwrap()
     }
 }
@@ -170,7 +171,7 @@ fn adjacent_names_are_locked_without_messages() {
     for n in 1000..1100 {
         nodes.has(1, &name(n), Mode::Ex);
     }
-    assert_eq!(nodes.frames, frames, "names that nobody had used");
+    assert_eq!(nodes.frames, frames, "new names in the same shard must need no messages");
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn value_blocks_survive_unlock_and_master_change() {
     let now = nodes.now;
     nodes.node(0).retire(now);
     nodes.wait(2);
-    assert!(nodes.heard.contains(&(0, LockEvent::Retired)));
+    assert!(nodes.events.contains(&(0, LockEvent::Retired)));
     assert_ne!(nodes.node(1).master(name.as_bytes()), NodeId(1));
     let late = LockRequest { name: b"late", mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 99 };
     let now = nodes.now;
@@ -215,50 +216,54 @@ fn undelivered_value_block_is_not_replaced_by_older_value() {
     let (mode, flags) = (Mode::Nl, Flags::VALBLK);
     let request = LockRequest { name: name.as_bytes(), mode, flags, pid: 1, token: 7 };
     nodes.node(1).lock(now, &request).unwrap();
-    let (_, asks) = nodes.node(1).poll_frame().unwrap();
-    nodes.node(0).handle_frame(now, life(1).node, &asks).unwrap();
-    let (_, answer) = nodes.node(0).poll_frame().unwrap();
+    let (_, request_frame) = nodes.node(1).poll_frame().unwrap();
+    nodes.node(0).handle_frame(now, incarnation_of(1).node, &request_frame).unwrap();
+    let (_, reply_frame) = nodes.node(0).poll_frame().unwrap();
     nodes.node(1).unlock(now, writes, Flags::VALBLK, 8, Some(&[9; VALUE_BYTES])).unwrap();
     drop(nodes.node(1).poll_frame().unwrap());
-    nodes.node(1).handle_frame(now, life(0).node, &answer).unwrap();
-    nodes.node(0).handle_connection_closed(now, life(1).node);
-    nodes.node(1).handle_connection_closed(now, life(0).node);
+    nodes.node(1).handle_frame(now, incarnation_of(0).node, &reply_frame).unwrap();
+    nodes.node(0).handle_connection_closed(now, incarnation_of(1).node);
+    nodes.node(1).handle_connection_closed(now, incarnation_of(0).node);
     let read = nodes.lock(0, &name, Mode::Pr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_lost), (Some([9; VALUE_BYTES]), false));
 }
 
 fn only_lock(nodes: &mut Nodes, node: usize) -> LockId {
-    let (now, me) = (nodes.now, life(node).node);
+    let (now, me) = (nodes.now, incarnation_of(node).node);
     LockId(nodes.node(node).dump(now).find(|(_, lock)| lock.node == me).unwrap().1.lock)
 }
 
 #[test]
 fn locks_of_failed_node_are_held_until_it_is_fenced() {
     let mut nodes = Nodes::new(3, 0);
-    let (kept, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
-    nodes.has(0, &kept, Mode::Ex);
+    let (held, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
+    nodes.has(0, &held, Mode::Ex);
     nodes.has(1, &orphaned, Mode::Pr);
     nodes.lose(0);
     nodes.has(1, &free, Mode::Ex);
-    assert_eq!(nodes.lock(2, &kept, Mode::Cr, Flags::VALBLK), None, "it is held");
-    assert_eq!(nodes.lock(2, &orphaned, Mode::Pr, Flags::NONE), None, "nobody knows who else has it");
+    assert_eq!(nodes.lock(2, &held, Mode::Cr, Flags::VALBLK), None, "the failed node still holds the lock");
+    assert_eq!(
+        nodes.lock(2, &orphaned, Mode::Pr, Flags::NONE),
+        None,
+        "the failed master may have granted the lock to an unknown holder"
+    );
     let tried = nodes.lock(2, &orphaned, Mode::Cr, Flags::NOQUEUE).unwrap();
-    assert_eq!(tried.status, LockStatus::Again, "who does not wait hears so");
+    assert_eq!(tried.status, LockStatus::Again, "a NOQUEUE request must be refused immediately");
     let now = nodes.now;
-    let why = nodes.node(1).why(now, kept.as_bytes());
+    let why = nodes.node(1).why(now, held.as_bytes());
     assert!(why.holders[0].is_lost && why.waiters.len() == 1 && why.waits_for.is_empty(), "{why:?}");
     let master = nodes.node(1).master(orphaned.as_bytes()).0 as usize - 1;
     let why = nodes.node(master).why(now, orphaned.as_bytes());
     assert_eq!(why.waits_for, [GrantBlocker::Fencing(NodeId(1))]);
-    nodes.heard.clear();
-    nodes.hear(&GroupEvent::Harmless(life(0)));
+    nodes.events.clear();
+    nodes.deliver(&GroupEvent::Harmless(incarnation_of(0)));
     let done = |event: &(usize, LockEvent)| match event {
         (2, LockEvent::Done(done)) => Some((done.status, done.is_value_lost)),
         _ => None,
     };
-    let done: Vec<_> = nodes.heard.iter().filter_map(done).collect();
+    let done: Vec<_> = nodes.events.iter().filter_map(done).collect();
     assert_eq!(done.len(), 2);
-    assert!(done.contains(&(LockStatus::Granted, true)), "it may have been writing: {done:?}");
+    assert!(done.contains(&(LockStatus::Granted, true)), "the failed holder may have been writing: {done:?}");
 }
 
 #[test]
@@ -266,7 +271,7 @@ fn orphan_locks_outlive_their_process() {
     let mut nodes = Nodes::new(2, 0);
     for master in [0, 1] {
         let name = nodes.name_of(master);
-        let kept = nodes.lock(0, &name, Mode::Ex, Flags::PERSISTENT).unwrap();
+        let held = nodes.lock(0, &name, Mode::Ex, Flags::PERSISTENT).unwrap();
         let now = nodes.now;
         nodes.node(0).exit(now, 1);
         assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, LockStatus::Again);
@@ -274,11 +279,11 @@ fn orphan_locks_outlive_their_process() {
         assert_eq!(nodes.node(0).lock(now, &ask(Mode::Pr)), Err(LockRefusal::OtherMode));
         assert_eq!(nodes.node(1).lock(now, &ask(Mode::Ex)), Err(LockRefusal::NoOrphan));
         let adopted = nodes.node(0).lock(now, &ask(Mode::Ex));
-        assert!(matches!(adopted, Ok(LockReply::Done(done)) if done.lock == kept.lock && done.token == 9));
+        assert!(matches!(adopted, Ok(LockReply::Done(done)) if done.lock == held.lock && done.token == 9));
         assert_eq!(
             nodes.node(0).lock(now, &ask(Mode::Ex)),
             Err(LockRefusal::NoOrphan),
-            "it is nobody's no more"
+            "an adopted lock is no longer an orphan"
         );
         // A purge from another node releases only the orphans of the given process.
         for (process, expected) in [(3, LockStatus::Again), (2, LockStatus::Granted)] {
@@ -297,8 +302,8 @@ fn no_lock_is_granted_without_quorum() {
     let held = nodes.has(0, &name, Mode::Ex);
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
     let now = nodes.now;
-    for way in [true, false] {
-        match way {
+    for by_suspension in [true, false] {
+        match by_suspension {
             true => nodes.node(0).handle_group_event(now, &GroupEvent::Suspended),
             false => nodes.node(0).handle_lease(now, now),
         }
@@ -306,14 +311,16 @@ fn no_lock_is_granted_without_quorum() {
         assert_eq!(nodes.node(0).lock(now, &request), Err(LockRefusal::NoQuorum));
         let why = nodes.node(0).why(now, name.as_bytes());
         assert_eq!(why.waits_for, [GrantBlocker::Quorum]);
-        nodes.node(0).handle_group_event(now, &GroupEvent::Active { life: life(0), epoch: Epoch(2) });
+        nodes
+            .node(0)
+            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(0), epoch: Epoch(2) });
     }
-    nodes.heard.clear();
+    nodes.events.clear();
     assert_eq!(nodes.unlock(0, held, Flags::NONE, 0).unwrap().status, LockStatus::Unlocked);
-    assert!(nodes.heard.is_empty(), "the next one waits");
+    assert!(nodes.events.is_empty(), "the next request must keep waiting");
     nodes.node(0).handle_lease(now, Mono::NEVER);
     nodes.carry();
-    assert!(matches!(nodes.heard[..], [(1, LockEvent::Done(done))] if done.status == LockStatus::Granted));
+    assert!(matches!(nodes.events[..], [(1, LockEvent::Done(done))] if done.status == LockStatus::Granted));
 }
 
 /// Every fence is followed by a new view, which briefly suspends all nodes. If a journal's lock is refused, GFS2 assumes that the
@@ -326,21 +333,22 @@ fn suspended_master_does_not_refuse_free_lock() {
         nodes.has(if is_free { 2 } else { 0 }, &name, Mode::Ex);
         nodes.lose(2);
         let now = nodes.now;
-        let master = (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == life(*n).node).unwrap();
+        let master =
+            (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == incarnation_of(*n).node).unwrap();
         nodes.node(master).handle_group_event(now, &GroupEvent::Suspended);
-        nodes.hear(&GroupEvent::Harmless(life(2)));
-        nodes.heard.clear();
+        nodes.deliver(&GroupEvent::Harmless(incarnation_of(2)));
+        nodes.events.clear();
         assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
         nodes
             .node(master)
-            .handle_group_event(now, &GroupEvent::Active { life: life(master), epoch: Epoch(2) });
+            .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(master), epoch: Epoch(2) });
         nodes.carry();
-        let ends = nodes.heard.iter().filter_map(|(node, event)| match event {
+        let ends = nodes.events.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),
             _ => None,
         });
-        let right = if is_free { LockStatus::Granted } else { LockStatus::Again };
-        assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, right)], "{was_master} was master");
+        let expected = if is_free { LockStatus::Granted } else { LockStatus::Again };
+        assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, expected)], "{was_master} was master");
     }
 }
 
@@ -352,9 +360,11 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
     let now = nodes.now;
     let request = LockRequest { name: name.as_bytes(), mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 1 };
     for forced in [false, true] {
-        let Ok(LockReply::Waits(id)) = nodes.node(1).lock(now, &request) else { panic!("it waits") };
+        let Ok(LockReply::Waits(id)) = nodes.node(1).lock(now, &request) else {
+            panic!("the request must wait")
+        };
         nodes.carry();
-        nodes.heard.clear();
+        nodes.events.clear();
         assert_eq!(nodes.node(1).unlock(now, id, Flags::NONE, 2, None), Err(LockRefusal::Busy));
         if forced {
             assert_eq!(nodes.node(1).unlock(now, id, Flags::FORCEUNLOCK, 2, None), Ok(LockReply::Waits(id)));
@@ -362,7 +372,7 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
             assert_eq!(nodes.node(1).cancel(now, id), Ok(()));
         }
         nodes.carry();
-        let ends = nodes.heard.iter().filter_map(|(_, event)| match event {
+        let ends = nodes.events.iter().filter_map(|(_, event)| match event {
             LockEvent::Done(done) => Some((done.token, done.status)),
             _ => None,
         });
@@ -388,7 +398,7 @@ fn conversions_are_batched_in_one_frame() {
         assert_eq!(reply, Ok(LockReply::Waits(*id)));
     }
     nodes.carry();
-    assert_eq!(nodes.frames, frames + 2, "there and back");
+    assert_eq!(nodes.frames, frames + 2, "one frame in each direction");
 }
 
 #[test]
@@ -397,13 +407,13 @@ fn evicted_node_is_notified_of_lost_locks() {
     let name = nodes.name_of(0);
     nodes.has(0, &name, Mode::Ex);
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
-    nodes.heard.clear();
+    nodes.events.clear();
     let now = nodes.now;
     nodes.node(1).handle_group_event(now, &GroupEvent::Evicted { why: "it was fenced".into() });
     nodes.carry();
-    let Some((_, LockEvent::Done(done))) = nodes.heard.first() else { panic!("{:?}", nodes.heard) };
+    let Some((_, LockEvent::Done(done))) = nodes.events.first() else { panic!("{:?}", nodes.events) };
     assert_eq!((done.status, done.mode), (LockStatus::Lost, None));
-    assert_eq!(nodes.heard[1], (1, LockEvent::Lost { why: "it was fenced".into() }));
+    assert_eq!(nodes.events[1], (1, LockEvent::Lost { why: "it was fenced".into() }));
     let request = LockRequest { name: b"r", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
     assert_eq!(nodes.node(1).lock(now, &request), Err(LockRefusal::NoMember));
 }
@@ -424,15 +434,19 @@ fn unused_resources_are_freed() {
 
 #[test]
 fn node_evicted_before_joining_lockspace_is_notified() {
-    let (now, why) = (Mono::from_nanos(1), "others went on without it".to_owned());
+    let (now, why) = (Mono::from_nanos(1), "the other nodes continued without this node".to_owned());
     let evicted = GroupEvent::Evicted { why: why.clone() };
-    let mut machine = Lockspace::new(LockspaceConfig { me: life(1).node, id: 1, tail: 0 });
-    let all = vec![life(0).node, life(1).node];
-    let comes =
-        GroupEvent::Members(GroupMembers { place: 1, all, joined: vec![life(1)], ..GroupMembers::default() });
+    let mut machine = Lockspace::new(LockspaceConfig { me: incarnation_of(1).node, id: 1, tail: 0 });
+    let all = vec![incarnation_of(0).node, incarnation_of(1).node];
+    let join_event = GroupEvent::Members(GroupMembers {
+        place: 1,
+        all,
+        joined: vec![incarnation_of(1)],
+        ..GroupMembers::default()
+    });
     // The node never learns the masters. It cannot become a member again until all lockspaces have released their locks.
-    for news in [None, Some(comes)] {
-        news.iter().for_each(|news| machine.handle_group_event(now, news));
+    for event in [None, Some(join_event)] {
+        event.iter().for_each(|event| machine.handle_group_event(now, event));
         machine.handle_group_event(now, &evicted);
         assert_eq!(
             [machine.poll_event(), machine.poll_event()],
@@ -445,7 +459,7 @@ fn node_evicted_before_joining_lockspace_is_notified() {
 fn node_failure_after_disconnect_invalidates_value_blocks() {
     for moves in [false, true] {
         let mut nodes = Nodes::new(3, 0);
-        let its = |name: &String| nodes.node(0).master(name.as_bytes()) == life(0).node;
+        let its = |name: &String| nodes.node(0).master(name.as_bytes()) == incarnation_of(0).node;
         let names: Vec<String> = (0..30).map(|n| format!("name{n}")).filter(its).collect();
         for name in &names {
             let writer = nodes.has(1, name, Mode::Ex);
@@ -458,13 +472,16 @@ fn node_failure_after_disconnect_invalidates_value_blocks() {
         if moves {
             nodes.node(0).retire(now);
         } else {
-            nodes.node(0).handle_connection_closed(now, life(1).node);
+            nodes.node(0).handle_connection_closed(now, incarnation_of(1).node);
         }
         nodes.carry();
-        let went = names.iter().filter(|name| nodes.node(2).master(name.as_bytes()) == life(2).node).count();
-        assert_eq!(went > 0, moves);
+        let moved = names
+            .iter()
+            .filter(|name| nodes.node(2).master(name.as_bytes()) == incarnation_of(2).node)
+            .count();
+        assert_eq!(moved > 0, moves);
         nodes.members(Vec::new(), &[1]);
-        nodes.hear(&GroupEvent::Harmless(life(1)));
+        nodes.deliver(&GroupEvent::Harmless(incarnation_of(1)));
         for name in &names {
             let read = nodes.lock(2, name, Mode::Pr, Flags::VALBLK).unwrap();
             assert!(read.is_value_lost, "{moves}: {name}: {read:?}");

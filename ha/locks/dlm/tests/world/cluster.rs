@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
 use bytes::Bytes;
 use ha_node::group::{GroupEvent, GroupMembers};
-use plinth_ha_dlm::LockEvent as Heard;
+use plinth_ha_dlm::LockEvent;
 use world::RandomExt;
 
 use crate::mutation::Mutation;
@@ -61,32 +61,32 @@ impl World {
     }
 
     /// Queues an event for a node, after all of its earlier events.
-    fn inform(&mut self, node: usize, news: GroupEvent) {
+    fn inform(&mut self, node: usize, event: GroupEvent) {
         let longest = if self.random.one_in(10) { 60 } else { 8 };
         let after = self.random.time(ms(1), ms(longest));
         let at = self.cluster.last[node].max(self.time.now() + after);
         self.cluster.last[node] = at;
-        self.cluster.inbox[node].push_back(news);
-        self.time.at(at, SimEvent::Hear(node, self.nodes[node].life));
+        self.cluster.inbox[node].push_back(event);
+        self.time.at(at, SimEvent::Deliver(node, self.nodes[node].incarnation));
     }
 
     /// Queues an event for all members, at the same position in the total order.
-    fn publish(&mut self, news: &GroupEvent) {
+    fn publish(&mut self, event: &GroupEvent) {
         for node in self.cluster.group.keys().copied().collect::<Vec<_>>() {
-            self.inform(node, news.clone());
+            self.inform(node, event.clone());
         }
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
         self.cluster.place += 1;
-        let news = GroupEvent::Members(GroupMembers {
+        let event = GroupEvent::Members(GroupMembers {
             place: self.cluster.place,
             all: self.cluster.group.keys().map(|n| id(*n)).collect(),
             joined,
             left: left.iter().map(|n| id(*n)).collect(),
             feared: self.cluster.feared.values().cloned().collect(),
         });
-        self.publish(&news);
+        self.publish(&event);
         self.activate();
     }
 
@@ -94,46 +94,46 @@ impl World {
     fn activate(&mut self) {
         self.cluster.epoch += 1;
         let epoch = Epoch(self.cluster.epoch);
-        for (node, life) in self.cluster.group.clone() {
-            self.inform(node, GroupEvent::Active { life, epoch });
+        for (node, incarnation) in self.cluster.group.clone() {
+            self.inform(node, GroupEvent::Active { life: incarnation, epoch });
         }
     }
 
     /// Joins a node to the group.
     pub fn join(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let known = self.cluster.group.get(&node).map(|known| known.incarnation.0);
-        if known == Some(life) || self.is_away(node) {
+        if known == Some(incarnation) || self.is_away(node) {
             return;
         }
         if !self.is_quorate() || known.is_some() {
-            self.time.after(ms(50), SimEvent::Join(node, life));
+            self.time.after(ms(50), SimEvent::Join(node, incarnation));
             return;
         }
         // The rejoin itself proves that the previous incarnation is no longer active.
-        self.make_harmless(node);
+        self.confirm_fenced(node);
         self.cluster.epoch += 1;
-        let life = NodeIncarnation {
+        let incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: id(node),
-            incarnation: Incarnation(self.nodes[node].life),
+            incarnation: Incarnation(self.nodes[node].incarnation),
             epoch: Epoch(self.cluster.epoch),
         };
         say!(self, "{node} joins");
         if self.cluster.group.is_empty() && self.cluster.feared.is_empty() {
             self.users.forget_values();
         }
-        self.cluster.group.insert(node, life.clone());
+        self.cluster.group.insert(node, incarnation.clone());
         self.cluster.inbox[node].clear();
-        self.members(vec![life], &[]);
+        self.members(vec![incarnation], &[]);
     }
 
     /// Confirms that the node is fenced, by any means.
-    pub fn make_harmless(&mut self, node: usize) {
-        let Some(life) = self.cluster.feared.remove(&node) else { return };
-        say!(self, "{node} is harmless");
-        self.users.void(self.time.now(), node, life.incarnation.0);
-        self.publish(&GroupEvent::Harmless(life));
+    pub fn confirm_fenced(&mut self, node: usize) {
+        let Some(incarnation) = self.cluster.feared.remove(&node) else { return };
+        say!(self, "{node} is fenced");
+        self.users.void(self.time.now(), node, incarnation.incarnation.0);
+        self.publish(&GroupEvent::Harmless(incarnation));
     }
 
     /// Runs a heartbeat round, which renews the leases if all members are reachable.
@@ -147,21 +147,21 @@ impl World {
         let until = self.time.now() + LEASE;
         for node in group {
             self.nodes[node].lease = until;
-            let said = self.distort_lease(until);
-            self.call(node, |machine, now| machine.handle_lease(now, said));
+            let reported = self.distort_lease(until);
+            self.call(node, |machine, now| machine.handle_lease(now, reported));
         }
     }
 
     /// Starts the timeout after which the others may declare an unreachable node failed.
     pub fn miss(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         self.nodes[node].gone = self.time.now();
-        self.time.after(FAILURE_TIMEOUT, SimEvent::Declare(node, life));
+        self.time.after(FAILURE_TIMEOUT, SimEvent::Declare(node, incarnation));
     }
 
-    pub fn declare(&mut self, node: usize, life: u64) {
-        let is_it = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == life);
-        if !is_it || !self.is_away(node) && self.nodes[node].life == life {
+    pub fn declare(&mut self, node: usize, incarnation: u64) {
+        let is_current = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == incarnation);
+        if !is_current || !self.is_away(node) && self.nodes[node].incarnation == incarnation {
             return;
         }
         if self.time.now() < self.nodes[node].gone + FAILURE_TIMEOUT {
@@ -172,33 +172,33 @@ impl World {
             for other in (0..self.nodes.len()).filter(|n| !self.is_away(*n)).collect::<Vec<_>>() {
                 self.inform(other, GroupEvent::Suspended);
             }
-            self.time.after(ms(300), SimEvent::Declare(node, life));
+            self.time.after(ms(300), SimEvent::Declare(node, incarnation));
             return;
         }
-        say!(self, "{node} is lost");
+        say!(self, "{node} is declared dead");
         let Some(lost) = self.cluster.group.remove(&node) else { return };
         self.cluster.feared.insert(node, lost);
         self.cluster.inbox[node].clear();
         self.members(Vec::new(), &[node]);
         let longest = if self.random.one_in(3) { 8000 } else { 500 };
         let after = self.random.time(ms(1), ms(longest));
-        self.time.after(after, SimEvent::Fence(node, life));
+        self.time.after(after, SimEvent::Fence(node, incarnation));
         if self.does(Mutation::FenceEarly) {
             // Report the node as fenced before it actually is.
-            let life = self.cluster.feared[&node].clone();
-            self.publish(&GroupEvent::Harmless(life));
+            let incarnation = self.cluster.feared[&node].clone();
+            self.publish(&GroupEvent::Harmless(incarnation));
         }
     }
 
     /// Powers off a failed node, as its fence device would.
-    pub fn fence(&mut self, node: usize, life: u64) {
-        if self.cluster.feared.get(&node).is_none_or(|l| l.incarnation.0 != life) {
+    pub fn fence(&mut self, node: usize, incarnation: u64) {
+        if self.cluster.feared.get(&node).is_none_or(|l| l.incarnation.0 != incarnation) {
             return;
         }
-        if self.nodes[node].life == life && self.nodes[node].machine.is_some() {
+        if self.nodes[node].incarnation == incarnation && self.nodes[node].machine.is_some() {
             self.turn_off(node);
         }
-        self.make_harmless(node);
+        self.confirm_fenced(node);
     }
 
     /// Reconnects a node that was unreachable.
@@ -206,81 +206,82 @@ impl World {
         if self.is_away(node) {
             return;
         }
-        let life = self.nodes[node].life;
-        let is_it = |known: Option<&NodeIncarnation>| known.is_some_and(|known| known.incarnation.0 == life);
-        if is_it(self.cluster.group.get(&node)) {
+        let incarnation = self.nodes[node].incarnation;
+        let is_current =
+            |known: Option<&NodeIncarnation>| known.is_some_and(|known| known.incarnation.0 == incarnation);
+        if is_current(self.cluster.group.get(&node)) {
             self.activate();
             return;
         }
-        if is_it(self.cluster.feared.get(&node)) {
-            say!(self, "{node} gives up what it had");
+        if is_current(self.cluster.feared.get(&node)) {
+            say!(self, "{node} discards its state");
             self.call(node, |machine, now| {
                 machine.handle_group_event(
                     now,
-                    &GroupEvent::Evicted { why: "others went on without it".into() },
+                    &GroupEvent::Evicted { why: "the other nodes continued without this node".into() },
                 );
             });
-            self.make_harmless(node);
+            self.confirm_fenced(node);
         }
-        self.time.after(ms(20), SimEvent::Join(node, life));
+        self.time.after(ms(20), SimEvent::Join(node, incarnation));
     }
 
     /// Assigns a broadcast its position in the total order and delivers it to the group.
-    pub fn handle_broadcast(&mut self, node: usize, life: u64, word: Vec<u8>) {
-        let is_member = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == life);
-        if !is_member || self.nodes[node].life != life {
+    pub fn handle_broadcast(&mut self, node: usize, incarnation: u64, broadcast: Vec<u8>) {
+        let is_member = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == incarnation);
+        if !is_member || self.nodes[node].incarnation != incarnation {
             return;
         }
         if self.nodes[node].is_cut {
-            self.time.after(ms(10), SimEvent::Word(node, life, word));
+            self.time.after(ms(10), SimEvent::Broadcast(node, incarnation, broadcast));
             return;
         }
         self.cluster.place += 1;
-        self.publish(&GroupEvent::Message { from: id(node), bytes: Bytes::from(word) });
+        self.publish(&GroupEvent::Message { from: id(node), bytes: Bytes::from(broadcast) });
     }
 
     /// Delivers the next event to a node.
-    pub fn hear(&mut self, node: usize, life: u64) {
-        if self.nodes[node].life != life || self.nodes[node].machine.is_none() {
+    pub fn deliver(&mut self, node: usize, incarnation: u64) {
+        if self.nodes[node].incarnation != incarnation || self.nodes[node].machine.is_none() {
             return;
         }
         if self.is_away(node) {
             if self.cluster.group.contains_key(&node) {
-                self.time.after(ms(10), SimEvent::Hear(node, life));
+                self.time.after(ms(10), SimEvent::Deliver(node, incarnation));
             }
             return;
         }
-        let Some(news) = self.cluster.inbox[node].pop_front() else { return };
-        if let Some(news) = self.distort_news(node, news) {
-            self.call(node, |machine, now| machine.handle_group_event(now, &news));
+        let Some(event) = self.cluster.inbox[node].pop_front() else { return };
+        if let Some(event) = self.distort_event(node, event) {
+            self.call(node, |machine, now| machine.handle_group_event(now, &event));
         }
     }
 
     /// Removes a node that has released everything and is leaving cleanly.
-    pub fn part(&mut self, node: usize, life: u64) {
-        if self.nodes[node].life != life || !self.nodes[node].is_leaving {
+    pub fn part(&mut self, node: usize, incarnation: u64) {
+        if self.nodes[node].incarnation != incarnation || !self.nodes[node].is_leaving {
             return;
         }
         if self.is_away(node) || self.wires.has_frames_of(node) {
-            self.time.after(ms(5), SimEvent::Part(node, life));
+            self.time.after(ms(5), SimEvent::Part(node, incarnation));
             return;
         }
-        say!(self, "{node} parts");
-        let Some(life) = self.cluster.group.remove(&node) else { return };
+        say!(self, "{node} leaves");
+        let Some(incarnation) = self.cluster.group.remove(&node) else { return };
         self.members(Vec::new(), &[node]);
-        self.users.void(self.time.now(), node, life.incarnation.0);
-        self.publish(&GroupEvent::Harmless(life));
+        self.users.void(self.time.now(), node, incarnation.incarnation.0);
+        self.publish(&GroupEvent::Harmless(incarnation));
         self.turn_off(node);
     }
 
-    pub fn hear_event(&mut self, node: usize, event: Heard) {
+    pub fn handle_lock_event(&mut self, node: usize, event: LockEvent) {
         match event {
-            Heard::Retired => {
-                let life = self.nodes[node].life;
-                self.time.after(ms(1), SimEvent::Part(node, life));
+            LockEvent::Retired => {
+                let incarnation = self.nodes[node].incarnation;
+                self.time.after(ms(1), SimEvent::Part(node, incarnation));
             }
-            Heard::Joined => say!(self, "{node} can use the lockspace"),
-            event => self.tell_users(node, &event),
+            LockEvent::Joined => say!(self, "{node} can use the lockspace"),
+            event => self.notify_users(node, &event),
         }
     }
 }

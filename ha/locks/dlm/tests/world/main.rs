@@ -111,7 +111,7 @@ fn exclusive_locks_are_granted_in_order() {
 /// Returns a plan in which processes keep their locks while they wait for more.
 fn greedy(plan: SimParameters) -> SimParameters {
     let (modes, keeps) = (Modes::Exclusive, ms(50));
-    SimParameters { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, asks: 300, ..plan }
+    SimParameters { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, requests: 300, ..plan }
 }
 
 #[test]
@@ -141,19 +141,19 @@ fn simulation_is_deterministic_per_seed() {
 fn each_mutation_is_found_by_its_check() {
     let mut missed = Vec::new();
     for (mutation, check, plan) in mutation::all() {
-        let live = |plan| match check {
+        let simulate = |plan| match check {
             Invariant::Replay => replay(plan),
             _ => _ = run(plan),
         };
-        let mut said = Vec::new();
+        let mut failures = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = catch_panic(|| live(SimParameters { seed, ..plan })).err().unwrap_or_default();
-            let is_it = why.starts_with(&format!("{check:?}: "));
-            said.push(why.chars().take(100).collect::<String>());
-            is_it
+            let message = catch_panic(|| simulate(SimParameters { seed, ..plan })).err().unwrap_or_default();
+            let is_expected = message.starts_with(&format!("{check:?}: "));
+            failures.push(message.chars().take(100).collect::<String>());
+            is_expected
         });
         if !is_found {
-            missed.push(format!("{mutation:?} is not found by {check:?}, but {said:#?}"));
+            missed.push(format!("{check:?} does not detect {mutation:?}; the failures were {failures:#?}"));
         }
     }
     assert!(missed.is_empty(), "{}", missed.join("\n"));

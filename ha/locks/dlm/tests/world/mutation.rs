@@ -94,7 +94,7 @@ pub fn all() -> Vec<(Mutation, Invariant, SimParameters)> {
 impl World {
     /// Returns whether the mutation is currently active.
     pub fn does(&self, mutation: Mutation) -> bool {
-        self.lies == Some(mutation)
+        self.active_mutation == Some(mutation)
     }
 
     pub fn distort_lease(&self, until: Mono) -> Mono {
@@ -108,22 +108,22 @@ impl World {
     }
 
     /// Applies the mutation to an event that arrives at a node. Returns `None` to drop the event.
-    pub fn distort_news(&mut self, node: usize, news: GroupEvent) -> Option<GroupEvent> {
+    pub fn distort_event(&mut self, node: usize, event: GroupEvent) -> Option<GroupEvent> {
         if !self.does(LoseMove) || node != 1 {
-            return Some(news);
+            return Some(event);
         }
-        let moves = |news: &GroupEvent| match news {
+        let moves = |event: &GroupEvent| match event {
             GroupEvent::Message { bytes, .. } => {
                 matches!(LockspaceBroadcast::decode(bytes), Some(LockspaceBroadcast::Move { .. }))
             }
             _ => false,
         };
-        Some(news).filter(|news| !moves(news))
+        Some(event).filter(|event| !moves(event))
     }
 
     /// Applies the mutation to an outgoing frame.
     pub fn distort_frame(&mut self, from: usize, frame: Vec<u8>) -> Vec<u8> {
-        if self.lies.is_none() {
+        if self.active_mutation.is_none() {
             return frame;
         }
         let mut other = wire::head(1, wire::epoch(&frame).unwrap());
@@ -144,8 +144,8 @@ impl World {
     }
 
     fn distort<'a>(&mut self, from: usize, mut message: Message<'a>) -> Option<Message<'a>> {
-        let lies = self.lies?;
-        match (lies, &mut message) {
+        let active_mutation = self.active_mutation?;
+        match (active_mutation, &mut message) {
             (TellLess, Message::Lock { mode: Some(mode), .. }) if *mode != Mode::Nl => *mode = Mode::Cr,
             (LoseDemoted, Message::Demoted { .. }) => return None,
             (PushIn, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,

@@ -81,7 +81,7 @@ impl World {
         self.distort_epoch(to, &mut frame);
         let mut good = true;
         self.call(to, |machine, now| good = machine.handle_frame(now, id(from), &frame).is_ok());
-        assert!(good, "{to} cannot read what {from} said");
+        assert!(good, "{to} cannot decode a frame from {from}");
     }
 
     /// Breaks a connection. Frames in flight are lost, and each side notices the break later.
@@ -160,9 +160,9 @@ impl World {
     }
 
     fn resend(&mut self, from: usize, to: usize, frame: Vec<u8>) {
-        let lies = self.lies.take();
+        let active_mutation = self.active_mutation.take();
         self.send(from, to, frame);
-        self.lies = lies;
+        self.active_mutation = active_mutation;
     }
 
     /// Closes all connections of a node that was powered off. Its peers notice later.
@@ -184,7 +184,7 @@ impl World {
             return;
         }
         let (a, b) = self.random.pick(&all);
-        say!(self, "the connection of {a} and {b} breaks");
+        say!(self, "the connection between {a} and {b} breaks");
         self.break_wire(a, b);
     }
 
@@ -193,13 +193,14 @@ impl World {
             let Some(machine) = &mut self.nodes[node].machine else { return };
             if let Some((to, frame)) = machine.poll_frame() {
                 self.send(node, slot_index_of(to), frame);
-            } else if let Some(word) = machine.poll_broadcast() {
-                let life = self.nodes[node].life;
-                let at = self.nodes[node].words.max(self.time.now() + self.random.time(us(100), ms(5)));
-                self.nodes[node].words = at;
-                self.time.at(at, SimEvent::Word(node, life, word));
+            } else if let Some(broadcast) = machine.poll_broadcast() {
+                let incarnation = self.nodes[node].incarnation;
+                let at =
+                    self.nodes[node].last_broadcast.max(self.time.now() + self.random.time(us(100), ms(5)));
+                self.nodes[node].last_broadcast = at;
+                self.time.at(at, SimEvent::Broadcast(node, incarnation, broadcast));
             } else if let Some(event) = machine.poll_event() {
-                self.hear_event(node, event);
+                self.handle_lock_event(node, event);
             } else {
                 return;
             }

@@ -34,7 +34,7 @@ pub struct SimParameters {
     pub locks_each: usize,
     pub resources: u64,
     /// The number of requests that users make.
-    pub asks: u32,
+    pub requests: u32,
     pub modes: Modes,
     /// Users cancel requests that are waiting.
     pub cancels: bool,
@@ -63,7 +63,7 @@ impl SimParameters {
             processes: 4,
             locks_each: 2,
             resources: 6,
-            asks: 1200,
+            requests: 1200,
             ..SimParameters::default()
         }
     }
@@ -94,14 +94,14 @@ pub enum Phase {
 #[derive(Debug)]
 pub enum SimEvent {
     Beat,
-    Hear(usize, u64),
-    Word(usize, u64, Vec<u8>),
+    Deliver(usize, u64),
+    Broadcast(usize, u64, Vec<u8>),
     Frame(usize, usize, u64),
     Late(usize, usize, Vec<u8>),
     Notice(usize, usize, u64),
     Connect(usize, usize),
     User(usize, usize, u64),
-    GiveWay(usize, u64, LockId),
+    Release(usize, u64, LockId),
     Join(usize, u64),
     Declare(usize, u64),
     Fence(usize, u64),
@@ -119,7 +119,7 @@ pub enum SimEvent {
 pub struct Node {
     pub machine: Option<Lockspace>,
     /// The incarnation, which counts the node's starts.
-    pub life: u64,
+    pub incarnation: u64,
     pub is_cut: bool,
     pub is_paused: bool,
     /// The node is leaving, so its users make no more requests.
@@ -130,7 +130,7 @@ pub struct Node {
     pub gone: Mono,
     pub back: Mono,
     /// When the node's latest broadcast will be ordered.
-    pub words: Mono,
+    pub last_broadcast: Mono,
 }
 
 pub struct World {
@@ -142,7 +142,7 @@ pub struct World {
     pub cluster: Cluster,
     pub wires: SimNetwork,
     pub users: Users,
-    pub lies: Option<Mutation>,
+    pub active_mutation: Option<Mutation>,
     pub trace: Trace,
 }
 
@@ -170,14 +170,14 @@ impl World {
     pub fn new(plan: SimParameters) -> World {
         let node = |_| Node {
             machine: None,
-            life: 0,
+            incarnation: 0,
             is_cut: false,
             is_paused: false,
             is_leaving: false,
             lease: Mono::ZERO,
             gone: Mono::ZERO,
             back: Mono::ZERO,
-            words: Mono::ZERO,
+            last_broadcast: Mono::ZERO,
         };
         World {
             plan,
@@ -188,7 +188,7 @@ impl World {
             cluster: Cluster::new(plan.nodes),
             wires: SimNetwork::default(),
             users: Users::default(),
-            lies: None,
+            active_mutation: None,
             trace: Trace::from_trace_env(),
         }
     }
@@ -199,23 +199,24 @@ impl World {
             self.start(node);
         }
         self.run_for(ms(500));
-        (self.phase, self.lies) = (Phase::Busy, self.plan.mutation);
-        self.plan_accidents();
-        let asks = self.plan.asks;
-        let is_over = |w: &World| w.users.asked >= asks && w.is_whole();
+        (self.phase, self.active_mutation) = (Phase::Busy, self.plan.mutation);
+        self.plan_faults();
+        let requests = self.plan.requests;
+        let is_over = |w: &World| w.users.request_count >= requests && w.is_whole();
         self.run_until(Duration::from_secs(100), is_over);
         // If a mutation is active, leave the failure to a more specific check.
-        Invariant::AtRest
-            .demand(is_over(self) || self.lies.is_some(), || "the busy time never ends".to_owned());
+        Invariant::AtRest.demand(is_over(self) || self.active_mutation.is_some(), || {
+            "the busy phase does not end".to_owned()
+        });
         self.phase = Phase::Still;
         self.run_for(Duration::from_secs(3));
         self.run_until(Duration::from_secs(1), World::is_still);
-        self.look_at_members();
-        self.look_at_copies();
-        self.look_at_waits();
+        self.check_members();
+        self.check_copies();
+        self.check_waits();
         self.phase = Phase::Drain;
         self.run_until(Duration::from_secs(60), |w| w.users.locks.is_empty());
-        self.look_at_rest();
+        self.check_rest();
         self.run_for(Duration::from_secs(25));
         for (n, node) in self.nodes.iter().enumerate() {
             let counts = node.machine.as_ref().map(Lockspace::counts);
@@ -224,7 +225,7 @@ impl World {
         }
     }
 
-    fn plan_accidents(&mut self) {
+    fn plan_faults(&mut self) {
         let plan = self.plan;
         let all: [(u32, fn() -> SimEvent); 5] = [
             (plan.crashes, || SimEvent::Crash),
@@ -257,7 +258,7 @@ impl World {
         !self
             .time
             .planned()
-            .any(|e| matches!(e, SimEvent::Hear(..) | SimEvent::Word(..) | SimEvent::Frame(..)))
+            .any(|e| matches!(e, SimEvent::Deliver(..) | SimEvent::Broadcast(..) | SimEvent::Frame(..)))
     }
 
     fn run_for(&mut self, time: Duration) {
@@ -271,7 +272,7 @@ impl World {
             let skips = self.does(Mutation::SkipTicks);
             let due = on.map(Lockspace::next_deadline).min().filter(|_| !skips).unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
-                TimelineStep::Event(event) => self.happen(event),
+                TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => {
                     for node in
                         (0..self.nodes.len()).filter(|n| !self.nodes[*n].is_paused).collect::<Vec<_>>()
@@ -292,22 +293,26 @@ impl World {
         self.drain(node);
     }
 
-    fn happen(&mut self, event: SimEvent) {
+    fn dispatch(&mut self, event: SimEvent) {
         match event {
             SimEvent::Beat => self.beat(),
-            SimEvent::Hear(node, life) => self.hear(node, life),
-            SimEvent::Word(node, life, word) => self.handle_broadcast(node, life, word),
+            SimEvent::Deliver(node, incarnation) => self.deliver(node, incarnation),
+            SimEvent::Broadcast(node, incarnation, broadcast) => {
+                self.handle_broadcast(node, incarnation, broadcast)
+            }
             SimEvent::Frame(from, to, number) => self.arrive(from, to, number),
             SimEvent::Late(from, to, frame) => self.arrive_late(from, to, frame),
             SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
             SimEvent::Connect(a, b) => self.connect(a, b),
-            SimEvent::User(node, process, life) => self.turn(node, process, life),
-            SimEvent::GiveWay(node, life, lock) => self.give_way(node, life, lock),
-            SimEvent::Join(node, life) if self.nodes[node].life == life => self.join(node),
+            SimEvent::User(node, process, incarnation) => self.step_process(node, process, incarnation),
+            SimEvent::Release(node, incarnation, lock) => self.release_blocking_lock(node, incarnation, lock),
+            SimEvent::Join(node, incarnation) if self.nodes[node].incarnation == incarnation => {
+                self.join(node)
+            }
             SimEvent::Join(..) => {}
-            SimEvent::Declare(node, life) => self.declare(node, life),
-            SimEvent::Fence(node, life) => self.fence(node, life),
-            SimEvent::Part(node, life) => self.part(node, life),
+            SimEvent::Declare(node, incarnation) => self.declare(node, incarnation),
+            SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
+            SimEvent::Part(node, incarnation) => self.part(node, incarnation),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Flap => self.flap(),
             SimEvent::Heal(node) => {
@@ -316,8 +321,8 @@ impl World {
                 self.nodes[node].back = self.time.now();
                 self.come_back(node);
             }
-            SimEvent::Resume(node, life) if self.nodes[node].life == life => {
-                say!(self, "{node} goes on");
+            SimEvent::Resume(node, incarnation) if self.nodes[node].incarnation == incarnation => {
+                say!(self, "{node} resumes");
                 self.nodes[node].is_paused = false;
                 self.nodes[node].back = self.time.now();
                 self.come_back(node);
@@ -329,10 +334,13 @@ impl World {
 
     fn accident(&mut self, event: &SimEvent) {
         let is_member = |node: &usize| {
-            self.cluster.group.get(node).is_some_and(|life| life.incarnation.0 == self.nodes[*node].life)
+            self.cluster
+                .group
+                .get(node)
+                .is_some_and(|incarnation| incarnation.incarnation.0 == self.nodes[*node].incarnation)
         };
-        let well = |node: &usize| !self.is_away(*node) && is_member(node);
-        let all: Vec<usize> = (0..self.nodes.len()).filter(well).collect();
+        let is_healthy = |node: &usize| !self.is_away(*node) && is_member(node);
+        let all: Vec<usize> = (0..self.nodes.len()).filter(is_healthy).collect();
         if all.is_empty() {
             return;
         }
@@ -356,11 +364,11 @@ impl World {
                 self.nodes[node].is_paused = true;
                 self.miss(node);
                 let after = self.random.time(ms(10), ms(2000));
-                self.time.after(after, SimEvent::Resume(node, self.nodes[node].life));
+                self.time.after(after, SimEvent::Resume(node, self.nodes[node].incarnation));
             }
             _ => {
-                let life = self.nodes[node].life;
-                let own = |o: &crate::users::UserLock| (o.node, o.life) == (node, life);
+                let incarnation = self.nodes[node].incarnation;
+                let own = |o: &crate::users::UserLock| (o.node, o.incarnation) == (node, incarnation);
                 let tokens: Vec<u64> =
                     self.users.locks.iter().filter(|(_, o)| own(o)).map(|(token, _)| *token).collect();
                 for token in tokens {
@@ -384,15 +392,15 @@ impl World {
 
     fn start(&mut self, node: usize) {
         let n = &mut self.nodes[node];
-        n.life += 1;
+        n.incarnation += 1;
         (n.lease, n.back, n.is_leaving) = (Mono::ZERO, self.time.now(), false);
         n.machine = Some(Lockspace::new(LockspaceConfig { me: id(node), id: 1, tail: 0 }));
-        let life = n.life;
-        say!(self, "{node} starts, for the {life}. time");
-        self.time.after(ms(1), SimEvent::Join(node, life));
+        let incarnation = n.incarnation;
+        say!(self, "{node} starts as incarnation {incarnation}");
+        self.time.after(ms(1), SimEvent::Join(node, incarnation));
         for process in 0..self.plan.processes {
             let after = self.random.time(ms(10), ms(30));
-            self.time.after(after, SimEvent::User(node, process, life));
+            self.time.after(after, SimEvent::User(node, process, incarnation));
         }
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             self.time.after(us(500), SimEvent::Connect(node, other));
@@ -400,8 +408,8 @@ impl World {
     }
 
     /// Checks that all members agree and that no recovery is in progress.
-    fn look_at_members(&self) {
-        self.look_at_masters();
+    fn check_members(&self) {
+        self.check_masters();
         for (n, machine) in self.machines() {
             let change = machine.change();
             let over = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
@@ -411,7 +419,7 @@ impl World {
         }
     }
 
-    fn look_at_masters(&self) {
+    fn check_masters(&self) {
         let mut masters: BTreeMap<(u64, usize), _> = BTreeMap::new();
         for (_, machine) in self.machines() {
             for resource in 0..self.plan.resources as usize {
@@ -421,7 +429,8 @@ impl World {
             }
         }
         let epochs = masters.keys().map(|(epoch, _)| *epoch).collect::<std::collections::BTreeSet<_>>();
-        Invariant::OneMaster.demand(epochs.len() == 1, || format!("they heard different news: {epochs:?}"));
+        Invariant::OneMaster
+            .demand(epochs.len() == 1, || format!("the members are in different epochs: {epochs:?}"));
     }
 
     fn machines(&self) -> impl Iterator<Item = (usize, &Lockspace)> {
@@ -429,50 +438,53 @@ impl World {
     }
 
     /// Checks that the master and the holder agree on the state of each lock.
-    fn look_at_copies(&self) {
+    fn check_copies(&self) {
         let now = self.time.now();
-        let mut said: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut copies: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (n, machine) in self.machines() {
             for (name, lock) in machine.dump(now) {
                 let is_master = machine.master(name.as_bytes()) == id(n);
                 Invariant::Agree
                     .demand(is_master || lock.node == id(n), || format!("{n} has {name} {lock:?}"));
                 let key = (name.to_string(), lock.node, lock.lock);
-                said.entry(key).or_default().push((is_master, lock.mode, lock.wanted));
+                copies.entry(key).or_default().push((is_master, lock.mode, lock.wanted));
             }
         }
-        for ((name, node, lock), said) in said {
-            let own_master = said.len() == 1
-                && said[0].0
+        for ((name, node, lock), copies) in copies {
+            let own_master = copies.len() == 1
+                && copies[0].0
                 && self.machines().any(|(n, m)| id(n) == node && m.master(name.as_bytes()) == node);
-            let same = said.len() == 2 && (said[0].1, said[0].2) == (said[1].1, said[1].2);
-            Invariant::Agree.demand(own_master || same, || format!("{name} {node} {lock}: {said:?}"));
+            let same = copies.len() == 2 && (copies[0].1, copies[0].2) == (copies[1].1, copies[1].2);
+            Invariant::Agree.demand(own_master || same, || format!("{name} {node} {lock}: {copies:?}"));
         }
     }
 
     /// Checks that no request is still waiting after users have released their locks.
-    fn look_at_rest(&self) {
+    fn check_rest(&self) {
         let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.under.is_some()) else { return };
         let Some(under) = own.under else { return };
         let middle =
             under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
         let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == own.resource).collect();
-        let untold = holders.iter().any(|o| o.under.is_none() && !o.told);
+        let is_unnotified = holders.iter().any(|o| o.under.is_none() && !o.told);
         let check = if self.plan.deadlocks {
             Invariant::Deadlock
         } else if middle {
             Invariant::Middle
-        } else if untold {
+        } else if is_unnotified {
             Invariant::Told
         } else {
             Invariant::AtRest
         };
-        let why = |(n, machine): (usize, &Lockspace)| {
+        let explain = |(n, machine): (usize, &Lockspace)| {
             format!("{n}: {:?}", machine.why(self.time.now(), &crate::users::name(own.resource)))
         };
         check.demand(false, || {
-            let all: Vec<String> = self.machines().map(why).collect();
-            format!("{token} waits: {own:?}, beside {holders:?}\n{}", all.join("\n"))
+            let all: Vec<String> = self.machines().map(explain).collect();
+            format!(
+                "{token} is still waiting: {own:?}; the resource's locks are {holders:?}\n{}",
+                all.join("\n")
+            )
         });
     }
 }

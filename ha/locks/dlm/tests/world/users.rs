@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use plinth_ha_dlm::{
-    Completion, Flags, LockEvent as Heard, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Mode,
-    VALUE_BYTES,
+    Completion, Flags, LockEvent, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Mode, VALUE_BYTES,
 };
 use world::RandomExt;
 
@@ -38,7 +37,7 @@ pub struct InFlightRequest {
 #[derive(Clone, Debug)]
 pub struct UserLock {
     pub node: usize,
-    pub life: u64,
+    pub incarnation: u64,
     pub process: usize,
     pub resource: usize,
     pub id: Option<LockId>,
@@ -80,9 +79,9 @@ pub struct Users {
     left: BTreeSet<u64>,
     /// Past requests and locks, each with the time at which it ended.
     ended: Vec<(Mono, UserLock)>,
-    pub asked: u32,
+    pub request_count: u32,
     /// The time of the latest blocking notification, by node, incarnation and lock.
-    heard: BTreeMap<(usize, u64, LockId), Mono>,
+    notified_at: BTreeMap<(usize, u64, LockId), Mono>,
 }
 
 /// Returns whether this is a conversion between PR and CW. The two modes are incompatible, and each can be converted to the
@@ -118,7 +117,7 @@ pub fn name(resource: usize) -> Vec<u8> {
 impl Users {
     /// Drops the locks of an incarnation that can no longer act.
     pub fn void(&mut self, now: Mono, node: usize, incarnation: u64) {
-        let is_over = |own: &UserLock| own.node == node && own.life <= incarnation;
+        let is_over = |own: &UserLock| own.node == node && own.incarnation <= incarnation;
         self.ended.extend(self.locks.values().filter(|own| is_over(own)).map(|own| (now, own.clone())));
         self.locks.retain(|_, own| !is_over(own));
         self.lose_writes(node, incarnation);
@@ -155,19 +154,21 @@ impl Users {
 
 impl World {
     /// Runs one random action of a process.
-    pub fn turn(&mut self, node: usize, process: usize, life: u64) {
+    pub fn step_process(&mut self, node: usize, process: usize, incarnation: u64) {
         let n = &self.nodes[node];
         let is_over = self.phase == Phase::Drain && self.users.locks.is_empty();
-        if n.life != life || n.machine.is_none() || is_over {
+        if n.incarnation != incarnation || n.machine.is_none() || is_over {
             return;
         }
         let most = if self.plan.deadlocks { 60_000 } else { 25_000 };
         let after = self.random.time(us(200), us(most));
-        self.time.after(after, SimEvent::User(node, process, life));
+        self.time.after(after, SimEvent::User(node, process, incarnation));
         if n.is_paused || n.is_leaving || matches!(self.phase, Phase::Begin | Phase::Still) {
             return;
         }
-        let own = |(_, own): &(&u64, &UserLock)| (own.node, own.life, own.process) == (node, life, process);
+        let own = |(_, own): &(&u64, &UserLock)| {
+            (own.node, own.incarnation, own.process) == (node, incarnation, process)
+        };
         let all: Vec<u64> = self.users.locks.iter().filter(own).map(|(token, _)| *token).collect();
         let busy = all.iter().copied().find(|token| self.users.locks[token].under.is_some());
         if let Some(token) = busy {
@@ -182,7 +183,7 @@ impl World {
             }
             return;
         }
-        if self.users.asked >= self.plan.asks {
+        if self.users.request_count >= self.plan.requests {
             return;
         }
         if self.plan.cancels && self.random.one_in(50) {
@@ -207,9 +208,10 @@ impl World {
 
     /// Terminates a process with all of its locks and requests. A new process then reuses its PID.
     fn exit(&mut self, node: usize, process: usize) {
-        say!(self, "{node}.{process} ends");
-        let life = self.nodes[node].life;
-        let is_its = |own: &UserLock| (own.node, own.life, own.process) == (node, life, process);
+        say!(self, "{node}.{process} exits");
+        let incarnation = self.nodes[node].incarnation;
+        let is_its =
+            |own: &UserLock| (own.node, own.incarnation, own.process) == (node, incarnation, process);
         let all = self.users.locks.iter().filter(|(_, own)| is_its(own)).map(|(token, _)| *token);
         for token in all.collect::<Vec<_>>() {
             let Some(own) = self.users.locks.remove(&token) else { continue };
@@ -273,13 +275,23 @@ impl World {
         let token = self.users.token();
         let under = self.under(resource, RequestKind::New, mode, flags, None);
         let keeps = self.random.one_in(2);
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let (id, held, told) = (None, None, false);
-        let own =
-            UserLock { node, life, process, resource, id, held, under, told, keeps, since: self.time.now() };
-        say!(self, "{node}.{process} wants {mode:?} of {resource}: {token} {flags:?}");
+        let own = UserLock {
+            node,
+            incarnation,
+            process,
+            resource,
+            id,
+            held,
+            under,
+            told,
+            keeps,
+            since: self.time.now(),
+        };
+        say!(self, "{node}.{process} requests {mode:?} on {resource}: {token} {flags:?}");
         self.users.locks.insert(token, own);
-        self.users.asked += 1;
+        self.users.request_count += 1;
         let name = name(resource);
         let pid = process as u32 + 1;
         let request = LockRequest { name: &name, mode, flags, pid, token };
@@ -306,10 +318,10 @@ impl World {
         if to.is_some_and(|to| !held.gives_up(to)) {
             return None;
         }
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let written = self.users.values.entry(resource).or_default();
         written.last += 1;
-        written.open.insert(written.last, (node, life));
+        written.open.insert(written.last, (node, incarnation));
         Some(written.last)
     }
 
@@ -333,7 +345,7 @@ impl World {
         let (id, token) = (own.id.unwrap(), self.users.token());
         say!(self, "{node} converts {held:?} of {} to {mode:?}: {token} {flags:?} {writes:?}", own.resource);
         self.users.locks.insert(token, own);
-        self.users.asked += 1;
+        self.users.request_count += 1;
         let value = writes.map(bytes);
         let mut reply = Err(LockRefusal::NoMember);
         self.call(node, |m, now| reply = m.convert(now, id, (mode, flags), token, value.as_ref()));
@@ -349,7 +361,7 @@ impl World {
         let writes = if is_busy { None } else { self.write(node, own.resource, own.held, None) };
         let under = self.under(own.resource, RequestKind::Unlock, Mode::Nl, force, writes);
         let next = self.users.token();
-        say!(self, "{node} gives {} up: {next} {force:?} {writes:?}", own.resource);
+        say!(self, "{node} releases {}: {next} {force:?} {writes:?}", own.resource);
         let value = writes.map(bytes);
         let flags = force | Flags::VALBLK;
         if !is_busy {
@@ -371,7 +383,7 @@ impl World {
                     own.held.is_none_or(|held| wanted.is_some_and(|wanted| !held.gives_up(wanted)))
                 });
                 Invariant::Quorum.demand(acts || !rises || done.status != LockStatus::Granted, || {
-                    format!("{node} grants {token} while it may not act")
+                    format!("{node} grants {token} without a valid lease")
                 });
                 self.done(node, &done);
             }
@@ -404,20 +416,20 @@ impl World {
         }
     }
 
-    pub fn tell_users(&mut self, node: usize, event: &Heard) {
+    pub fn notify_users(&mut self, node: usize, event: &LockEvent) {
         match event {
-            Heard::Done(done) => {
+            LockEvent::Done(done) => {
                 self.done(node, done);
                 if self.does(Mutation::AnswerTwice) {
                     self.done(node, done);
                 }
             }
-            Heard::Blocks { lock, mode, .. } => self.told(node, *lock, *mode),
-            Heard::Lost { .. } => {
-                let life = self.nodes[node].life;
+            LockEvent::Blocks { lock, mode, .. } => self.told(node, *lock, *mode),
+            LockEvent::Lost { .. } => {
+                let incarnation = self.nodes[node].incarnation;
                 self.nodes[node].is_leaving = false;
-                self.users.locks.retain(|_, own| (own.node, own.life) != (node, life));
-                self.users.lose_writes(node, life);
+                self.users.locks.retain(|_, own| (own.node, own.incarnation) != (node, incarnation));
+                self.users.lose_writes(node, incarnation);
             }
             _ => {}
         }
@@ -425,34 +437,37 @@ impl World {
     }
 
     fn told(&mut self, node: usize, lock: LockId, mode: Mode) {
-        let life = self.nodes[node].life;
-        self.users.heard.insert((node, life, lock), self.time.now());
-        let is_it = |own: &&mut UserLock| (own.node, own.life, own.id) == (node, life, Some(lock));
-        let Some(own) = self.users.locks.values_mut().find(is_it) else { return };
+        let incarnation = self.nodes[node].incarnation;
+        self.users.notified_at.insert((node, incarnation, lock), self.time.now());
+        let is_match =
+            |own: &&mut UserLock| (own.node, own.incarnation, own.id) == (node, incarnation, Some(lock));
+        let Some(own) = self.users.locks.values_mut().find(is_match) else { return };
         own.told = true;
-        say!(self, "{node} is in the way of {mode:?}");
+        say!(self, "{node} blocks a request for {mode:?}");
         let after = self.plan.keeps.max(us(100));
-        self.time.after(after, SimEvent::GiveWay(node, life, lock));
+        self.time.after(after, SimEvent::Release(node, incarnation, lock));
     }
 
     /// Releases a lock after a blocking notification, even though the process may be waiting for another lock.
-    pub fn give_way(&mut self, node: usize, life: u64, lock: LockId) {
-        if self.nodes[node].life != life || self.nodes[node].machine.is_none() {
+    pub fn release_blocking_lock(&mut self, node: usize, incarnation: u64, lock: LockId) {
+        if self.nodes[node].incarnation != incarnation || self.nodes[node].machine.is_none() {
             return;
         }
         if self.nodes[node].is_paused || self.phase == Phase::Still {
-            self.time.after(ms(20), SimEvent::GiveWay(node, life, lock));
+            self.time.after(ms(20), SimEvent::Release(node, incarnation, lock));
             return;
         }
-        let is_it = |(_, own): &(&u64, &UserLock)| (own.node, own.life, own.id) == (node, life, Some(lock));
-        let Some((&token, own)) = self.users.locks.iter().find(is_it) else { return };
+        let is_match = |(_, own): &(&u64, &UserLock)| {
+            (own.node, own.incarnation, own.id) == (node, incarnation, Some(lock))
+        };
+        let Some((&token, own)) = self.users.locks.iter().find(is_match) else { return };
         let process = own.process;
         let waits = |own: &UserLock| {
-            (own.node, own.life, own.process) == (node, life, process) && own.under.is_some()
+            (own.node, own.incarnation, own.process) == (node, incarnation, process) && own.under.is_some()
         };
         let is_stuck = self.plan.deadlocks && self.users.locks.values().any(waits);
         if own.under.is_some() || is_stuck {
-            self.time.after(ms(5), SimEvent::GiveWay(node, life, lock));
+            self.time.after(ms(5), SimEvent::Release(node, incarnation, lock));
         } else if own.told {
             self.unlock(node, token, Flags::NONE);
         }
@@ -464,12 +479,14 @@ impl World {
             return;
         }
         let Some(mut own) = self.users.locks.remove(&token) else {
-            panic!("Once: {node} hears again of {token}: {done:?}")
+            panic!("Once: {node} got a second completion for {token}: {done:?}")
         };
-        let Some(under) = own.under.take() else { panic!("Once: {node} did not ask {token}: {done:?}") };
+        let Some(under) = own.under.take() else {
+            panic!("Once: {node} got a completion for {token} without a request: {done:?}")
+        };
         say!(self, "{node}: {token} is {:?}, {:?}", done.status, done.mode);
         self.trace.note(self.time.now(), "done", &[node as u64, token, done.status as u64]);
-        self.look_at_time(node, token, &under);
+        self.check_time(node, token, &under);
         let ended = match (under.ask, done.status) {
             (_, LockStatus::Lost) => return,
             (RequestKind::Unlock, status) => status == LockStatus::Unlocked && done.mode.is_none(),
@@ -485,9 +502,9 @@ impl World {
         let is_pr_or_cw =
             under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
         let check = if is_pr_or_cw { Invariant::Middle } else { Invariant::Once };
-        check.demand(ended, || format!("{own:?} asked {under:?}, and got {done:?}"));
+        check.demand(ended, || format!("{own:?} requested {under:?}, and got {done:?}"));
         if done.status == LockStatus::Deadlock {
-            self.look_at_deadlock(token, &own, &under);
+            self.check_deadlock(token, &own, &under);
         }
         if self.plan.cancels || !self.plan.is_steady_state() {
             self.users.ended.push((self.time.now(), UserLock { under: Some(under), ..own.clone() }));
@@ -497,15 +514,18 @@ impl World {
             written.open.remove(&number);
             written.committed = written.committed.max(number);
         }
-        let forced =
-            self.users.locks.values().any(|o| o.id == own.id && o.node == node && o.life == own.life);
+        let forced = self
+            .users
+            .locks
+            .values()
+            .any(|o| o.id == own.id && o.node == node && o.incarnation == own.incarnation);
         (own.id, own.held) = (Some(done.lock), done.mode);
         if done.status == LockStatus::Granted {
             own.since = under.since;
-            self.look_at_order(token, &own, &under);
-            self.look_at_value(&own, &under, done);
+            self.check_order(token, &own, &under);
+            self.check_value(&own, &under, done);
             if !forced {
-                self.look_at_others(token, &own);
+                self.check_others(token, &own);
             }
         }
         if own.held.is_some() && !forced {
@@ -515,31 +535,33 @@ impl World {
 
     /// Checks, while no message is in flight, that a resource with waiters has a holder that blocks one of them, and that every
     /// such holder has been notified.
-    pub fn look_at_waits(&self) {
+    pub fn check_waits(&self) {
         for resource in 0..self.plan.resources as usize {
             let all = || self.users.locks.iter().filter(|(_, own)| own.resource == resource);
             let waits: Vec<(&u64, Mode)> =
                 all().filter_map(|(token, own)| Some((token, own.under?.mode))).collect();
-            let is_in_the_way = |(token, own): &(&u64, &UserLock)| {
+            let is_blocking = |(token, own): &(&u64, &UserLock)| {
                 let blocks = |held: Mode| {
                     waits.iter().any(|(other, wanted)| other != token && !held.is_compatible(*wanted))
                 };
                 own.held.is_some_and(blocks)
             };
-            let holders: Vec<&UserLock> = all().filter(is_in_the_way).map(|(_, own)| own).collect();
-            Invariant::AtRest
-                .demand(waits.is_empty() || !holders.is_empty(), || format!("{waits:?} wait for nobody"));
+            let holders: Vec<&UserLock> = all().filter(is_blocking).map(|(_, own)| own).collect();
+            Invariant::AtRest.demand(waits.is_empty() || !holders.is_empty(), || {
+                format!("{waits:?} are waiting, but no holder blocks them")
+            });
             for own in holders.into_iter().filter(|own| own.relies_on() == own.held) {
-                let heard = own.id.and_then(|id| self.users.heard.get(&(own.node, own.life, id)));
-                Invariant::Told.demand(heard.is_some_and(|at| *at >= own.since), || {
-                    format!("{own:?} holds {waits:?} up")
+                let notified_at =
+                    own.id.and_then(|id| self.users.notified_at.get(&(own.node, own.incarnation, id)));
+                Invariant::Told.demand(notified_at.is_some_and(|at| *at >= own.since), || {
+                    format!("{own:?} blocks {waits:?}, but was not notified")
                 });
             }
         }
     }
 
     /// Checks that no other lock is incompatible with this one.
-    fn look_at_others(&self, token: u64, own: &UserLock) {
+    fn check_others(&self, token: u64, own: &UserLock) {
         let Some(mode) = own.relies_on() else { return };
         for (other, their) in &self.users.locks {
             let Some(theirs) = their.relies_on().filter(|_| their.resource == own.resource) else { continue };
@@ -547,20 +569,21 @@ impl World {
                 continue;
             }
             let node = &self.nodes[their.node];
-            let is_lost = node.life != their.life || self.is_away(their.node) || node.machine.is_none();
+            let is_lost =
+                node.incarnation != their.incarnation || self.is_away(their.node) || node.machine.is_none();
             let check = if is_lost { Invariant::Fenced } else { Invariant::Exclusive };
-            check.demand(false, || format!("{token} {own:?} beside {other} {their:?}"));
+            check.demand(false, || format!("{token} {own:?} conflicts with {other} {their:?}"));
         }
     }
 
-    fn look_at_value(&self, own: &UserLock, under: &InFlightRequest, done: &Completion) {
+    fn check_value(&self, own: &UserLock, under: &InFlightRequest, done: &Completion) {
         let (Some(value), false) = (done.value, done.is_value_lost) else { return };
         let written = &self.users.values[&own.resource];
         let read = u64::from_le_bytes(value[..8].try_into().unwrap());
         let is_gone = |by: &(usize, u64)| {
-            let (node, life) = by;
+            let (node, incarnation) = by;
             *by == NO_WRITER
-                || self.nodes[*node].life != *life
+                || self.nodes[*node].incarnation != *incarnation
                 || self.nodes[*node].machine.is_none()
                 || self.is_away(*node)
         };
@@ -572,17 +595,17 @@ impl World {
         if own.held.is_some_and(|mode| mode <= Mode::Cr) {
             least = least.min(under.committed);
         }
-        let right = (least..=written.last).contains(&read) || read == 0 && least <= written.freed;
-        Invariant::Value.demand(right, || {
+        let is_valid = (least..=written.last).contains(&read) || read == 0 && least <= written.freed;
+        Invariant::Value.demand(is_valid, || {
             format!(
-                "{own:?} reads {read}, and {} was written, {least} for good; free after {}",
+                "{own:?} reads {read}, but the last write was {} and the last durable one {least}; values up to {} may have been dropped",
                 written.last, written.freed
             )
         });
     }
 
     /// Checks that no request is still waiting that was made early enough to have reached the master first.
-    fn look_at_order(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
+    fn check_order(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         if self.plan.modes != Modes::Exclusive
             || self.plan.deadlocks
             || !self.plan.is_steady_state()
@@ -596,10 +619,10 @@ impl World {
         };
         let first = self.users.locks.iter().find(|(_, o)| waits(o));
         Invariant::InOrder
-            .demand(first.is_none(), || format!("{token} {own:?} {under:?} is before {first:?}"));
+            .demand(first.is_none(), || format!("{token} {own:?} {under:?} was granted before {first:?}"));
     }
 
-    fn look_at_time(&self, node: usize, token: u64, under: &InFlightRequest) {
+    fn check_time(&self, node: usize, token: u64, under: &InFlightRequest) {
         if !under.flags.has(Flags::NOQUEUE) {
             return;
         }
@@ -609,13 +632,13 @@ impl World {
     }
 
     /// Checks that a deadlock victim was part of a cycle.
-    fn look_at_deadlock(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
+    fn check_deadlock(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         let mut all = self.users.locks.clone();
         all.insert(token, UserLock { under: Some(*under), ..own.clone() });
         // A member of the cycle may have canceled its request before the victim was notified.
         let late = self.users.ended.iter().filter(|(at, _)| *at >= under.since).map(|(_, own)| own.clone());
         all.extend((u64::MAX / 2..).zip(late));
-        let key = |own: &UserLock| (own.node, own.life, own.process);
+        let key = |own: &UserLock| (own.node, own.incarnation, own.process);
         let mut reached = vec![key(own)];
         let mut at = 0;
         while at < reached.len() {
@@ -639,7 +662,7 @@ impl World {
             reached.extend(next);
             at += 1;
         }
-        Invariant::Deadlock.demand(false, || format!("{token} {own:?} {under:?} was in no deadlock"));
+        Invariant::Deadlock.demand(false, || format!("{token} {own:?} {under:?} was not part of a deadlock"));
     }
 }
 

@@ -66,13 +66,13 @@ pub struct Cluster {
     pub incarnations: BTreeMap<NodeId, u64>,
     pub now: u64,
     pub epoch: u64,
-    pub words: VecDeque<(NodeId, Vec<u8>)>,
+    pub broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     /// A lone node delivers its broadcasts to itself.
     pub alone: bool,
     /// Broadcasts are held back.
     pub held: bool,
     pub runs: Vec<DeviceRun>,
-    pub said: Vec<(u32, FenceOutput)>,
+    pub outputs: Vec<(u32, FenceOutput)>,
     pub logs: Vec<(u32, String)>,
 }
 
@@ -88,11 +88,11 @@ impl Cluster {
             incarnations: BTreeMap::new(),
             now: 1_000_000_000,
             epoch: 0,
-            words: VecDeque::new(),
+            broadcasts: VecDeque::new(),
             alone: false,
             held: false,
             runs: Vec::new(),
-            said: Vec::new(),
+            outputs: Vec::new(),
             logs: Vec::new(),
         };
         for &id in ids {
@@ -110,7 +110,7 @@ impl Cluster {
         for id in &ids {
             assert!(cluster.at(*id).is_settled() && cluster.at(*id).is_usable(NodeId(*id)));
         }
-        cluster.said.clear();
+        cluster.outputs.clear();
         cluster.logs.clear();
         cluster
     }
@@ -166,7 +166,7 @@ impl Cluster {
             for (&id, node) in &mut self.nodes {
                 while let Some(output) = node.poll_output() {
                     match output {
-                        FenceOutput::Broadcast(bytes) => self.words.push_back((id, bytes)),
+                        FenceOutput::Broadcast(bytes) => self.broadcasts.push_back((id, bytes)),
                         FenceOutput::Run {
                             id: run, device, parameters, verb, node, epoch, power, ..
                         } => {
@@ -183,12 +183,12 @@ impl Cluster {
                             });
                         }
                         FenceOutput::Log(text) => self.logs.push((id.0, text)),
-                        other => self.said.push((id.0, other)),
+                        other => self.outputs.push((id.0, other)),
                     }
                 }
             }
-            let Some((from, bytes)) = self.words.front().cloned().filter(|_| !self.held) else { return };
-            self.words.pop_front();
+            let Some((from, bytes)) = self.broadcasts.front().cloned().filter(|_| !self.held) else { return };
+            self.broadcasts.pop_front();
             let cx = self.cx();
             for node in self.nodes.values_mut() {
                 if self.alone {
@@ -221,7 +221,7 @@ impl Cluster {
         self.runs.remove(0)
     }
 
-    pub fn answer(&mut self, run: &DeviceRun, result: Result<(), &str>) {
+    pub fn complete(&mut self, run: &DeviceRun, result: Result<(), &str>) {
         let cx = self.cx();
         self.at(run.by).device_done(cx, run.id, result.map_err(str::to_owned));
         self.settle();
@@ -229,12 +229,12 @@ impl Cluster {
 
     /// Takes the fencing notifications as pairs of notified node and fenced node.
     pub fn fenced(&mut self) -> Vec<(u32, u32)> {
-        let said = std::mem::take(&mut self.said);
+        let outputs = std::mem::take(&mut self.outputs);
         let fenced = |(at, output)| match output {
             FenceOutput::Fenced { node, .. } => Some((at, node.0)),
             _ => None,
         };
-        said.into_iter().filter_map(fenced).collect()
+        outputs.into_iter().filter_map(fenced).collect()
     }
 
     pub fn state(&mut self, at: u32) -> String {

@@ -23,10 +23,10 @@ fn failed_member_is_fenced_once_by_lowest_node() {
     let text = format!("{:?}", run.parameters);
     assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
     assert!(c.fenced().is_empty() && !c.at(2).is_settled());
-    assert!(c.state(1).contains("3: waits for ipmi, 60 s at most: web1, m0 (ipmi)"), "{}", c.state(1));
+    assert!(c.state(1).contains("3: waiting for ipmi for up to 60 s: web1, m0 (ipmi)"), "{}", c.state(1));
     // While the proof of fencing is in flight, no node runs a device again.
     c.held = true;
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     let on = c.run();
     assert_eq!(on.verb, DeviceAction::On);
     c.pass(100);
@@ -35,13 +35,13 @@ fn failed_member_is_fenced_once_by_lowest_node() {
     c.settle();
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     let logs: Vec<&str> = c.logs.iter().filter(|l| l.0 == 1).map(|l| l.1.as_str()).collect();
-    let words = [
+    let expected = [
         "web3 not a cluster member after 0 sec post_fail_delay",
         "fencing node \"web3\"",
         "fence \"web3\" success",
     ];
-    assert_eq!(logs[..2], words[..2]);
-    assert!(logs.contains(&words[2]));
+    assert_eq!(logs[..2], expected[..2]);
+    assert!(logs.contains(&expected[2]));
     assert!(c.logs.contains(&(2, "fencing \"web3\" deferred to \"web1\"".into())));
     let history = c.at(2).history();
     assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, FenceProof::Devices));
@@ -70,21 +70,21 @@ fn methods_run_in_order_and_timeout_counts_as_failure() {
     c.pass(1);
     let second = c.run();
     assert_eq!(second.device, "ipmi");
-    c.answer(&second, Err("no route to host"));
+    c.complete(&second, Err("no route to host"));
     assert!(c.runs.is_empty() && c.fenced().is_empty());
     c.pass(1);
     let third = c.run();
     assert_eq!(third.device, "san");
     // The request that timed out succeeds late, and completes the fencing exactly once.
-    c.answer(&first, Ok(()));
+    c.complete(&first, Ok(()));
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
-    c.answer(&third, Ok(()));
-    c.answer(&first, Ok(()));
+    c.complete(&third, Ok(()));
+    c.complete(&first, Ok(()));
     c.pass(100);
     assert!(c.fenced().is_empty() && c.runs.is_empty());
     let cx = c.cx();
-    let told = c.at(2).explain(cx, NodeId(3)).join(" ");
-    assert!(told.contains("It was fenced last by web1, m0 (san), late"), "{told}");
+    let explanation = c.at(2).explain(cx, NodeId(3)).join(" ");
+    assert!(explanation.contains("It was last fenced by web1, m0 (san), completed late"), "{explanation}");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn fencing_is_retried_indefinitely_with_backoff() {
     for _ in 0..9 {
         let run = c.run();
         let before = c.now;
-        c.answer(&run, Err("no"));
+        c.complete(&run, Err("no"));
         while c.runs.is_empty() {
             c.pass(1);
         }
@@ -138,7 +138,7 @@ fn node_that_leaves_cleanly_is_not_fenced() {
     let cx = c.cx();
     c.at(4).leave(cx);
     c.settle();
-    assert_eq!(c.said, [(4, FenceOutput::Released)]);
+    assert_eq!(c.outputs, [(4, FenceOutput::Released)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     c.pass(100);
@@ -165,7 +165,7 @@ fn view_change_does_not_fence_twice() {
     let run = c.run();
     c.view_after(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
     assert!(c.runs.is_empty());
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     assert_eq!(c.fenced(), [(1, 5), (2, 5), (3, 5)]);
 }
 
@@ -176,11 +176,11 @@ fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
     let run = c.run();
     c.view(false, &[(1, CONTINUING)]);
     c.pass(100);
-    assert_eq!(c.run().verb, DeviceAction::On, "what may be off is not left so");
-    assert!(c.state(1).contains("waits for quorum"));
+    assert_eq!(c.run().verb, DeviceAction::On, "a node that may be off must be powered on again");
+    assert!(c.state(1).contains("waiting for quorum"));
     // The device reports success before quorum returns. All members learn of it once quorum is back.
     c.held = true;
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     assert!(c.fenced().is_empty());
     c.start(2);
     c.view(true, &[(1, CONTINUING), (2, FRESH)]);
@@ -194,9 +194,9 @@ fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
     c.run();
     c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    assert!(c.runs.is_empty(), "the first time may still hit: {:?}", c.runs);
+    assert!(c.runs.is_empty(), "the first request may still take effect: {:?}", c.runs);
     c.pass(60);
-    assert_eq!(c.run().node, 3, "what is unknown is done again");
+    assert_eq!(c.run().node, 3, "a request with an unknown result must be repeated");
 }
 
 #[test]
@@ -250,8 +250,11 @@ fn storage_fences_only_old_incarnation() {
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let run = c.run();
     assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", DeviceAction::Off, c.epoch - 1));
-    assert!(!c.at(1).is_usable(NodeId(3)), "not before the old one is harmless");
-    c.answer(&run, Ok(()));
+    assert!(
+        !c.at(1).is_usable(NodeId(3)),
+        "the node must not be usable before its old incarnation is fenced"
+    );
+    c.complete(&run, Ok(()));
     assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
 }
 
@@ -263,7 +266,7 @@ fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     c.pass(1);
     let run = c.run();
     assert_eq!((run.by, run.node), (1, 4));
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     assert!(c.at(3).is_settled());
 
     let mut clean = conf(4, &[&["ipmi"]]);
@@ -275,17 +278,17 @@ fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
 
 #[test]
 fn slow_starting_nodes_get_longer_join_delay() {
-    let start = |why| {
+    let start = |reason| {
         let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
-        c.at(1).expect(NodeId(4), why);
+        c.at(1).expect(NodeId(4), reason);
         c
     };
-    for (why, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::HostReachable, 20)] {
-        let mut c = start(why);
+    for (reason, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::HostReachable, 20)] {
+        let mut c = start(reason);
         c.pass(6);
         c.pass(seconds - 1);
         assert!(c.runs.is_empty() && !c.at(1).is_settled());
-        assert!(c.state(1).contains("may still come, for 1 s more"), "{}", c.state(1));
+        assert!(c.state(1).contains("waiting 1 s more for it to join"), "{}", c.state(1));
         c.pass(1);
         assert_eq!(c.run().node, 4);
     }
@@ -293,7 +296,7 @@ fn slow_starting_nodes_get_longer_join_delay() {
     c.pass(30);
     c.start(4);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
-    assert!(c.runs.is_empty() && c.at(1).is_settled(), "it came");
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "a node that joins in time must not be fenced");
 }
 
 #[test]
@@ -301,7 +304,7 @@ fn device_delay_is_applied_by_daemon_not_agent() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(14);
-    assert!(c.runs.is_empty() && c.state(1).contains("before ipmi is asked (delay)"));
+    assert!(c.runs.is_empty() && c.state(1).contains("before running ipmi (delay)"));
     c.pass(1);
     assert!(!c.run().parameters.contains_key("delay"));
 }
@@ -314,19 +317,19 @@ fn invalid_method_is_reported_and_next_is_tried() {
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     assert_eq!((run.device.as_str(), run.verb), ("scsi", DeviceAction::Off));
-    let why: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
+    let reason: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
     assert_eq!(
-        why,
+        reason,
         [
-            "scsi cuts off from storage and has no reboot: use off",
-            "no device of it turns anything off",
+            "scsi cuts off storage access and cannot reboot a node; use the action off",
+            "no device in this method powers off or isolates the node",
             "no fence device \"none\" is configured",
             "fence device \"nothing\" has no agent",
-            "action \"melt\" of ipmi: off, on or reboot it is",
+            "invalid action \"melt\" for ipmi: expected off, on or reboot",
         ]
     );
-    c.answer(&run, Ok(()));
-    assert!(c.runs.is_empty(), "what was cut off is not turned on by itself");
+    c.complete(&run, Ok(()));
+    assert!(c.runs.is_empty(), "a node that was cut off from storage must not be unfenced automatically");
 }
 
 #[test]
@@ -339,13 +342,13 @@ fn node_is_unfenced_before_it_is_usable() {
     assert_eq!(c.runs.len(), 2);
     let (one, two) = (c.runs.remove(0), c.runs.remove(0));
     assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, DeviceAction::On, 2));
-    c.answer(&one, Ok(()));
+    c.complete(&one, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && !c.at(2).is_usable(NodeId(2)));
-    c.answer(&two, Err("no such key"));
+    c.complete(&two, Err("no such key"));
     c.pass(1);
     assert!(!c.at(1).is_usable(NodeId(2)));
     let again = c.run();
-    c.answer(&again, Ok(()));
+    c.complete(&again, Ok(()));
     assert!(c.at(1).is_usable(NodeId(2)));
 }
 
@@ -358,8 +361,8 @@ fn member_can_be_fenced_on_request() {
     let run = c.run();
     assert_eq!((run.by, run.node), (1, 2));
     assert!(!c.at(1).is_usable(NodeId(2)));
-    c.answer(&run, Ok(()));
-    assert!(c.said.contains(&(2, FenceOutput::Evicted)));
+    c.complete(&run, Ok(()));
+    assert!(c.outputs.contains(&(2, FenceOutput::Evicted)));
     assert_eq!(c.fenced().len(), 3);
     // The node discards its state and rejoins.
     c.view(true, &[(1, CONTINUING), (2, FRESH), (3, CONTINUING)]);
@@ -375,7 +378,7 @@ fn joining_node_receives_fence_history_and_victims() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let run = c.run();
-    c.answer(&run, Err("no"));
+    c.complete(&run, Err("no"));
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let (cx, history) = (c.cx(), c.at(1).history());
@@ -383,7 +386,7 @@ fn joining_node_receives_fence_history_and_victims() {
     assert_eq!(c.at(3).victims(cx).len(), 1);
     c.runs.clear();
     c.view(true, &[(3, CONTINUING)]);
-    assert!(c.runs.iter().any(|r| (r.by, r.node) == (3, 4)), "and goes on with it");
+    assert!(c.runs.iter().any(|r| (r.by, r.node) == (3, 4)), "the new member must take over the fence");
 }
 
 #[test]
@@ -399,18 +402,18 @@ fn drill_checks_every_device_without_fencing() {
     let runs = std::mem::take(&mut c.runs);
     assert_eq!(runs.len(), 3);
     assert!(runs.iter().all(|r| r.verb == DeviceAction::Status && r.by == 2));
-    c.answer(&runs[0], Ok(()));
-    c.answer(&runs[1], Err("login refused"));
+    c.complete(&runs[0], Ok(()));
+    c.complete(&runs[1], Err("login refused"));
     c.pass(20);
-    let Some((2, FenceOutput::DrillFinished(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
+    let Some((2, FenceOutput::DrillFinished(checks))) = c.outputs.pop() else { panic!("{:?}", c.outputs) };
     let found = |c: &DrillCheck| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
     let found: Vec<_> = checks.iter().map(found).collect();
     let expected = [
         (1, "apc1", ""),
         (1, "apc2", "login refused"),
-        (1, "ipmi", "no answer within 20 s"),
+        (1, "ipmi", "timed out after 20 s"),
         (2, "none", "no fence device \"none\" is configured"),
-        (3, "", "no method is configured: fencing would wait for fence_ack_manual"),
+        (3, "", "no fence method is configured, so fencing would wait for fence_ack_manual"),
     ];
     assert_eq!(found, expected.map(|(n, d, p)| (n, d.to_owned(), p.to_owned())));
     assert!(c.fenced().is_empty());
@@ -427,7 +430,7 @@ fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         c.start(3);
         c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-        seen.extend(c.words.iter().map(|w| w.1.clone()).filter(|_| round == 0));
+        seen.extend(c.broadcasts.iter().map(|w| w.1.clone()).filter(|_| round == 0));
         for _ in 0..50 {
             let mut bytes = seen[random.below(seen.len() as u64) as usize].clone();
             for _ in 0..random.below(4) {

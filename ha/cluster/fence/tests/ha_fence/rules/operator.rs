@@ -36,7 +36,7 @@ fn stopped_node_is_power_cycled_only_at_an_operators_request() {
     ] {
         let run = c.run();
         assert_eq!((run.by, run.node, run.device.as_str(), run.verb), (2, 3, name, verb));
-        c.answer(&run, result);
+        c.complete(&run, result);
     }
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(2).history().last().is_some_and(|record| record.success));
@@ -59,11 +59,11 @@ fn members_register_when_reservations_are_added() {
         c.settle();
         let run = c.run();
         assert_eq!((run.by, run.node, run.verb), (id, id, DeviceAction::On));
-        c.answer(&run, Err("no such disk"));
+        c.complete(&run, Err("no such disk"));
         assert!(c.at(id).unfence_error().is_some() && c.at(1).is_usable(NodeId(id)));
         c.pass(1);
         let run = c.run();
-        c.answer(&run, Ok(()));
+        c.complete(&run, Ok(()));
         assert_eq!(c.at(id).unfence_error(), None);
     }
     c.pass(100);
@@ -80,7 +80,7 @@ fn startup_fence_trusts_only_the_keys_of_registered_members() {
     let mut c = Cluster::new(conf, &[1, 2, 3, 4]);
     assert!(c.at(1).registrations(NodeId(1), &[]).is_joining);
     for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 2) {
-        c.answer(run, Ok(()));
+        c.complete(run, Ok(()));
     }
     let expected = |unregistered: &[u32]| Registrations {
         is_joining: false,
@@ -130,12 +130,12 @@ fn joining_node_registers_only_after_a_running_startup_fence() {
         conf.nodes.iter_mut().for_each(|node| node.unfence = vec![device("scsi")]);
         let mut c = Cluster::new(conf, &[1, 2, 3]);
         for run in std::mem::take(&mut c.runs) {
-            c.answer(&run, Ok(()));
+            c.complete(&run, Ok(()));
         }
         c.pass(6);
         let (four, five) = (c.runs.remove(0), c.run());
         assert_eq!((four.node, five.node), (4, 5));
-        c.answer(&four, Ok(()));
+        c.complete(&four, Ok(()));
         c.start(4);
         let mut members = vec![(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)];
         if five_joins {
@@ -145,7 +145,7 @@ fn joining_node_registers_only_after_a_running_startup_fence() {
         c.view(true, &members);
         c.pass(1);
         assert!(c.runs.is_empty(), "the fence of node 5 may remove node 4's key: {:?}", c.runs);
-        c.answer(&five, result);
+        c.complete(&five, result);
         assert!(c.runs.iter().any(|run| (run.by, run.verb) == (4, DeviceAction::On)), "{:?}", c.runs);
     }
 }
@@ -165,7 +165,7 @@ fn cluster_registered_by(scsi: &str) -> Cluster {
     c.nodes.values_mut().for_each(|node| node.configure(cx, &with_device_of_node_3(2, scsi)));
     c.settle();
     for run in std::mem::take(&mut c.runs) {
-        c.answer(&run, Ok(()));
+        c.complete(&run, Ok(()));
     }
     c
 }
@@ -183,7 +183,7 @@ fn reservation_key_cannot_change_until_its_node_is_fenced() {
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert_eq!(refused(&mut c, "scsi key=b"), Some(NodeId(3)), "it is not fenced yet");
     let run = c.run();
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     assert_eq!(refused(&mut c, "scsi key=b"), None);
 }
 
@@ -255,7 +255,7 @@ fn fence_waits_for_a_registration_that_could_undo_it() {
     c.nodes.values_mut().for_each(|node| node.configure(cx, &with_reservations()));
     c.settle();
     for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 3) {
-        c.answer(run, Ok(()));
+        c.complete(run, Ok(()));
     }
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(9);
@@ -282,7 +282,7 @@ fn rejoin_proves_fencing_only_if_failed_device_is_witness_only() {
             c.at(1).history().last().is_some_and(|record| record.proof == FenceProof::Returned)
         };
         c.view(true, &[(1, CONTINUING)]);
-        assert!(!fail(&mut c), "it is not back yet");
+        assert!(!fail(&mut c), "the node has not rejoined yet");
         c.start(2);
         c.view(true, &[(1, CONTINUING), (2, FRESH)]);
         assert_eq!(fail(&mut c), is_proof, "{method}");

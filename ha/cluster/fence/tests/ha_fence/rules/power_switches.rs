@@ -8,16 +8,16 @@ use super::cluster::{CONTINUING, Cluster, FRESH, conf};
 /// Without the wait, the node could return and be admitted before the switch turns it off.
 #[test]
 fn late_success_waits_for_pending_power_switch() {
-    for answers in [true, false] {
+    for replies in [true, false] {
         let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         let storage = c.run();
         c.pass(10);
         let power = c.run();
-        c.answer(&storage, Ok(()));
+        c.complete(&storage, Ok(()));
         assert!(c.fenced().is_empty());
-        if answers {
-            c.answer(&power, Err("no route to host"));
+        if replies {
+            c.complete(&power, Err("no route to host"));
         } else {
             c.pass(100);
         }
@@ -36,9 +36,9 @@ fn both_power_supplies_go_off_before_either_comes_on() {
         let run = c.run();
         assert_eq!((run.device.as_str(), run.verb), (device, verb));
         let fails = verb == DeviceAction::On;
-        c.answer(&run, if fails { Err("no") } else { Ok(()) });
+        c.complete(&run, if fails { Err("no") } else { Ok(()) });
         if device == "apc2" {
-            assert_eq!(c.fenced(), [(1, 3), (2, 3)], "harmless once both are off");
+            assert_eq!(c.fenced(), [(1, 3), (2, 3)], "the node is fenced once both supplies are off");
         }
     }
     let run = c.run();
@@ -56,10 +56,10 @@ fn redundant_supplies_are_not_powered_on_without_quorum() {
     let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
-    c.answer(&first, Ok(()));
+    c.complete(&first, Ok(()));
     let second = c.run();
     c.view(false, &[(1, CONTINUING)]);
-    c.answer(&second, Ok(()));
+    c.complete(&second, Ok(()));
     c.pass(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     // The other nodes have fenced the victim and have rejoined.
@@ -69,7 +69,7 @@ fn redundant_supplies_are_not_powered_on_without_quorum() {
     for device in ["apc1", "apc2"] {
         let run = c.run();
         assert_eq!((run.device.as_str(), run.verb, run.node), (device, DeviceAction::On, 3));
-        c.answer(&run, Ok(()));
+        c.complete(&run, Ok(()));
     }
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
@@ -82,7 +82,7 @@ fn supply_turned_off_by_failed_method_is_powered_on_again() {
     for (device, result) in [("apc1", Ok(())), ("apc2", Err("no route to host")), ("san", Ok(()))] {
         let run = c.run();
         assert_eq!((run.device.as_str(), run.verb), (device, DeviceAction::Off));
-        c.answer(&run, result);
+        c.complete(&run, result);
     }
     let run = c.run();
     assert_eq!((run.device.as_str(), run.verb), ("apc1", DeviceAction::On));
@@ -96,7 +96,7 @@ fn manually_acknowledged_node_is_not_powered_on() {
     let cx = c.cx();
     c.at(2).acknowledge(cx, NodeId(3)).unwrap();
     c.settle();
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
 }
@@ -106,9 +106,9 @@ fn method_fails_if_one_power_supply_fails() {
     let mut c = Cluster::whole(conf(3, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    c.answer(&run, Ok(()));
+    c.complete(&run, Ok(()));
     let run = c.run();
-    c.answer(&run, Err("no"));
+    c.complete(&run, Err("no"));
     assert!(c.fenced().is_empty());
     c.pass(1);
     assert_eq!(c.run().device, "apc1");
@@ -116,7 +116,7 @@ fn method_fails_if_one_power_supply_fails() {
 
 #[test]
 fn returning_node_is_not_admitted_while_power_off_is_pending() {
-    for answers in [true, false] {
+    for replies in [true, false] {
         let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         let run = c.run();
@@ -126,9 +126,9 @@ fn returning_node_is_not_admitted_while_power_off_is_pending() {
         c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
         c.pass(5);
         assert!(c.fenced().is_empty() && !c.at(3).is_usable(NodeId(3)));
-        assert!(c.state(1).contains("was asked before"), "{}", c.state(1));
-        if answers {
-            c.answer(&run, Err("no route to host"));
+        assert!(c.state(1).contains("for an earlier fence device request"), "{}", c.state(1));
+        if replies {
+            c.complete(&run, Err("no route to host"));
         } else {
             c.pass(60);
         }
@@ -143,31 +143,31 @@ fn victim_is_powered_on_even_if_another_node_completes_fencing() {
     let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let san = c.run();
-    c.answer(&san, Err("no route to host"));
+    c.complete(&san, Err("no route to host"));
     let power = c.run();
     assert_eq!((power.by, power.device.as_str()), (1, "ipmi"));
     // Node 1 fails too, and both nodes return as new incarnations.
-    let asker = c.nodes.remove(&NodeId(1)).unwrap();
+    let requester = c.nodes.remove(&NodeId(1)).unwrap();
     c.view(true, &[(2, CONTINUING), (3, CONTINUING)]);
     for _ in 0..2 {
         let san = c.runs.remove(0);
         assert_eq!((san.by, san.device.as_str()), (2, "san"));
-        c.answer(&san, Ok(()));
+        c.complete(&san, Ok(()));
     }
-    c.nodes.insert(NodeId(1), asker);
+    c.nodes.insert(NodeId(1), requester);
     c.start(4);
     c.view(true, &[(1, FRESH), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.at(2).is_usable(NodeId(4)) && c.runs.is_empty(), "{:?}", c.runs);
     // The switch acts only now, and the lowest remaining node sees that node 4 is gone.
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
-    c.answer(&power, Ok(()));
+    c.complete(&power, Ok(()));
     while let Some(run) = c.runs.pop() {
         if run.verb == DeviceAction::On {
             return;
         }
-        c.answer(&run, Ok(()));
+        c.complete(&run, Ok(()));
     }
-    panic!("node 4 stays off");
+    panic!("node 4 was not powered on again");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn node_that_does_not_join_after_power_on_is_fenced() {
     c.start(2);
     c.start(3);
     c.view(true, &[(1, FRESH), (2, FRESH), (3, FRESH)]);
-    c.answer(&off, Ok(()));
+    c.complete(&off, Ok(()));
     let on = c.run();
     assert_eq!((on.verb, on.node), (DeviceAction::On, 4));
     c.pass(70);

@@ -40,7 +40,7 @@ fn race(c: &mut Cluster, member_incarnation: u64) {
     alone(c);
 }
 
-fn answer_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
+fn complete_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
     let cx = c.cx();
     c.at(1).device_done(cx, run.id, result.map_err(str::to_owned));
     alone(c);
@@ -51,7 +51,7 @@ fn turned_off_too_late(restarts: bool) {
     let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
     let san = c.run();
-    answer_alone(&mut c, &san, Err("no route to host"));
+    complete_alone(&mut c, &san, Err("no route to host"));
     let power = c.run();
     assert_eq!((power.device.as_str(), power.verb), ("ipmi", DeviceAction::Off));
     // The nodes reconnect, node 2 without state, before the switch acts.
@@ -62,11 +62,11 @@ fn turned_off_too_late(restarts: bool) {
     c.view(true, &[(1, CONTINUING), (2, FRESH)]);
     race(&mut c, 1 + u64::from(restarts));
     c.runs.clear();
-    answer_alone(&mut c, &power, Ok(()));
+    complete_alone(&mut c, &power, Ok(()));
     c.runs.retain(|run| run.verb == DeviceAction::Off);
     let san = c.run();
     assert_eq!(san.device, "san");
-    answer_alone(&mut c, &san, Ok(()));
+    complete_alone(&mut c, &san, Ok(()));
     assert!(c.runs.iter().any(|run| run.verb == DeviceAction::On), "{:?}", c.runs);
 }
 
@@ -83,18 +83,18 @@ fn node_that_lost_its_state_still_powers_its_victim_on() {
     let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
     let san = c.run();
-    answer_alone(&mut c, &san, Err("no route to host"));
+    complete_alone(&mut c, &san, Err("no route to host"));
     let power = c.run();
     c.view(true, &[(1, FRESH), (2, CONTINUING)]);
     let old = c.run();
     assert_eq!((old.by, old.device.as_str(), old.node), (2, "san", 1));
-    c.answer(&old, Ok(()));
+    c.complete(&old, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && c.runs.is_empty());
     race(&mut c, 1);
-    answer_alone(&mut c, &power, Ok(()));
+    complete_alone(&mut c, &power, Ok(()));
     let san = c.runs.pop().unwrap();
     assert_eq!((san.device.as_str(), san.verb), ("san", DeviceAction::Off));
-    answer_alone(&mut c, &san, Ok(()));
+    complete_alone(&mut c, &san, Ok(()));
     assert!(c.runs.iter().any(|run| run.verb == DeviceAction::On), "{:?}", c.runs);
 }
 
@@ -112,8 +112,11 @@ fn higher_node_delays_fencing_in_two_node_cluster() {
         waits
     };
     assert!(!waits(true, &[&["ipmi"]], 1) && waits(true, &[&["ipmi"]], 2));
-    assert!(!waits(true, &[&["ipmi delay=0"]], 2), "a delay that is configured decides");
-    assert!(!waits(true, &[&["san"]], 2), "the storage refuses whom it refused");
+    assert!(!waits(true, &[&["ipmi delay=0"]], 2), "a configured delay overrides the default");
+    assert!(
+        !waits(true, &[&["san"]], 2),
+        "storage fencing needs no delay, because it rejects a fenced node's requests"
+    );
     assert!(!waits(false, &[&["ipmi"]], 2));
 }
 
@@ -128,18 +131,22 @@ fn paused_node_lets_peer_fence_first() {
         c.pass(since_then);
         c.view(true, &[(me, CONTINUING)]);
         (0..20).find(|_| {
-            let is_asked = !c.runs.is_empty();
+            let is_requested = !c.runs.is_empty();
             c.pass(1);
-            is_asked
+            is_requested
         })
     };
     // However long both nodes were paused, one of them goes first.
     assert_eq!([waits(1, 0), waits(2, 0)], [Some(5), Some(10)]);
-    assert_eq!([waits(1, 6), waits(2, 6)], [Some(0), Some(5)], "it has been awake for long");
+    assert_eq!(
+        [waits(1, 6), waits(2, 6)],
+        [Some(0), Some(5)],
+        "the extra delay must expire some time after the pause"
+    );
 }
 
 /// Tells node 1 that it has not seen node 2 since startup.
-fn see_nobody(c: &mut Cluster, max_wait: Option<u64>) {
+fn report_peer_unseen(c: &mut Cluster, max_wait: Option<u64>) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: FRESH };
     let (epoch, members) = (Epoch(c.epoch), vec![member]);
@@ -163,7 +170,7 @@ fn start_alone_by(conf: ClusterConf, max_wait: Option<u64>) -> Cluster {
     let mut c = Cluster::new(conf, &[]);
     c.start(1);
     c.alone = true;
-    see_nobody(&mut c, max_wait);
+    report_peer_unseen(&mut c, max_wait);
     c
 }
 
@@ -172,18 +179,18 @@ fn node_starting_alone_powers_peer_off_once() {
     // Storage fencing would cut node 2 off, but would leave it quorate.
     let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
     c.pass(10);
-    see_nobody(&mut c, Some(20));
+    report_peer_unseen(&mut c, Some(20));
     c.pass(15);
-    assert!(c.runs.is_empty() && c.state(1).contains("may still come"), "{}", c.state(1));
+    assert!(c.runs.is_empty() && c.state(1).contains("more for it to join"), "{}", c.state(1));
     c.pass(2);
     let off = c.run();
     assert_eq!((off.device.as_str(), off.verb, off.node), ("ipmi", DeviceAction::Off, 2));
     assert!(off.power && !c.at(1).is_usable(NodeId(1)));
-    c.answer(&off, Ok(()));
+    c.complete(&off, Ok(()));
     assert_eq!(c.fenced(), [(1, 2)]);
     let on = c.run();
     assert!(on.verb == DeviceAction::On && !on.power);
-    c.answer(&on, Ok(()));
+    c.complete(&on, Ok(()));
     c.alone = false;
     c.view(true, &[(1, FRESH)]);
     c.pass(600);
@@ -193,11 +200,11 @@ fn node_starting_alone_powers_peer_off_once() {
 #[test]
 fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
     let cases = [
-        (None, &["ipmi"], "may be running"),
-        (Some(0), &["san"], "no method that turns it off"),
-        (Some(0), &["apc2"], "no method that turns it off"),
+        (None, &["ipmi"], "may still be running"),
+        (Some(0), &["san"], "no fence method that powers it off"),
+        (Some(0), &["apc2"], "no fence method that powers it off"),
     ];
-    for (max_wait, method, why) in cases {
+    for (max_wait, method, reason) in cases {
         let mut conf = conf(2, &[method]);
         // This device is a network switch port, which unfences the node again.
         conf.nodes[1].unfence = vec![device("apc2")];
@@ -205,7 +212,7 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
         c.pass(600);
         assert!(c.runs.is_empty());
         assert!(
-            c.logs.iter().any(|l| l.1.contains(why) && l.1.ends_with("fence_ack_manual web2")),
+            c.logs.iter().any(|l| l.1.contains(reason) && l.1.ends_with("fence_ack_manual web2")),
             "{:?}",
             c.logs
         );

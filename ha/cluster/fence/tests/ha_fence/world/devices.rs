@@ -72,44 +72,44 @@ impl World {
     ) {
         let member_incarnation = self.nodes[&by].member_incarnation;
         let refused = device == "san" && {
-            let came = self.nodes[&by].dangerous.or(self.nodes[&by].held).map_or(0, |e| e.0);
-            self.refused.get(&by).is_some_and(|&r| came <= r)
+            let admitted_epoch = self.nodes[&by].dangerous.or(self.nodes[&by].held).map_or(0, |e| e.0);
+            self.refused.get(&by).is_some_and(|&r| admitted_epoch <= r)
         };
         let on = match verb {
             DeviceAction::Off => false,
             DeviceAction::On => true,
             DeviceAction::Status => {
-                self.time.after(MS, SimEvent::Answer { to: by, member_incarnation, id, result: Ok(()) });
+                self.time.after(MS, SimEvent::Reply { to: by, member_incarnation, id, result: Ok(()) });
                 return;
             }
-            DeviceAction::Reboot => panic!("no device has to reboot"),
+            DeviceAction::Reboot => panic!("no device is configured to reboot"),
         };
-        let mood = self.moods.get(device).copied().unwrap_or(DeviceBehavior::Works);
+        let behavior = self.behaviors.get(device).copied().unwrap_or(DeviceBehavior::Works);
         let quick = if device == "san" { 20 * MS } else { 3 * S };
         let effect = self.random.time(Duration::ZERO, quick);
-        let answer = effect + self.random.time(Duration::ZERO, quick);
+        let reply_delay = effect + self.random.time(Duration::ZERO, quick);
         let lies = self.fault == Mutation::TimeoutIsSuccess;
-        let mut say = |after, result| {
-            self.time.after(after, SimEvent::Answer { to: by, member_incarnation, id, result });
+        let mut reply = |after, result| {
+            self.time.after(after, SimEvent::Reply { to: by, member_incarnation, id, result });
         };
-        match mood {
-            _ if refused => say(answer, Err("it is refused itself".to_owned())),
-            DeviceBehavior::Works => say(answer, Ok(())),
-            DeviceBehavior::Fails => say(answer, Err("no route to host".to_owned())),
-            DeviceBehavior::Late => say(limit + answer, Ok(())),
-            DeviceBehavior::Hangs if lies => say(limit - MS, Ok(())),
+        match behavior {
+            _ if refused => reply(reply_delay, Err("the storage refuses the requesting node".to_owned())),
+            DeviceBehavior::Works => reply(reply_delay, Ok(())),
+            DeviceBehavior::Fails => reply(reply_delay, Err("no route to host".to_owned())),
+            DeviceBehavior::Late => reply(limit + reply_delay, Ok(())),
+            DeviceBehavior::Hangs if lies => reply(limit - MS, Ok(())),
             DeviceBehavior::Hangs => {}
         }
         if refused {
             // The refusal tells the node that the others continued without it, even if none of them is left.
-            self.give_up(by, false);
+            self.discard_state(by, false);
         }
-        if on && device != "san" && mood != DeviceBehavior::Works {
+        if on && device != "san" && behavior != DeviceBehavior::Works {
             self.stuck.insert(node);
         }
-        if !refused && matches!(mood, DeviceBehavior::Works | DeviceBehavior::Late) {
+        if !refused && matches!(behavior, DeviceBehavior::Works | DeviceBehavior::Late) {
             if !on {
-                self.is_deserved(by, node, device);
+                self.assert_fence_justified(by, node, device);
                 if device != "san" {
                     self.off.entry(node).or_default().push((by, member_incarnation));
                 }
@@ -119,20 +119,26 @@ impl World {
     }
 
     /// Checks that a node does not fence a peer that, as far as it can know, is healthy and in the same view.
-    fn is_deserved(&mut self, by: NodeId, node: NodeId, device: &str) {
-        self.shots += 1;
+    fn assert_fence_justified(&mut self, by: NodeId, node: NodeId, device: &str) {
+        self.off_requests += 1;
         let view = self.nodes[&by].view.as_ref();
-        let well = view.and_then(|v| v.members.iter().find(|m| m.id == node));
-        let well = well.is_some_and(|m| {
+        let healthy = view.and_then(|v| v.members.iter().find(|m| m.id == node));
+        let healthy = healthy.is_some_and(|m| {
             m.standing == MemberStanding::Continuing && self.nodes[&node].dangerous.is_some()
         });
         let back = view
             .is_some_and(|v| v.members.iter().any(|m| m.id == node && m.standing == MemberStanding::Fresh));
-        let told = self.time.now() > self.formed + S && self.nodes[&by].inbox.is_empty();
+        let is_notified = self.time.now() > self.formed + S && self.nodes[&by].inbox.is_empty();
         let outstanding = self.outstanding.contains(&node);
-        assert!(outstanding || !(back && told && device == "ipmi"), "{by} shoots {node}, which is back");
+        assert!(
+            outstanding || !(back && is_notified && device == "ipmi"),
+            "{by} powers off {node}, which has rejoined"
+        );
         let knows = !self.nodes[&by].inbox.iter().any(|entry| matches!(entry, InboxEntry::View(_)));
-        assert!(!(well && knows) || outstanding || device == "san", "{by} shoots {node}, which is well");
+        assert!(
+            !(healthy && knows) || outstanding || device == "san",
+            "{by} powers off {node}, which is healthy"
+        );
     }
 
     pub fn effect(&mut self, device: &str, node: NodeId, on: bool, epoch: u64) {
@@ -165,7 +171,7 @@ impl World {
         // Consider the targeted incarnation or one that no member saw, but not one that was admitted later.
         let meant = dangerous.filter(|&e| incarnation.is_none() || e <= epoch);
         let known = self.nodes.values().any(|n| n.fenced.contains(&(node, epoch)));
-        assert!(known || meant.is_none(), "{at}: {node} counts as fenced, and can still write");
+        assert!(known || meant.is_none(), "{at}: {node} is reported as fenced, but can still write");
         self.node(at).fenced.insert((node, epoch));
         self.ended.insert((node, epoch));
     }

@@ -7,7 +7,7 @@ use super::World;
 use super::devices::DeviceBehavior;
 
 impl World {
-    pub fn accident(&mut self) {
+    pub fn inject_fault(&mut self) {
         let ids = self.ids();
         let one = self.random.pick(&ids);
         let running = self.running();
@@ -23,24 +23,24 @@ impl World {
             }
             5 => self.heal(),
             6 => {
-                let moods = [
+                let behaviors = [
                     DeviceBehavior::Works,
                     DeviceBehavior::Fails,
                     DeviceBehavior::Hangs,
                     DeviceBehavior::Late,
                 ];
                 for device in ["san", "apc-a", "apc-b", "ipmi"] {
-                    let mood = self.random.pick(&moods);
-                    self.moods.insert(device.into(), mood);
+                    let behavior = self.random.pick(&behaviors);
+                    self.behaviors.insert(device.into(), behavior);
                 }
             }
-            7 | 8 => self.moods.clear(),
-            _ => self.person(other, one),
+            7 | 8 => self.behaviors.clear(),
+            _ => self.operator_action(other, one),
         }
     }
 
     /// Runs a random operator action on node `at` that concerns `node`.
-    fn person(&mut self, at: Option<NodeId>, node: NodeId) {
+    fn operator_action(&mut self, at: Option<NodeId>, node: NodeId) {
         let (cx, off) = (self.cx(), self.nodes[&node].machine.is_none());
         let choice = self.random.below(4);
         let Some(at) = at else { return };
@@ -63,7 +63,7 @@ impl World {
         }
         if choice == 2 {
             // The node has released everything, whether or not it survives to see the others' acknowledgement.
-            self.gave_up_all(at);
+            self.record_clean_exit(at);
         }
         self.outputs(at);
     }

@@ -41,7 +41,7 @@ enum InboxEntry {
     View(View),
     Group(Vec<NodeId>),
     /// A broadcast: its sequence number, its sender and its payload.
-    Word(u64, NodeId, Vec<u8>),
+    Broadcast(u64, NodeId, Vec<u8>),
 }
 
 enum SimEvent {
@@ -59,7 +59,7 @@ enum SimEvent {
         epoch: u64,
     },
     /// A device replies.
-    Answer {
+    Reply {
         to: NodeId,
         member_incarnation: u64,
         id: u64,
@@ -104,10 +104,10 @@ struct World {
     conf: ClusterConf,
     nodes: BTreeMap<NodeId, Node>,
     epoch: u64,
-    words: u64,
+    broadcast_count: u64,
     /// The quorate views, each with the members of its group.
     quorate: BTreeMap<Epoch, (View, BTreeSet<NodeId>)>,
-    moods: BTreeMap<String, DeviceBehavior>,
+    behaviors: BTreeMap<String, DeviceBehavior>,
     /// For each node, the epoch of the latest incarnation that the storage refuses.
     refused: BTreeMap<NodeId, u64>,
     /// The state that all members must agree on after each broadcast.
@@ -115,7 +115,7 @@ struct World {
     /// The incarnations that were fenced by a device or confirmed off by an operator.
     proven: BTreeSet<(NodeId, u64)>,
     /// The admitted incarnations, by epoch of admission. Those that end cleanly are removed.
-    let_in: BTreeSet<(NodeId, Epoch)>,
+    admitted: BTreeSet<(NodeId, Epoch)>,
     ended: BTreeSet<(NodeId, Epoch)>,
     /// The latest epoch at which no member retained any state.
     forgotten: Epoch,
@@ -123,7 +123,7 @@ struct World {
     formed: Mono,
     /// The nodes that an operator has asked to fence.
     outstanding: BTreeSet<NodeId>,
-    shots: u32,
+    off_requests: u32,
     fenced: u32,
     /// The nodes that a switch turned off, each with the incarnations that requested it.
     off: BTreeMap<NodeId, Vec<(NodeId, u64)>>,
@@ -157,18 +157,18 @@ impl World {
             conf: conf(n, seed % 3),
             nodes: (1..=n).map(node).collect(),
             epoch: 0,
-            words: 0,
+            broadcast_count: 0,
             quorate: BTreeMap::new(),
-            moods: BTreeMap::new(),
+            behaviors: BTreeMap::new(),
             refused: BTreeMap::new(),
             known: BTreeMap::new(),
             proven: BTreeSet::new(),
-            let_in: BTreeSet::new(),
+            admitted: BTreeSet::new(),
             ended: BTreeSet::new(),
             forgotten: Epoch(0),
             formed: Mono::ZERO,
             outstanding: BTreeSet::new(),
-            shots: 0,
+            off_requests: 0,
             fenced: 0,
             off: BTreeMap::new(),
             stuck: BTreeSet::new(),
@@ -192,8 +192,8 @@ impl World {
     }
 
     /// Schedules an event after a random delay of at most `time`.
-    fn within(&mut self, time: Duration, what: SimEvent) {
-        self.time.after(self.random.time(Duration::ZERO, time), what);
+    fn within(&mut self, time: Duration, event: SimEvent) {
+        self.time.after(self.random.time(Duration::ZERO, time), event);
     }
 
     fn boot(&mut self, id: NodeId) {
@@ -229,7 +229,9 @@ impl World {
     fn handle(&mut self, id: NodeId) {
         if self.fault == Mutation::Disorder && id.0 == 1 {
             let inbox = &mut self.node(id).inbox;
-            if let (Some(InboxEntry::Word(..)), Some(InboxEntry::Word(..))) = (inbox.front(), inbox.get(1)) {
+            if let (Some(InboxEntry::Broadcast(..)), Some(InboxEntry::Broadcast(..))) =
+                (inbox.front(), inbox.get(1))
+            {
                 inbox.swap(0, 1);
             }
         }
@@ -247,11 +249,11 @@ impl World {
                 let stale = view.members.iter().any(|m| m.id == id && m.standing == MemberStanding::Stale);
                 machine.view(cx, view);
                 if stale {
-                    self.give_up(id, keeps);
+                    self.discard_state(id, keeps);
                 }
             }
             InboxEntry::Group(members) => machine.group(cx, &members),
-            InboxEntry::Word(number, from, bytes) => {
+            InboxEntry::Broadcast(number, from, bytes) => {
                 machine.delivered(cx, from, &bytes);
                 self.compare(id, number);
             }
@@ -260,7 +262,7 @@ impl World {
     }
 
     /// Makes a node release everything and rejoin without state.
-    fn give_up(&mut self, id: NodeId, keeps: bool) {
+    fn discard_state(&mut self, id: NodeId, keeps: bool) {
         let node = self.node(id);
         (node.held, node.inbox) = (None, VecDeque::new());
         node.pending = VecDeque::from([None]);
@@ -279,9 +281,9 @@ impl World {
         if usable.iter().all(|u| !u) {
             return;
         }
-        let mine = (machine.history(), usable);
-        let known = self.known.entry(number).or_insert_with(|| mine.clone());
-        assert_eq!(*known, mine, "{id} knows something else after word {number}");
+        let local = (machine.history(), usable);
+        let known = self.known.entry(number).or_insert_with(|| local.clone());
+        assert_eq!(*known, local, "{id} disagrees with the other members after broadcast {number}");
     }
 
     fn outputs(&mut self, id: NodeId) {
@@ -303,13 +305,13 @@ impl World {
                     self.is_fenced(id, node, incarnation, epoch);
                 }
                 FenceOutput::Released => {
-                    self.gave_up_all(id);
+                    self.record_clean_exit(id);
                     self.crash(id);
                 }
-                FenceOutput::Evicted => self.give_up(id, false),
+                FenceOutput::Evicted => self.discard_state(id, false),
                 FenceOutput::Unfenced { node, epoch, .. } if node == id => {
                     self.node(id).dangerous = Some(epoch);
-                    self.let_in.insert((id, epoch));
+                    self.admitted.insert((id, epoch));
                     self.time.after(S, SimEvent::Write(id));
                 }
                 _ => {}
@@ -317,9 +319,9 @@ impl World {
         }
     }
 
-    fn gave_up_all(&mut self, id: NodeId) {
-        let came = self.nodes[&id].dangerous;
-        self.let_in.retain(|l| l.0 != id || Some(l.1) != came);
+    fn record_clean_exit(&mut self, id: NodeId) {
+        let admitted_epoch = self.nodes[&id].dangerous;
+        self.admitted.retain(|l| l.0 != id || Some(l.1) != admitted_epoch);
     }
 
     fn run(&mut self, time: Duration) {
@@ -327,7 +329,7 @@ impl World {
         loop {
             let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Fence::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
-                TimelineStep::Event(what) => self.happen(what),
+                TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => self.tick(),
                 TimelineStep::Over => return,
             }
@@ -340,14 +342,14 @@ impl World {
             let machine = self.node(id).machine.as_mut().unwrap();
             if machine.next_deadline() <= cx.now {
                 machine.tick(cx);
-                assert!(machine.next_deadline() > cx.now, "{id} wants to be called for ever");
+                assert!(machine.next_deadline() > cx.now, "{id}: the deadline did not advance after a tick");
             }
             self.outputs(id);
         }
     }
 
-    fn happen(&mut self, what: SimEvent) {
-        match what {
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
             SimEvent::Handle(id, member_incarnation)
                 if self.nodes[&id].machine.is_some()
                     && self.nodes[&id].member_incarnation == member_incarnation =>
@@ -358,12 +360,12 @@ impl World {
                 if self.nodes[&id].machine.is_some()
                     && self.nodes[&id].member_incarnation == member_incarnation =>
             {
-                self.place(id);
+                self.order_next_broadcast(id);
             }
             SimEvent::Handle(..) | SimEvent::Order(..) => {}
             SimEvent::Reform => self.reform(),
             SimEvent::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
-            SimEvent::Answer { to, member_incarnation, id, result } => {
+            SimEvent::Reply { to, member_incarnation, id, result } => {
                 let cx = self.cx();
                 let node = self.node(to);
                 if node.member_incarnation == member_incarnation
@@ -376,8 +378,8 @@ impl World {
             SimEvent::Boot(id) => self.boot(id),
             SimEvent::Write(id) => {
                 let refused = self.refused.get(&id).copied().unwrap_or(0);
-                if self.nodes[&id].dangerous.is_some_and(|came| came.0 <= refused) {
-                    self.give_up(id, false);
+                if self.nodes[&id].dangerous.is_some_and(|admitted_epoch| admitted_epoch.0 <= refused) {
+                    self.discard_state(id, false);
                 }
             }
         }
@@ -390,10 +392,10 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
         let most = if world.random.one_in(3) { 40 * S } else { 2 * S };
         let pause = world.random.time(Duration::ZERO, most);
         world.run(pause);
-        world.accident();
+        world.inject_fault();
     }
     // Repair the devices and the network. Nodes that are still down stay down, and those that failed remain victims permanently.
-    world.moods.clear();
+    world.behaviors.clear();
     world.heal();
     for id in world.ids() {
         if world.random.one_in(2) {
@@ -407,12 +409,15 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
     world.run(300 * S);
     let running = world.running();
     if running.len() * 2 > n as usize {
-        for &(node, came) in world.let_in.iter().filter(|l| l.1 > world.forgotten) {
-            let incarnations = world.nodes[&node].dangerous == Some(came);
-            let ended = world.ended.range((node, came)..).next().is_some_and(|e| e.0 == node);
-            assert!(incarnations || ended, "nobody made sure of the life of {node} that came at {came}");
+        for &(node, admitted_epoch) in world.admitted.iter().filter(|l| l.1 > world.forgotten) {
+            let incarnations = world.nodes[&node].dangerous == Some(admitted_epoch);
+            let ended = world.ended.range((node, admitted_epoch)..).next().is_some_and(|e| e.0 == node);
+            assert!(
+                incarnations || ended,
+                "the incarnation of {node} that was admitted at epoch {admitted_epoch} was never fenced"
+            );
         }
-        for (node, askers) in &world.off {
+        for (node, requesters) in &world.off {
             let Node { chassis, power, .. } = world.nodes[node];
             let knows = |&(by, member_incarnation): &(NodeId, u64)| {
                 world.nodes[&by].machine.is_some()
@@ -420,8 +425,8 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
             };
             let on = chassis && power == [true; 2];
             assert!(
-                on || world.stuck.contains(node) || !askers.iter().all(knows),
-                "{node} was turned off by {askers:?}, and stays off"
+                on || world.stuck.contains(node) || !requesters.iter().all(knows),
+                "{node} was powered off by {requesters:?} and not powered on again"
             );
         }
         for id in &running {
@@ -429,7 +434,7 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
             let victims = machine.victims(world.cx());
             assert!(machine.is_settled(), "{id}: {victims:?}");
             for other in &running {
-                assert!(machine.is_usable(*other), "{id}: {other} is not in use");
+                assert!(machine.is_usable(*other), "{id}: {other} is not usable");
             }
         }
     }
@@ -442,15 +447,18 @@ fn simulated_clusters_fence_only_with_proof() {
         Some(n) => vec![n],
         None => vec![2, 3, 4, 5],
     };
-    let (mut shots, mut fenced) = (0, 0);
+    let (mut off_requests, mut fenced) = (0, 0);
     each_seed(300, |seed| {
         for &n in &sizes {
             let world = play(n, seed, Mutation::None);
-            (shots, fenced) = (shots + world.shots, fenced + world.fenced);
+            (off_requests, fenced) = (off_requests + world.off_requests, fenced + world.fenced);
         }
     });
     let seeds = seeds(300).count() as u32;
-    assert!(seeds == 1 || (shots > seeds && fenced > seeds), "{shots} shots, {fenced} fenced");
+    assert!(
+        seeds == 1 || (off_requests > seeds && fenced > seeds),
+        "{off_requests} off requests, {fenced} fenced"
+    );
 }
 
 /// In a two-node cluster, both partitions are quorate after they lose contact.
@@ -459,7 +467,7 @@ fn two_node_fence_race_leaves_one_survivor() {
     for seed in 1..200 {
         let mut world = World::new(2, seed * 3 + 2, Mutation::None);
         world.run(30 * S);
-        assert!(world.running().len() == 2 && world.shots == 0);
+        assert!(world.running().len() == 2 && world.off_requests == 0);
         world.node(NodeId(2)).side = 1;
         for _ in 0..2 {
             world.changed();
@@ -468,7 +476,7 @@ fn two_node_fence_race_leaves_one_survivor() {
         world.heal();
         world.run(60 * S);
         let incarnations = world.nodes.values().map(|n| n.member_incarnation).collect::<Vec<_>>();
-        assert_eq!((world.shots, incarnations), (1, vec![1, 2]), "seed {seed}");
+        assert_eq!((world.off_requests, incarnations), (1, vec![1, 2]), "seed {seed}");
         assert_eq!(world.running().len(), 2, "seed {seed}");
     }
 }
@@ -487,5 +495,5 @@ fn simulator_detects_every_mutation() {
     let finds = |fault| (1..1000).any(|seed| catch_panic(|| play(3, seed, fault)).is_err());
     let missed: Vec<Mutation> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
     std::panic::set_hook(hook);
-    assert!(missed.is_empty(), "not found: {missed:?}");
+    assert!(missed.is_empty(), "undetected mutations: {missed:?}");
 }

@@ -19,10 +19,10 @@ impl World {
     pub fn reform(&mut self) {
         let sides: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].side).collect();
         for side in sides {
-            let here: Vec<NodeId> =
+            let partition: Vec<NodeId> =
                 self.running().into_iter().filter(|id| self.nodes[id].side == side).collect();
             let incarnations: Vec<_> =
-                here.iter().map(|id| (*id, Incarnation(self.nodes[id].member_incarnation))).collect();
+                partition.iter().map(|id| (*id, Incarnation(self.nodes[id].member_incarnation))).collect();
             let fits = |id: &NodeId| {
                 let view = self.nodes[id].view.as_ref();
                 let clean =
@@ -32,20 +32,20 @@ impl World {
                         && v.members.iter().all(clean)
                 })
             };
-            let same = here.iter().all(|id| {
+            let same = partition.iter().all(|id| {
                 let epoch = |id: &NodeId| self.nodes[id].view.as_ref().map(|v| v.id.epoch);
-                epoch(id) == epoch(&here[0])
+                epoch(id) == epoch(&partition[0])
             });
-            if !(same && here.iter().all(fits)) {
-                self.install(&here);
+            if !(same && partition.iter().all(fits)) {
+                self.install(&partition);
             }
             // Resend even if the view is unchanged, because broadcasts made while the nodes were disconnected are still pending.
-            self.resend(&here);
+            self.resend(&partition);
         }
     }
 
-    fn resend(&mut self, here: &[NodeId]) {
-        for &id in here {
+    fn resend(&mut self, partition: &[NodeId]) {
+        for &id in partition {
             let member_incarnation = self.nodes[&id].member_incarnation;
             for _ in 0..self.nodes[&id].pending.len() {
                 self.within(5 * MS, SimEvent::Order(id, member_incarnation));
@@ -53,9 +53,9 @@ impl World {
         }
     }
 
-    fn install(&mut self, here: &[NodeId]) {
+    fn install(&mut self, partition: &[NodeId]) {
         self.epoch += 1;
-        let latest = here.iter().filter_map(|id| self.nodes[id].held).max();
+        let latest = partition.iter().filter_map(|id| self.nodes[id].held).max();
         let member = |&id: &NodeId| {
             let node = &self.nodes[&id];
             let standing = match node.held {
@@ -65,13 +65,13 @@ impl World {
             };
             Member { id, incarnation: Incarnation(node.member_incarnation), standing }
         };
-        let members: Vec<Member> = here.iter().map(member).collect();
+        let members: Vec<Member> = partition.iter().map(member).collect();
         let active: Vec<NodeId> =
             members.iter().filter(|m| m.standing != MemberStanding::Stale).map(|m| m.id).collect();
         let n = self.nodes.len();
         // A node of a two-node cluster may continue alone, but may not start alone (two_node implies wait_for_all).
-        let goes_on = members.iter().any(|m| m.standing == MemberStanding::Continuing);
-        let quorate = active.len() * 2 > n || (n == 2 && goes_on);
+        let has_continuing_member = members.iter().any(|m| m.standing == MemberStanding::Continuing);
+        let quorate = active.len() * 2 > n || (n == 2 && has_continuing_member);
         let before = latest.map(|e| self.quorate[&e].clone());
         let gone = |m: &&Member| !members.iter().any(|n| (n.id, n.incarnation) == (m.id, m.incarnation));
         let was = before.iter().flat_map(|(v, _)| &v.members).filter(|m| m.standing != MemberStanding::Stale);
@@ -84,11 +84,11 @@ impl World {
         };
         let group: BTreeSet<NodeId> =
             before.map(|(_, group)| group.into_iter().filter(continues).collect()).unwrap_or_default();
-        for &id in here {
+        for &id in partition {
             self.put(id, InboxEntry::Interrupted);
-            let mut told = view.clone();
-            told.quorate |= self.fault == Mutation::EverybodyQuorate;
-            self.put(id, InboxEntry::View(told));
+            let mut delivered = view.clone();
+            delivered.quorate |= self.fault == Mutation::EverybodyQuorate;
+            self.put(id, InboxEntry::View(delivered));
             if quorate && active.contains(&id) {
                 self.node(id).held = Some(epoch);
                 if group.contains(&id) {
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Orders and delivers a node's next broadcast, if its view is still current.
-    pub fn place(&mut self, id: NodeId) {
+    pub fn order_next_broadcast(&mut self, id: NodeId) {
         let Some(view) = self.nodes[&id].view.clone().filter(|v| v.quorate) else { return };
         let in_it = |m: &Member| {
             let node = &self.nodes[&m.id];
@@ -133,13 +133,13 @@ impl World {
             return;
         };
         let members = group.clone();
-        self.words += 1;
-        let number = self.words;
+        self.broadcast_count += 1;
+        let number = self.broadcast_count;
         if self.fault == Mutation::DropsBroadcasts && self.random.one_in(4) {
             return;
         }
         for to in members {
-            self.put(to, InboxEntry::Word(number, id, bytes.clone()));
+            self.put(to, InboxEntry::Broadcast(number, id, bytes.clone()));
         }
     }
 }
