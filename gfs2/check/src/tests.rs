@@ -16,7 +16,7 @@ fn new_file_systems_pass_check() {
             MkfsPlan::new(disk.0, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() }).unwrap();
         plan.write(&mut disk, &mut |_| ()).unwrap();
         let report = check(&mut disk).unwrap();
-        assert_eq!(report.faults, [], "blocks of {block_bytes}, {journals} journals");
+        assert_eq!(report.faults, [], "block size {block_bytes}, {journals} journals");
         assert_eq!((report.more, report.dirty.len(), report.unlinked.len()), (0, 0, 0));
         assert_eq!(report.inodes, u64::from(journals) * 4 + 8);
     }
@@ -39,7 +39,7 @@ fn every_corrupted_field_is_detected() {
     let plan = MkfsPlan::new(disk.0, options).unwrap();
     plan.write(&mut disk, &mut |_| ()).unwrap();
     let system = SystemFiles::find(&mut disk).unwrap();
-    let wishes = &[
+    let unchecked_fields = &[
         "di_mode",
         "di_uid",
         "di_gid",
@@ -52,7 +52,11 @@ fn every_corrupted_field_is_detected() {
     ];
     let journal = JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).unwrap();
     let group = system.groups[1].addr * 4096;
-    let inode = |inum: Inum| CorruptionTarget { at: inum.addr * 4096, fields: Dinode::FIELDS, free: wishes };
+    let inode = |inum: Inum| CorruptionTarget {
+        at: inum.addr * 4096,
+        fields: Dinode::FIELDS,
+        free: unchecked_fields,
+    };
     let inside = |inum: Inum, fields| CorruptionTarget {
         at: inum.addr * 4096 + Dinode::BYTES as u64,
         fields,
@@ -75,16 +79,16 @@ fn every_corrupted_field_is_detected() {
     for CorruptionTarget { at, fields, free } in targets {
         for field in fields.iter().filter(|field| !free.contains(&field.name)) {
             let mut changed = Overlay::new(&mut disk);
-            let place = at + field.at as u64 + field.bytes as u64 - 1;
+            let offset = at + field.at as u64 + field.bytes as u64 - 1;
             let mut byte = [0];
-            changed.read(place, &mut byte).unwrap();
+            changed.read(offset, &mut byte).unwrap();
             // Flip one bit that is normally clear and one that is often set.
             for bit in [0x40, 2] {
                 // Any value is valid for user-settable flags and allocation goals.
                 if (field.name, bit) == ("di_flags", 0x40) || field.name.starts_with("di_goal") {
                     continue;
                 }
-                changed.write(place, &[byte[0] ^ bit]).unwrap();
+                changed.write(offset, &[byte[0] ^ bit]).unwrap();
                 if check(&mut changed).is_ok_and(|report| report.is_clean()) {
                     missed.push((at, field.name, bit));
                 }

@@ -13,7 +13,7 @@ use gfs2_ondisk::{
 
 use crate::fixture::{FsFixture, OwnedBlock};
 
-/// A corrupted specimen.
+/// A corrupted copy of a fixture.
 pub struct CorruptedImage {
     /// The kind of corruption.
     pub name: &'static str,
@@ -69,7 +69,7 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("rg_crc", |d| d.group(false, |g| g.crc ^= 0x100)),
     ("sb_fs_format", |d| d.superblock(|s| s.format = 1799)),
 
-    ("a check that was cut off", |d| d.superblock(|s| s.lock_protocol[..4].copy_from_slice(b"fsck"))),
+    ("an interrupted check", |d| d.superblock(|s| s.lock_protocol[..4].copy_from_slice(b"fsck"))),
     ("sb_bsize", |d| { let bytes = d.pick(&[0, 2048, 77]); d.superblock(|s| s.block_bytes = bytes) }),
     ("sb_master_dir and sb_root_dir", |d| { let at = d.inode(|i| i.is_directory() && i.generation > 0); d.superblock(|s| (s.master.addr, s.root.addr) = (5, at)) }),
     ("no superblock", |d| { d.zero(d.specimen.system.superblock.block()); d.put(SUPERBLOCK_AT + 96, b"lock_nolock") }),
@@ -94,27 +94,27 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("di_height", |d| { let more = d.pick(&[1, 40]); d.dinode(|i| i.height > 0 && !i.is_directory(), |i| i.height += more); }),
     ("di_depth", |d| { d.dinode(|i| i.has(DinodeFlags::EXHASH), |i| i.depth += 1); }),
     ("di_flags", |d| { d.dinode(|_| true, |i| i.flags ^= DinodeFlags::EXHASH); }),
-    ("a pointer to nowhere", |d| { let kind = d.pick(&[None, Some(MetaType::Indirect)]); let block = d.owned(kind); let to = d.pick(&[3, u64::MAX]); d.point(block, to) }),
-    ("a lost block of pointers", |d| { let block = d.owned(Some(MetaType::Indirect)); d.garbage(block.at); d.touched.push(block.inode) }),
-    ("content that two claim", |d| d.share(None, None)),
-    ("pointers that two claim", |d| d.share(Some(MetaType::Indirect), Some(MetaType::Indirect))),
-    ("content that is metadata", |d| { let kind = d.pick(&[MetaType::Indirect, MetaType::Leaf, MetaType::Attributes]); d.share(None, Some(kind)) }),
-    ("content that is an inode", |d| { let (block, to) = (d.owned(None), d.inode(|_| true)); d.point(block, to) }),
+    ("an out-of-range pointer", |d| { let kind = d.pick(&[None, Some(MetaType::Indirect)]); let block = d.owned(kind); let to = d.pick(&[3, u64::MAX]); d.point(block, to) }),
+    ("a lost indirect block", |d| { let block = d.owned(Some(MetaType::Indirect)); d.garbage(block.at); d.touched.push(block.inode) }),
+    ("a data block with two owners", |d| d.share(None, None)),
+    ("an indirect block with two owners", |d| d.share(Some(MetaType::Indirect), Some(MetaType::Indirect))),
+    ("a data pointer to metadata", |d| { let kind = d.pick(&[MetaType::Indirect, MetaType::Leaf, MetaType::Attributes]); d.share(None, Some(kind)) }),
+    ("a data pointer to an inode", |d| { let (block, to) = (d.owned(None), d.inode(|_| true)); d.point(block, to) }),
     ("a pointer of a table", |d| { let (leaf, to) = (d.owned(Some(MetaType::Leaf)), d.pick(&[0, 5, 1 << 40])); d.put(leaf.pointer, &u64::to_be_bytes(to)) }),
     ("a pointer to another directory's leaf", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &other.at.to_be_bytes()) }),
-    ("a broken table, and another's leaf as free", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &[0xee; 8]); d.state(other.at, BlockState::Free) }),
+    ("a broken table, and another directory's leaf marked free", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &[0xee; 8]); d.state(other.at, BlockState::Free) }),
     ("a lost table", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.put(d.inside(Inum { formal: 0, addr: at }), &[0; 512]) }),
     ("a lost leaf", |d| { let leaf = d.owned(Some(MetaType::Leaf)); d.garbage(leaf.at); d.renamed.push(leaf.inode) }),
     ("a field of a leaf", |d| { let (leaf, field) = (d.owned(Some(MetaType::Leaf)), d.pick(&Leaf::FIELDS[..4])); d.flip(leaf.at * d.bytes(), field) }),
     ("de_name_len", |d| { let length = d.pick(&[0, 250]); d.dirent(|e| e.name_len = length); }),
     ("de_inum.no_addr", |d| { let at = d.dirent(|e| e.inum.addr = 1 << 33); d.renamed.push(at) }),
     ("a wrong ..", |d| { let (at, to) = (d.named("all/deep/level-0"), d.named("top-1")); d.rename(at, b"..", to) }),
-    ("a circle", CorruptedImage::circle),
+    ("a directory cycle", CorruptedImage::create_cycle),
     ("di_eattr", |d| { let at = d.dinode(|i| !i.is_directory(), |i| i.attributes = 17); d.touched.push(at) }),
     ("a record of attributes", |d| { let block = d.owned(Some(MetaType::Attributes)); d.put(block.at * d.bytes() + HEADER_BYTES as u64, &[0xff; 4]); d.touched.push(block.inode) }),
     ("a lost value", |d| { let block = d.owned(Some(MetaType::AttributeData)); d.zero(block.at); d.touched.push(block.inode) }),
     ("an unlinked inode", CorruptedImage::unlinked),
-    ("a truncate that was cut off", |d| { let size = d.pick(&[0, 5000]); let at = d.dinode(|i| i.blocks > 50 && !i.is_directory(), |i| (i.size, i.flags) = (size, i.flags | DinodeFlags::TRUNCATING)); d.touched.push(at) }),
+    ("an interrupted truncation", |d| { let size = d.pick(&[0, 5000]); let at = d.dinode(|i| i.blocks > 50 && !i.is_directory(), |i| (i.size, i.flags) = (size, i.flags | DinodeFlags::TRUNCATING)); d.touched.push(at) }),
 ];
 
 impl CorruptedImage {
@@ -123,8 +123,8 @@ impl CorruptedImage {
 
     /// Creates the corruption that `seed` selects.
     pub fn new(seed: u64) -> CorruptedImage {
-        let (sort, round) = (seed % CorruptedImage::SORTS, seed / CorruptedImage::SORTS);
-        CorruptedImage::of(CORRUPTION_KINDS[sort as usize], (sort + round).is_multiple_of(2), seed)
+        let (kind, round) = (seed % CorruptedImage::SORTS, seed / CorruptedImage::SORTS);
+        CorruptedImage::of(CORRUPTION_KINDS[kind as usize], (kind + round).is_multiple_of(2), seed)
     }
 
     /// Creates a corruption of the named kind.
@@ -133,19 +133,19 @@ impl CorruptedImage {
     /// If no kind has that name.
     pub fn by_name(name: &str, is_small: bool, seed: u64) -> CorruptedImage {
         CorruptedImage::of(
-            *CORRUPTION_KINDS.iter().find(|sort| sort.0 == name).expect("a sort of damage"),
+            *CORRUPTION_KINDS.iter().find(|kind| kind.0 == name).expect("unknown kind of corruption"),
             is_small,
             seed,
         )
     }
 
     fn of((name, work): CorruptionKind, is_small: bool, seed: u64) -> CorruptedImage {
-        let specimen = FsFixture::get(is_small);
+        let fixture = FsFixture::get(is_small);
         let (touched, renamed, random) = (Vec::new(), Vec::new(), SeededRandom::new(seed));
-        let mut damage =
-            CorruptedImage { name, specimen, disk: Overlay::new(specimen), touched, renamed, random };
-        work(&mut damage);
-        damage
+        let mut corrupted =
+            CorruptedImage { name, specimen: fixture, disk: Overlay::new(fixture), touched, renamed, random };
+        work(&mut corrupted);
+        corrupted
     }
 
     fn bytes(&self) -> u64 {
@@ -157,12 +157,12 @@ impl CorruptedImage {
     }
 
     fn put(&mut self, at: u64, bytes: &[u8]) {
-        self.disk.write(at, bytes).expect("memory can be written");
+        self.disk.write(at, bytes).expect("in-memory writes cannot fail");
     }
 
     fn edit(&mut self, at: u64, change: impl FnOnce(&mut [u8])) {
         let mut block = vec![0; self.bytes() as usize];
-        self.disk.read(at * self.bytes(), &mut block).expect("memory can be read");
+        self.disk.read(at * self.bytes(), &mut block).expect("in-memory reads cannot fail");
         change(&mut block);
         self.put(at * self.bytes(), &block);
     }
@@ -193,13 +193,13 @@ impl CorruptedImage {
         self.renamed.push(at);
     }
 
-    fn inode(&mut self, is_it: impl Fn(&Dinode) -> bool) -> u64 {
+    fn inode(&mut self, is_match: impl Fn(&Dinode) -> bool) -> u64 {
         // Skip most of the many small files, which would otherwise always be chosen.
         let lines = self.specimen.lines.iter().enumerate().filter(|(number, line)| {
             !line.path.contains("many/") && !line.path.contains("top-0/") || number % 30 == 0
         });
         let all: Vec<u64> =
-            lines.filter(|(_, line)| is_it(&line.inode)).map(|(_, line)| line.inode.inum.addr).collect();
+            lines.filter(|(_, line)| is_match(&line.inode)).map(|(_, line)| line.inode.inum.addr).collect();
         self.pick(&all)
     }
 
@@ -208,14 +208,14 @@ impl CorruptedImage {
             .lines
             .iter()
             .find(|line| line.path == path)
-            .expect("a path of the specimen")
+            .expect("the path exists in the fixture")
             .inode
             .inum
             .addr
     }
 
-    fn dinode(&mut self, is_it: impl Fn(&Dinode) -> bool, change: impl FnOnce(&mut Dinode)) -> u64 {
-        let at = self.inode(is_it);
+    fn dinode(&mut self, is_match: impl Fn(&Dinode) -> bool, change: impl FnOnce(&mut Dinode)) -> u64 {
+        let at = self.inode(is_match);
         self.edit(at, |block| {
             let mut dinode = Dinode::read(block);
             change(&mut dinode);
@@ -282,7 +282,13 @@ impl CorruptedImage {
     }
 
     fn group_of(&self, at: u64) -> Index {
-        *self.specimen.system.groups.iter().find(|index| at < index.end()).expect("a block of a group")
+        *self
+            .specimen
+            .system
+            .groups
+            .iter()
+            .find(|index| at < index.end())
+            .expect("the block is in a resource group")
     }
 
     fn group(&mut self, is_sealed: bool, change: impl FnOnce(&mut Group)) {
@@ -300,9 +306,10 @@ impl CorruptedImage {
 
     fn state(&mut self, at: u64, state: BlockState) {
         let index = self.group_of(at);
-        let (part, place) = index.place(self.specimen.system.geometry, at).expect("a block of its group");
+        let (part, slot) =
+            index.place(self.specimen.system.geometry, at).expect("the block is in this resource group");
         self.edit(part, |block| {
-            resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), place, state);
+            resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), slot, state);
         });
     }
 
@@ -317,9 +324,9 @@ impl CorruptedImage {
 
     fn journal(&self) -> (JournalLocation, LogHeader) {
         let (mut disk, system) = (self.specimen, &self.specimen.system);
-        let journal =
-            JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr).expect("a journal");
-        let head = journal.head(&mut disk, system.geometry).expect("its head");
+        let journal = JournalLocation::open(&mut disk, system.geometry, system.journals[0].addr)
+            .expect("the fixture has a journal");
+        let head = journal.head(&mut disk, system.geometry).expect("the journal has a head");
         (journal, head)
     }
 
@@ -367,7 +374,7 @@ impl CorruptedImage {
         let inum = Dinode::read(&self.specimen.block(to)).inum;
         self.edit(directory, |block| {
             let mut entries = dirents::entries(0, block, Dinode::BYTES).flatten();
-            let at = entries.find(|entry| entry.name == name).expect("a name of the specimen").at;
+            let at = entries.find(|entry| entry.name == name).expect("the entry exists in the fixture").at;
             match to {
                 0 => dirents::remove(block, Dinode::BYTES, at),
                 _ => dirents::replace(block, at, inum, gfs2_ondisk::InodeType::Directory),
@@ -376,7 +383,7 @@ impl CorruptedImage {
     }
 
     /// Creates a cycle: a directory whose only entry is in one of its descendants.
-    fn circle(&mut self) {
+    fn create_cycle(&mut self) {
         let [deep, top, below, bottom] = ["", "/level-0", "/level-0/level-1", "/level-0/level-1/level-2"]
             .map(|path| self.named(&format!("all/deep{path}")));
         self.rename(deep, b"level-0", 0);
@@ -399,8 +406,8 @@ impl CorruptedImage {
     fn quota(&mut self) {
         let (mut disk, system) = (self.specimen, &self.specimen.system);
         let mut files = gfs2_journal::FileReader { disk: &mut disk, geometry: system.geometry };
-        let (dinode, block) = files.dinode(system.quota.addr).expect("the quota file");
-        let blocks = files.blocks(&dinode, &block, self.bytes()).expect("its blocks");
+        let (dinode, block) = files.dinode(system.quota.addr).expect("the fixture has a quota file");
+        let blocks = files.blocks(&dinode, &block, self.bytes()).expect("the quota file is readable");
         let byte = Owner::User(1000).place() + 16;
         self.put(
             blocks[(byte / self.bytes()) as usize] * self.bytes() + byte % self.bytes(),

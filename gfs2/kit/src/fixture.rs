@@ -75,9 +75,9 @@ impl RepairPrompter for AcceptAll {
 
 /// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry_run` is set. Returns the outcome and the findings.
 pub fn mend(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
-    let mut judge = AcceptAll(Vec::new());
+    let mut prompter = AcceptAll(Vec::new());
     let options = gfs2_repair::RepairOptions { is_dry_run, now: (99, 0), uuid: [9; 16] };
-    Ok((gfs2_repair::repair(disk, options, &mut judge)?, judge.0))
+    Ok((gfs2_repair::repair(disk, options, &mut prompter)?, prompter.0))
 }
 
 fn lines(disk: impl Disk) -> Result<Vec<ListingLine>> {
@@ -96,21 +96,22 @@ fn significant_attributes(line: &ListingLine) -> String {
 }
 
 impl FsFixture {
-    /// One of two specimens: 1 KiB blocks and one journal, or 4 KiB blocks and two journals.
+    /// One of two fixtures: 1 KiB blocks and one journal, or 4 KiB blocks and two journals.
     ///
     /// # Panics
-    /// If the specimen cannot be built.
+    /// If the fixture cannot be built.
     pub fn get(is_small: bool) -> &'static FsFixture {
         static BOTH: [OnceLock<FsFixture>; 2] = [OnceLock::new(), OnceLock::new()];
-        BOTH[usize::from(is_small)].get_or_init(|| FsFixture::make(is_small).expect("a specimen can be made"))
+        BOTH[usize::from(is_small)]
+            .get_or_init(|| FsFixture::make(is_small).expect("cannot build the fixture"))
     }
 
     fn make(is_small: bool) -> Result<FsFixture> {
         let (block_bytes, journals, names) = if is_small { (1024, 1, 700) } else { (4096, 2, 300) };
         let mut disk = (SIZE, SparseBytes::default());
-        let wishes =
+        let options =
             Wishes { block_bytes, journals, journal_mib: Some(8), group_mib: Some(32), ..Wishes::default() };
-        MkfsPlan::new(SIZE, wishes)?.write(&mut disk, &mut |_| ())?;
+        MkfsPlan::new(SIZE, options)?.write(&mut disk, &mut |_| ())?;
         let (mut mount, _) = BlockingMount::open(
             disk,
             FsOptions { quotas: QuotaMode::Account, ..FsOptions::default() },
@@ -144,11 +145,11 @@ impl FsFixture {
         mount.change(&[], |change| quota::set(change, Owner::User(1000), 5000, 4000))?;
         let mut disk = mount.close()?;
         let (system, lines) = (SystemFiles::find(&mut disk)?, lines(&mut disk)?);
-        let mut specimen = FsFixture { bytes: disk.1, system, lines, owned: Vec::new() };
+        let mut fixture = FsFixture { bytes: disk.1, system, lines, owned: Vec::new() };
         let inodes: BTreeMap<u64, Dinode> =
-            specimen.lines.iter().map(|line| (line.inode.inum.addr, line.inode)).collect();
-        inodes.values().for_each(|inode| specimen.list(inode));
-        Ok(specimen)
+            fixture.lines.iter().map(|line| (line.inode.inum.addr, line.inode)).collect();
+        inodes.values().for_each(|inode| fixture.list(inode));
+        Ok(fixture)
     }
 
     pub(crate) fn block(&self, at: u64) -> Vec<u8> {
@@ -207,7 +208,7 @@ impl FsFixture {
         }
     }
 
-    /// Writes `disk`, which must be the size of a specimen, to a sparse file.
+    /// Writes `disk`, which must be the size of a fixture, to a sparse file.
     pub fn export(disk: &mut dyn Disk, path: &Path) -> Result<()> {
         let mut file = FileDisk::create(path, SIZE)?;
         let (mut piece, zeroes) = (vec![0; 64 << 10], vec![0; 64 << 10]);
@@ -220,27 +221,27 @@ impl FsFixture {
         Ok(())
     }
 
-    /// Checks that `disk`, this specimen after `damage` and a repair, is consistent and still has everything that the corruption
+    /// Checks that `disk`, the repaired copy of `corrupted`, is consistent and still has everything that the corruption
     /// did not touch.
-    pub fn judge(&self, disk: &mut dyn Disk, damage: &CorruptedImage) -> Result<()> {
+    pub fn judge(&self, disk: &mut dyn Disk, corrupted: &CorruptedImage) -> Result<()> {
         let (again, findings) = mend(disk, true)?;
-        ensure!(again.left == 0, "a second pass finds {findings:#?}");
+        ensure!(again.left == 0, "a second pass found {findings:#?}");
         let after = lines(disk)?;
         let by_path: BTreeMap<&str, &ListingLine> =
             after.iter().map(|line| (line.path.as_str(), line)).collect();
         let by_inode: BTreeMap<u64, &ListingLine> =
             after.iter().map(|line| (line.inode.inum.addr, line)).collect();
-        let moved = self.lines.iter().filter(|line| damage.renamed.contains(&line.inode.inum.addr));
+        let moved = self.lines.iter().filter(|line| corrupted.renamed.contains(&line.inode.inum.addr));
         let moved: Vec<String> = moved
             .map(|line| if line.path == "." { String::new() } else { format!("{}/", line.path) })
             .collect();
-        for line in self.lines.iter().filter(|line| !damage.touched.contains(&line.inode.inum.addr)) {
+        for line in self.lines.iter().filter(|line| !corrupted.touched.contains(&line.inode.inum.addr)) {
             let may_move = moved.iter().any(|top| format!("{}/", line.path).starts_with(top));
             let found =
                 if may_move { by_inode.get(&line.inode.inum.addr) } else { by_path.get(line.path.as_str()) };
-            let mut found = (*found.with_context(|| format!("{} is gone", line.path))?).clone();
+            let mut found = (*found.with_context(|| format!("{} is missing", line.path))?).clone();
             // Another link to the file may have been in the lost part.
-            if !damage.renamed.is_empty() && found.inode.links < line.inode.links {
+            if !corrupted.renamed.is_empty() && found.inode.links < line.inode.links {
                 found.inode.links = line.inode.links;
             }
             ensure!(
@@ -248,10 +249,10 @@ impl FsFixture {
                 "{line}\nbecame\n{found}"
             );
         }
-        let is_lossless = damage.touched.is_empty() && damage.renamed.is_empty();
+        let is_lossless = corrupted.touched.is_empty() && corrupted.renamed.is_empty();
         match after.len() == self.lines.len() || !is_lossless {
             true => Ok(()),
-            false => Err(anyhow!("{} names became {}", self.lines.len(), after.len())),
+            false => Err(anyhow!("the number of paths changed from {} to {}", self.lines.len(), after.len())),
         }
     }
 }

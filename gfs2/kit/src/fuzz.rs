@@ -51,17 +51,19 @@ fn options() -> FsOptions {
 }
 
 /// Builds the file system, with a journal that needs replay.
-fn sound() -> ValidImage {
+fn build_valid_image() -> ValidImage {
     let mut disk = (SIZE, SparseBytes::default());
     let made = MkfsPlan::new(SIZE, Wishes { block_bytes: BLOCK as u32, ..Wishes::default() });
-    made.expect("a possible file system").write(&mut disk, &mut |_| ()).expect("memory can be written");
+    made.expect("the mkfs options are valid")
+        .write(&mut disk, &mut |_| ())
+        .expect("in-memory writes cannot fail");
     let (mut mount, _) =
         BlockingMount::open(disk, options(), Timestamp(9, 9)).expect("a new file system can be mounted");
-    fill(&mut mount, b"all", 300).expect("it has room");
-    mount.sync().expect("memory can be written");
+    fill(&mut mount, b"all", 300).expect("the file system has enough space");
+    mount.sync().expect("in-memory writes cannot fail");
     let mut disk = mount.abandon();
     let mut bytes = vec![0; SIZE as usize];
-    disk.read(0, &mut bytes).expect("memory can be read");
+    disk.read(0, &mut bytes).expect("in-memory reads cannot fail");
     let mut metadata = Vec::new();
     let mut headers = 0;
     for (at, block) in (0..).zip(bytes.chunks_exact(BLOCK)) {
@@ -119,15 +121,15 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
 /// # Panics
 /// If the code under test trusts something that a disk can contradict.
 pub fn fuzz(input: &[u8]) {
-    static SOUND: OnceLock<ValidImage> = OnceLock::new();
-    let sound = SOUND.get_or_init(sound);
-    let mut disk = Overlay::new(sound);
+    static IMAGE: OnceLock<ValidImage> = OnceLock::new();
+    let valid_image = IMAGE.get_or_init(build_valid_image);
+    let mut disk = Overlay::new(valid_image);
     for patch in input.chunks_exact(PATCH_BYTES) {
-        let (block, place) =
+        let (block, offset) =
             (u16::from_le_bytes([patch[0], patch[1]]), u16::from_le_bytes([patch[2], patch[3]]));
-        let block = sound.metadata[usize::from(block) % sound.metadata.len()];
-        let at = block * BLOCK as u64 + u64::from(place) % (BLOCK as u64 - 4);
-        disk.write(at, &patch[4..]).expect("memory can be written");
+        let block = valid_image.metadata[usize::from(block) % valid_image.metadata.len()];
+        let at = block * BLOCK as u64 + u64::from(offset) % (BLOCK as u64 - 4);
+        disk.write(at, &patch[4..]).expect("in-memory writes cannot fail");
     }
     // Each of the three is slow, so run only one, chosen by the block of the first patch.
     if input.first().is_some_and(|byte| byte & 3 == 1) {

@@ -97,8 +97,8 @@ impl<D: Disk> TreeBuilder<'_, D> {
         let owned = self.make(special, "owned", &owned)?;
         self.mount.write(owned, 0, &pattern("owned", 50_000))?;
         let format = self.mount.file_system().system().superblock.format;
-        let most = if self.mount.file_system().system().geometry.block_bytes > 512 { 65536 } else { 20_000 };
-        for (name, len) in [("user.small", 9), ("user.empty", 0), ("user.large", most), ("trusted.t", 3000)] {
+        let max = if self.mount.file_system().system().geometry.block_bytes > 512 { 65536 } else { 20_000 };
+        for (name, len) in [("user.small", 9), ("user.empty", 0), ("user.large", max), ("trusted.t", 3000)] {
             if format > FORMAT_OLD || !name.starts_with("trusted") {
                 let value = pattern(name, len);
                 let set = |change: &mut gfs2_core::FsChange<'_>| {

@@ -16,25 +16,28 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
     number("SEED").map_or(0..number("SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
 }
 
-fn repaired(mut damage: CorruptedImage, is_rehearsed: bool) -> Result<()> {
-    let held = damage.disk.held_bytes();
+fn repaired(mut corrupted: CorruptedImage, is_rehearsed: bool) -> Result<()> {
+    let held = corrupted.disk.held_bytes();
     let rehearsed =
-        is_rehearsed.then(|| mend(&mut RecordingDisk::new(&mut damage.disk, true), true)).transpose()?;
-    ensure!(damage.disk.held_bytes() == held, "a dry run wrote");
-    let (outcome, findings) = mend(&mut damage.disk, false)?;
+        is_rehearsed.then(|| mend(&mut RecordingDisk::new(&mut corrupted.disk, true), true)).transpose()?;
+    ensure!(corrupted.disk.held_bytes() == held, "the dry run wrote to the disk");
+    let (outcome, findings) = mend(&mut corrupted.disk, false)?;
     ensure!(outcome.repaired > 0 && outcome.left == 0 && !outcome.is_marked, "{outcome:?} {findings:#?}");
-    ensure!(rehearsed.is_none_or(|(dry, _)| dry.left == outcome.repaired), "a dry run finds something else");
-    let mut disk = std::mem::replace(&mut damage.disk, Overlay::new(damage.specimen));
-    damage
+    ensure!(
+        rehearsed.is_none_or(|(dry, _)| dry.left == outcome.repaired),
+        "the dry run's findings differ from the repairs"
+    );
+    let mut disk = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
+    corrupted
         .specimen
-        .judge(&mut disk, &damage)
+        .judge(&mut disk, &corrupted)
         .with_context(|| format!("after {:#?}", &findings[..findings.len().min(4)]))
 }
 
 #[test]
 fn clean_file_system_is_not_modified() {
     for is_small in [false, true] {
-        // A specimen refuses writes.
+        // A fixture rejects writes.
         assert_eq!(mend(&mut FsFixture::get(is_small), false).unwrap().1, []);
     }
 }
@@ -42,9 +45,9 @@ fn clean_file_system_is_not_modified() {
 #[test]
 fn every_corruption_is_detected_and_repaired() {
     let failed = |seed| {
-        let damage = CorruptedImage::new(seed);
-        let name = damage.name;
-        repaired(damage, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
+        let corrupted = CorruptedImage::new(seed);
+        let name = corrupted.name;
+        repaired(corrupted, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
     };
     let failures: Vec<String> = seeds(200).filter_map(failed).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -53,42 +56,45 @@ fn every_corruption_is_detected_and_repaired() {
 #[test]
 fn repair_does_not_allocate_blocks_wrongly_marked_free() {
     for seed in 0..2 {
-        let mut damage =
-            CorruptedImage::by_name("a broken table, and another's leaf as free", seed == 0, seed);
+        let mut corrupted = CorruptedImage::by_name(
+            "a broken table, and another directory's leaf marked free",
+            seed == 0,
+            seed,
+        );
         // Clear the bitmaps, so that the leaves look like free blocks to the allocator.
-        for index in &damage.specimen.system.groups {
-            let bytes = damage.specimen.system.geometry.bytes();
-            damage.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
+        for index in &corrupted.specimen.system.groups {
+            let bytes = corrupted.specimen.system.geometry.bytes();
+            corrupted.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
         }
-        let (outcome, _) = mend(&mut damage.disk, false).unwrap();
+        let (outcome, _) = mend(&mut corrupted.disk, false).unwrap();
         assert_eq!(outcome.left, 0);
-        let mut before = damage.specimen;
+        let mut before = corrupted.specimen;
         let mut changed = 0;
-        for leaf in damage.specimen.owned.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
-            let bytes = damage.specimen.system.geometry.bytes();
+        for leaf in corrupted.specimen.owned.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
+            let bytes = corrupted.specimen.system.geometry.bytes();
             let (mut old, mut new) = (vec![0; bytes as usize], vec![0; bytes as usize]);
             before.read(leaf.at * bytes, &mut old).unwrap();
-            damage.disk.read(leaf.at * bytes, &mut new).unwrap();
+            corrupted.disk.read(leaf.at * bytes, &mut new).unwrap();
             changed += u32::from(old != new);
         }
-        assert!(changed <= 1, "{changed} leaves were overwritten; one was named by nothing");
+        assert!(changed <= 1, "{changed} leaves were overwritten, but only one was unreferenced");
     }
 }
 
 #[test]
 fn resource_groups_are_recovered_without_index_and_headers() {
     for is_small in [false, true] {
-        let specimen = FsFixture::get(is_small);
-        let (groups, bytes) = (&specimen.system.groups, specimen.system.geometry.bytes());
+        let fixture = FsFixture::get(is_small);
+        let (groups, bytes) = (&fixture.system.groups, fixture.system.geometry.bytes());
         for (first, step) in
             [(0, 3), (1, 3), (2, 3), (0, 1)].into_iter().filter(|(_, step)| is_small || *step > 1)
         {
-            let mut damage = CorruptedImage::by_name("no index", is_small, 0);
+            let mut corrupted = CorruptedImage::by_name("no index", is_small, 0);
             for index in groups.iter().skip(first).step_by(step) {
-                damage.disk.write(index.addr * bytes, &vec![0; bytes as usize]).unwrap();
+                corrupted.disk.write(index.addr * bytes, &vec![0; bytes as usize]).unwrap();
             }
-            repaired(damage, false)
-                .unwrap_or_else(|error| panic!("{bytes}: from {first} by {step}: {error:#}"));
+            repaired(corrupted, false)
+                .unwrap_or_else(|error| panic!("{bytes}: first group {first}, step {step}: {error:#}"));
         }
     }
 }
@@ -119,18 +125,18 @@ fn truncated_device_is_refused() {
 
 #[test]
 fn repair_without_free_space_reports_it_and_stays_mountable() {
-    let mut damage = CorruptedImage::by_name("de_inum.no_addr", false, 1);
-    for index in &damage.specimen.system.groups {
-        let mut block = damage.specimen.block(index.addr);
+    let mut corrupted = CorruptedImage::by_name("de_inum.no_addr", false, 1);
+    for index in &corrupted.specimen.system.groups {
+        let mut block = corrupted.specimen.block(index.addr);
         Group { flags: NO_ALLOCATION, ..Group::read(&block) }.seal(&mut block);
-        damage.disk.write(index.addr * 4096, &block).unwrap();
+        corrupted.disk.write(index.addr * 4096, &block).unwrap();
     }
-    let (outcome, findings) = mend(&mut damage.disk, false).unwrap();
+    let (outcome, findings) = mend(&mut corrupted.disk, false).unwrap();
     assert_eq!((outcome.left, outcome.is_marked), (1, false));
     assert!(findings.iter().any(|finding| finding.remedy.starts_with("Remove files")), "{findings:#?}");
-    let faults = gfs2_check::check(&mut damage.disk).unwrap().faults;
+    let faults = gfs2_check::check(&mut corrupted.disk).unwrap().faults;
     assert!(
-        faults.iter().all(|fault| ["names of the inode", "di_nlink"].contains(&fault.field)),
+        faults.iter().all(|fault| ["the number of links to the inode", "di_nlink"].contains(&fault.field)),
         "{faults:#?}"
     );
 }
@@ -146,7 +152,7 @@ fn journal_is_replayed_before_repair() {
     let mut disk = mount.abandon();
     for is_dry_run in [true, false] {
         let (_, findings) = mend(&mut disk, is_dry_run).unwrap();
-        assert_eq!(findings.iter().map(|finding| finding.remedy).collect::<Vec<_>>(), ["Replay it"]);
+        assert_eq!(findings.iter().map(|finding| finding.remedy).collect::<Vec<_>>(), ["Replay the journal"]);
     }
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(12, 0)).unwrap();
     assert_eq!(crate::tree(&mut mount).unwrap(), before);
@@ -176,7 +182,7 @@ impl<D: Disk> Disk for RecordingDisk<D> {
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        assert!(!self.is_read_only, "a write at byte {at}");
+        assert!(!self.is_read_only, "write to a read-only disk at byte {at}");
         self.writes.push((at, bytes.to_vec(), self.flushes));
         self.disk.write(at, bytes)
     }
@@ -190,23 +196,23 @@ impl<D: Disk> Disk for RecordingDisk<D> {
 /// Of the unflushed writes, the last one survives, along with a random subset of the others.
 #[test]
 fn repair_survives_power_cut_at_every_write() {
-    let sorts = [
+    let kinds = [
         "a lost table",
-        "content that two claim",
-        "a circle",
+        "a data block with two owners",
+        "a directory cycle",
         "every third header, and no index",
         "a lost master directory",
     ];
-    for seed in seeds(sorts.len() as u64) {
-        let mut damage = sorts
+    for seed in seeds(kinds.len() as u64) {
+        let mut corrupted = kinds
             .get(seed as usize)
             .map_or_else(|| CorruptedImage::new(seed), |name| CorruptedImage::by_name(name, false, seed));
-        let mut broken = std::mem::replace(&mut damage.disk, Overlay::new(damage.specimen));
+        let mut broken = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
         let mut recorder = RecordingDisk::new(&mut broken, false);
         mend(&mut recorder, false).unwrap();
         let (writes, mut random) = (recorder.writes, SeededRandom::new(seed));
         for last in 0..writes.len() - 1 {
-            let what = format!("seed {seed}, {}: write {last} of {}", damage.name, writes.len());
+            let what = format!("seed {seed}, {}: write {last} of {}", corrupted.name, writes.len());
             let mut disk = Overlay::new(&mut broken);
             for (number, (at, bytes, flushes)) in writes[..=last].iter().enumerate() {
                 if number == last || *flushes < writes[last].2 || random.below(2) == 0 {
@@ -218,7 +224,10 @@ fn repair_survives_power_cut_at_every_write() {
             assert_eq!(&protocol, b"fsck_", "{what}");
             let (outcome, findings) = mend(&mut disk, false).unwrap();
             assert_eq!(outcome.left, 0, "{what}: {findings:#?}");
-            damage.specimen.judge(&mut disk, &damage).unwrap_or_else(|error| panic!("{what}: {error:#}"));
+            corrupted
+                .specimen
+                .judge(&mut disk, &corrupted)
+                .unwrap_or_else(|error| panic!("{what}: {error:#}"));
         }
     }
 }
@@ -227,12 +236,12 @@ fn repair_survives_power_cut_at_every_write() {
 #[test]
 fn single_run_repairs_random_corruption() {
     let failed = |seed: u64| {
-        let (mut random, specimen) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
-        let (system, mut disk) = (&specimen.system, Overlay::new(specimen));
+        let (mut random, fixture) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
+        let (system, mut disk) = (&fixture.system, Overlay::new(fixture));
         let mut blocks: Vec<u64> =
-            specimen.owned.iter().filter(|block| block.kind.is_some()).map(|block| block.at).collect();
+            fixture.owned.iter().filter(|block| block.kind.is_some()).map(|block| block.at).collect();
         blocks.extend(
-            specimen.lines.iter().filter(|line| line.inode.size > 100).map(|line| line.inode.inum.addr),
+            fixture.lines.iter().filter(|line| line.inode.size > 100).map(|line| line.inode.inum.addr),
         );
         let mut own =
             vec![system.superblock.block(), system.journals[0].addr, system.nodes[0].quota_change.addr];

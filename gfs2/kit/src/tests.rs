@@ -47,8 +47,8 @@ const UNCHECKED_FIELDS: [&str; 26] = [
 #[test]
 fn every_corrupted_field_is_detected() {
     let mut disk = (24 << 20, SparseBytes::default());
-    let wishes = Wishes { block_bytes: BLOCK as u32, ..Wishes::default() };
-    MkfsPlan::new(disk.0, wishes).unwrap().write(&mut disk, &mut |_| ()).unwrap();
+    let options = Wishes { block_bytes: BLOCK as u32, ..Wishes::default() };
+    MkfsPlan::new(disk.0, options).unwrap().write(&mut disk, &mut |_| ()).unwrap();
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();
     fill(&mut mount, b"all", 2000).unwrap();
     let system = mount.file_system().system().clone();
@@ -72,14 +72,14 @@ fn every_corrupted_field_is_detected() {
     for (kind, start, fields) in parts {
         // Start after the journal, which holds older copies of the blocks.
         let from = system.groups[0].end();
-        let is_it = |disk: &mut dyn Disk, at: u64| {
+        let is_match = |disk: &mut dyn Disk, at: u64| {
             let mut block = [0; BLOCK as usize];
             disk.read(at * BLOCK, &mut block).unwrap();
             // Require a non-empty record.
             MetaType::of(&block) == Some(kind)
                 && (start == 0 || block[start..].iter().take(16).any(|byte| *byte != 0))
         };
-        let blocks: Vec<u64> = (from..system.blocks).filter(|at| is_it(&mut disk, *at)).collect();
+        let blocks: Vec<u64> = (from..system.blocks).filter(|at| is_match(&mut disk, *at)).collect();
         assert!(!blocks.is_empty(), "{kind:?}");
         for (number, field) in header.iter().filter(|_| start == 0).chain(fields).enumerate() {
             if UNCHECKED_FIELDS.contains(&field.name) {
@@ -88,11 +88,11 @@ fn every_corrupted_field_is_detected() {
             // Freed blocks keep their old contents, so try several blocks until one is in use.
             let is_found = (0..8).any(|try_| {
                 let at = blocks[(number * 7 + try_ * 13) % blocks.len()];
-                let place = at * BLOCK + (start + field.at + field.bytes - 1) as u64;
+                let offset = at * BLOCK + (start + field.at + field.bytes - 1) as u64;
                 let mut changed = Overlay::new(&mut disk);
                 let mut byte = [0];
-                changed.read(place, &mut byte).unwrap();
-                changed.write(place, &[byte[0] ^ 0x41]).unwrap();
+                changed.read(offset, &mut byte).unwrap();
+                changed.write(offset, &[byte[0] ^ 0x41]).unwrap();
                 tried += 1;
                 !check(&mut changed).is_ok_and(|report| report.is_clean())
             });

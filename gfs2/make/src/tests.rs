@@ -58,7 +58,7 @@ fn default_journal_sizes_match_mkfs_gfs2() {
     ] {
         let plan = MkfsPlan::new(gib << 30, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() })
             .unwrap();
-        assert_eq!(plan.journal_mib, mib, "{gib} GiB, blocks of {block_bytes}");
+        assert_eq!(plan.journal_mib, mib, "{gib} GiB, block size {block_bytes}");
     }
 }
 
@@ -73,7 +73,7 @@ fn invalid_options_are_rejected_with_valid_values() {
     assert!(refused(99, &|o| o.block_bytes = 1000).contains("power of two"));
     assert!(refused(99, &|o| o.journals = 0).contains("1 to 256"));
     assert!(refused(99, &|o| o.journal_mib = Some(7)).contains("8 to 1024"));
-    assert!(refused(99, &|o| o.blocks = Some(1 << 40)).contains("which the device has"));
+    assert!(refused(99, &|o| o.blocks = Some(1 << 40)).contains("the size of the device"));
     assert!(refused(99, &|o| o.lock_protocol = "lock_gulm".into()).contains("lock_dlm"));
     for table in ["", "x", "a:b:c", "a b:c", ":x"] {
         let options = MkfsOptions {

@@ -14,7 +14,7 @@ const BLOCK: usize = 512;
 const BLOCKS: u64 = 1000;
 
 fn names(block: &mut [u8], start: usize) {
-    let right = |block: &[u8]| {
+    let parse = |block: &[u8]| {
         let names: Result<Vec<_>, _> = dirents::entries(1, block, start)
             .map(|entry| entry.map(|entry| (entry.is_used(), entry.name.to_vec())))
             .collect();
@@ -22,22 +22,22 @@ fn names(block: &mut [u8], start: usize) {
             names.into_iter().filter_map(|(used, name)| used.then_some(name)).collect::<Vec<_>>()
         })
     };
-    let Some(before) = right(block) else { return };
+    let Some(before) = parse(block) else { return };
     let inum = Inum { formal: 5, addr: 9 };
     if dirents::insert(block, start, inum, InodeType::File, b"new") {
-        let names = right(block).expect("a name was added to names that were right");
+        let names = parse(block).expect("the entries are still valid after an insert");
         assert_eq!(names.len(), before.len() + 1);
-        let place = dirents::entries(1, block, start)
+        let position = dirents::entries(1, block, start)
             .flatten()
             .find(|entry| entry.dirent.inum == inum && entry.name == b"new");
-        let at = place.expect("the name is there").at;
+        let at = position.expect("the inserted entry exists").at;
         dirents::remove(block, start, at);
-        assert_eq!(right(block).map(|names| names.len()), Some(before.len()));
+        assert_eq!(parse(block).map(|names| names.len()), Some(before.len()));
     }
 }
 
 fn values(block: &mut [u8]) {
-    let right = |block: &[u8]| {
+    let parse = |block: &[u8]| {
         let list: Result<Vec<_>, _> = xattr::entries(1, block, FORMAT_XATTR)
             .map(|entry| {
                 entry.map(|entry| (entry.at, entry.space, entry.name.to_vec(), entry.blocks().count()))
@@ -45,15 +45,15 @@ fn values(block: &mut [u8]) {
             .collect();
         list.ok().map(|list| list.into_iter().filter(|entry| entry.1.is_some()).collect::<Vec<_>>())
     };
-    let Some(before) = right(block) else { return };
+    let Some(before) = parse(block) else { return };
     for content in [XattrStorage::Stuffed(b"value"), XattrStorage::Blocks(900, &[3, 4])] {
         if xattr::insert(block, FORMAT_XATTR, XattrNamespace::User, b"a name", content) {
-            let after = right(block).expect("an attribute was added to attributes that were right");
+            let after = parse(block).expect("the attributes are still valid after an insert");
             assert_eq!(after.len(), before.len() + 1);
             let new =
                 after.iter().find(|entry| !before.iter().any(|old| old.0 == entry.0)).unwrap_or(&after[0]);
             xattr::remove(block, FORMAT_XATTR, new.0);
-            assert_eq!(right(block).map(|list| list.len()), Some(before.len()));
+            assert_eq!(parse(block).map(|list| list.len()), Some(before.len()));
         }
     }
 }
@@ -79,8 +79,9 @@ pub fn fuzz(input: &[u8]) {
     let index = Index::read(&block);
     if index.check(1, geometry, BLOCKS).first().is_ok() {
         for at in index.data0..index.end() {
-            let (part, place) = index.place(geometry, at).expect("a block of the group has a place");
-            assert!(part < index.data0 && (place as usize) < BLOCK * 4);
+            let (part, position) =
+                index.place(geometry, at).expect("every block of the group has a bitmap slot");
+            assert!(part < index.data0 && (position as usize) < BLOCK * 4);
         }
     }
     drop(Group::read(&block).check(&block, &index, None));

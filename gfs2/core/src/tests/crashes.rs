@@ -72,11 +72,11 @@ impl Disk for VolatileDisk<'_> {
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        let mut medium = self.medium.borrow_mut();
-        medium.tick()?;
+        let mut storage = self.medium.borrow_mut();
+        storage.tick()?;
         self.now.write(at, bytes);
         let descriptor = Descriptor::read(bytes);
-        if medium.mutation == Some(Mutation::Reviving)
+        if storage.mutation == Some(Mutation::Reviving)
             && MetaType::of(bytes) == Some(MetaType::LogDescriptor)
             && descriptor.kind == REVOKES
         {
@@ -88,19 +88,19 @@ impl Disk for VolatileDisk<'_> {
         for at in (first..at + bytes.len() as u64).step_by(SECTOR) {
             let mut sector = [0; SECTOR];
             self.now.read(at, &mut sector);
-            medium.loose.push((at, sector));
+            storage.loose.push((at, sector));
         }
         Ok(())
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
-        let mut medium = self.medium.borrow_mut();
-        medium.tick()?;
-        if medium.mutation == Some(Mutation::Careless) {
+        let mut storage = self.medium.borrow_mut();
+        storage.tick()?;
+        if storage.mutation == Some(Mutation::Careless) {
             return Ok(());
         }
-        for (at, sector) in std::mem::take(&mut medium.loose) {
-            medium.bytes.write(at, &sector);
+        for (at, sector) in std::mem::take(&mut storage.loose) {
+            storage.bytes.write(at, &sector);
         }
         Ok(())
     }
@@ -123,16 +123,16 @@ fn cut_off(seed: u64, mutation: Mutation) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
-    let medium = RefCell::new(VolatileDiskState {
+    let storage = RefCell::new(VolatileDiskState {
         bytes,
         loose: Vec::new(),
         left: u64::MAX,
         mutation: Some(mutation),
     });
-    let disk = VolatileDisk { size: start.0, now: start.1, medium: &medium };
+    let disk = VolatileDisk { size: start.0, now: start.1, medium: &storage };
     let mut mount = mounted(disk);
     let mut model = Model::new(root(&mount));
-    medium.borrow_mut().left = random.below(3000);
+    storage.borrow_mut().left = random.below(3000);
     // The state at the last sync and after each later operation. The recovered file system must match one of them.
     let mut states = vec![model.clone()];
     loop {
@@ -153,19 +153,19 @@ fn cut_off(seed: u64, mutation: Mutation) {
         }
     }
     drop(mount);
-    look_at(start.0, medium.into_inner(), &mut random, &states, &model);
+    look_at(start.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 /// Cuts power and checks that, after journal replay, the file system is consistent and matches one of `states`.
 fn look_at(
     size: u64,
-    mut medium: VolatileDiskState,
+    mut storage: VolatileDiskState,
     random: &mut SeededRandom,
     states: &[Model],
     last: &Model,
 ) {
-    medium.cut(random);
-    let mut disk = (size, medium.bytes);
+    storage.cut(random);
+    let mut disk = (size, storage.bytes);
     let report = checked(&mut disk);
     assert_eq!(report.faults, []);
     let mut mount = mounted(disk);
@@ -195,10 +195,11 @@ fn overlapping(seed: u64) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
-    let medium = RefCell::new(VolatileDiskState { bytes, loose: Vec::new(), left: u64::MAX, mutation: None });
-    let mut mount = mounted(VolatileDisk { size: start.0, now: start.1, medium: &medium });
+    let storage =
+        RefCell::new(VolatileDiskState { bytes, loose: Vec::new(), left: u64::MAX, mutation: None });
+    let mut mount = mounted(VolatileDisk { size: start.0, now: start.1, medium: &storage });
     let mut model = Model::new(root(&mount));
-    medium.borrow_mut().left = random.below(2000);
+    storage.borrow_mut().left = random.below(2000);
     let mut rounds = random.below(60);
     let mut states = vec![model.clone()];
     // Files with data writes in flight.
@@ -243,7 +244,7 @@ fn overlapping(seed: u64) {
     }
     model.written.extend(unsure);
     drop(mount);
-    look_at(start.0, medium.into_inner(), &mut random, &states, &model);
+    look_at(start.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 #[test]

@@ -29,8 +29,8 @@ pub(super) struct ModelInode {
 
 impl ModelInode {
     fn cut(&mut self, from: u64, to: u64) {
-        for (place, content) in DATA_OFFSETS.iter().zip(&mut self.content) {
-            let range = |at: u64| at.saturating_sub(*place).min(LENGTH * 2) as usize;
+        for (base_offset, content) in DATA_OFFSETS.iter().zip(&mut self.content) {
+            let range = |at: u64| at.saturating_sub(*base_offset).min(LENGTH * 2) as usize;
             Rc::make_mut(content)[range(from)..range(to)].fill(0);
         }
     }
@@ -161,17 +161,17 @@ fn renamed<D: Disk>(
     let rename = |change: &mut FsChange<'_>| namespace::rename(change, (from, &old), (to, &new), taken);
     let Ok(gone) = io(mount.change(&[], rename))? else { return Ok(()) };
     let moved = model.nodes[&from].names[&old];
-    let there = model.nodes[&to].names.get(&new).copied();
-    if there == Some(moved) {
+    let existing = model.nodes[&to].names.get(&new).copied();
+    if existing == Some(moved) {
         return Ok(());
     }
     model.node(to).names.insert(new, moved);
-    match there.filter(|_| exchange) {
-        Some(there) => drop(model.node(from).names.insert(old, there)),
+    match existing.filter(|_| exchange) {
+        Some(existing) => drop(model.node(from).names.insert(old, existing)),
         None => drop(model.node(from).names.remove(&old)),
     }
-    if let Some(there) = there {
-        model.drop_link(there);
+    if let Some(existing) = existing {
+        model.drop_link(existing);
     }
     mount.release(gone)
 }
@@ -248,9 +248,9 @@ fn changed<D: Disk>(
                 node.size = if length > 0 { node.size.max(end) } else { node.size };
             } else {
                 // The write may have partly succeeded.
-                let there = mount.read(at, offset, length as usize)?;
-                Rc::make_mut(&mut node.content[which])[start as usize..start as usize + there.len()]
-                    .copy_from_slice(&there);
+                let existing = mount.read(at, offset, length as usize)?;
+                Rc::make_mut(&mut node.content[which])[start as usize..start as usize + existing.len()]
+                    .copy_from_slice(&existing);
                 node.size = mount.look(|view| view.inode(at))?.size;
             }
         }
@@ -281,9 +281,11 @@ pub(super) fn compare<D: Disk>(
         }
         if !is_directory(node.mode) {
             same(&inode.size, &node.size, "size", at)?;
-            for (place, content) in DATA_OFFSETS.iter().zip(&node.content).filter(|_| !but.contains(&at)) {
-                let found = mount.read(at, *place, content.len()).unwrap();
-                let wanted = node.size.saturating_sub(*place).min(content.len() as u64) as usize;
+            for (base_offset, content) in
+                DATA_OFFSETS.iter().zip(&node.content).filter(|_| !but.contains(&at))
+            {
+                let found = mount.read(at, *base_offset, content.len()).unwrap();
+                let wanted = node.size.saturating_sub(*base_offset).min(content.len() as u64) as usize;
                 same(&found[..], &content[..wanted], "content", at)?;
             }
             continue;

@@ -27,7 +27,7 @@ fn files_work_at_every_metadata_tree_height() {
                 mount.write(at, size - 1, b"x").unwrap();
             }
             let inode = mount.look(|view| view.inode(at)).unwrap();
-            assert_eq!((inode.size, inode.height), (*size, *height), "blocks of {block_bytes}");
+            assert_eq!((inode.size, inode.height), (*size, *height), "block size {block_bytes}");
             let from = size.saturating_sub(9);
             let mut end = vec![0; (size - from) as usize];
             end.last_mut().into_iter().for_each(|last| *last = b'x');
@@ -92,8 +92,8 @@ fn xattrs_of_all_sizes_round_trip() {
         let mut mount = mounted(made(24, block_bytes, 1));
         let top = root(&mount);
         let at = create(&mut mount, top, b"f", FILE).unwrap();
-        let most = if block_bytes == 512 { 20_000 } else { 65536 };
-        let sizes = [0, 1, 200, 450, 500, 3000, 4030, 4060, 9000, most];
+        let max = if block_bytes == 512 { 20_000 } else { 65536 };
+        let sizes = [0, 1, 200, 450, 500, 3000, 4030, 4060, 9000, max];
         let name = |number: usize| {
             let space = ["user.", "trusted.", "security.", "system."][number % 4];
             format!("{space}{}", "n".repeat(1 + number * 9)).into_bytes()
@@ -166,8 +166,8 @@ fn file_system_fills_to_last_block_and_frees_on_delete() {
         mount.release(gone).unwrap();
     }
     // The directory keeps its leaves.
-    let kept = mount.look(|view| view.inode(top)).unwrap().blocks as i64 - 1;
-    assert_eq!(free(&mut mount), before - kept);
+    let retained = mount.look(|view| view.inode(top)).unwrap().blocks as i64 - 1;
+    assert_eq!(free(&mut mount), before - retained);
     assert_eq!(check(&mut mount.close().unwrap()).unwrap().faults, []);
 }
 

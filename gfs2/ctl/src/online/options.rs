@@ -323,7 +323,7 @@ mod tests {
         );
         assert_eq!(
             format!("{:#}", read("commit=soon").unwrap_err()),
-            "commit=soon: \"soon\" is no whole number"
+            "commit=soon: \"soon\" is not a whole number"
         );
         for text in
             ["hostdata=jd=1", "quota=yes", "context=\"a,ro", "data=journal", "acl=0", "minor=0", "meta"]

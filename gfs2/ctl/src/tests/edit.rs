@@ -5,7 +5,7 @@ use crate::edit::run;
 fn inspection_works_while_file_system_is_mounted() {
     let image = ImageFile::made("-t c:f");
     let _mount = image.in_use();
-    for (line, words) in [
+    for (line, expected) in [
         ("sb", "  sb_locktable          c:f\n"),
         (
             "master size",
@@ -21,17 +21,17 @@ fn inspection_works_while_file_system_is_mounted() {
         ("sb -x", "00010000 01161970 00000001 "),
     ] {
         let (code, out, err) = image.run(run, &format!("-p {line} IMAGE"), "");
-        assert!(code == 0 && out.contains(words), "{line}: {out}{err}");
+        assert!(code == 0 && out.contains(expected), "{line}: {out}{err}");
     }
-    for (line, code, words) in [
-        ("IMAGE", 1, "no editor"),
-        ("savemeta IMAGE x", 1, "savemeta is not there"),
-        ("-p root field di_size 7 IMAGE", 1, "no new values"),
+    for (line, code, expected) in [
+        ("IMAGE", 1, "interactive mode is not supported"),
+        ("savemeta IMAGE x", 1, "savemeta is not supported"),
+        ("-p root field di_size 7 IMAGE", 1, "changing values is not supported"),
         ("-p rg 9 IMAGE", 1, "has 2"),
         ("-p 99999 IMAGE", 255, "has 10240"),
-        ("-p journal7 IMAGE", 255, "no journal7"),
+        ("-p journal7 IMAGE", 255, "journal7 is missing from the directory"),
     ] {
         let (found, _, err) = image.run(run, line, "");
-        assert!(found == code && err.contains(words), "{line}: {found} {err}");
+        assert!(found == code && err.contains(expected), "{line}: {found} {err}");
     }
 }

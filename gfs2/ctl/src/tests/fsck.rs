@@ -40,7 +40,10 @@ fn prompt_answers_control_repairs() {
     assert_eq!(image.run(run, "-q IMAGE", ""), (0, String::new(), String::new()));
     image.change_root(|root| (root.links, root.entries) = (7, 9));
     let (code, out, _) = image.run(run, "-n IMAGE", "");
-    assert!(code == 4 && out.contains("di_nlink is 7; it has to be 2.\n  Set it: not done\n"), "{out}");
+    assert!(
+        code == 4 && out.contains("di_nlink is 7; it must be 2.\n  Correct the value: not done\n"),
+        "{out}"
+    );
     assert_eq!(image.run(run, "IMAGE", "").0, 32);
     let (code, out, _) = image.run(run, "IMAGE", "n\n");
     assert!(code == 4 && out.contains("0 repaired, 2 left") && out.contains("was declined"), "{out}");
@@ -48,8 +51,8 @@ fn prompt_answers_control_repairs() {
     assert!(code == 4 && out.contains("1 repaired, 1 left"), "{out}");
     assert_eq!(image.protocol(), "lock_nolock");
     let (code, out, _) = image.run(run, "-y --json IMAGE", "");
-    let said: serde_json::Value = serde_json::from_str(&out).unwrap();
-    assert_eq!((code, &said["findings"][0]["field"], &said["left"]), (1, &"di_nlink".into(), &0.into()));
+    let output: serde_json::Value = serde_json::from_str(&out).unwrap();
+    assert_eq!((code, &output["findings"][0]["field"], &output["left"]), (1, &"di_nlink".into(), &0.into()));
     assert_eq!(image.run(run, "-n IMAGE", "").0, 0);
 }
 
@@ -80,7 +83,7 @@ fn fsck_refuses_bad_usage_busy_device_and_foreign_file_system() {
     device.write(0, b"XFSB").unwrap();
     drop(device);
     let (code, _, err) = image.run(run, "-y IMAGE", "");
-    assert!(code == 8 && err.contains("looks like xfs"), "{err}");
+    assert!(code == 8 && err.contains("appears to contain xfs"), "{err}");
     let (code, _, err) = ImageFile::empty(2).run(run, "-y IMAGE", "");
     assert!(code == 8 && err.contains("no GFS2 file system"), "{err}");
 }

@@ -35,7 +35,7 @@ UUID:                      00112233-4455-6677-8899-aabbccddeeff
 #[test]
 fn mkfs_errors_state_valid_values() {
     let image = ImageFile::empty(40);
-    for (line, code, words) in [
+    for (line, code, expected) in [
         ("IMAGE", 255, "-t CLUSTER:NAME"),
         ("-t a.b:c IMAGE", 255, "invalid character '.'"),
         ("-t c:f -J 7 IMAGE", 255, "8 to 1024"),
@@ -46,7 +46,7 @@ fn mkfs_errors_state_valid_values() {
         ("-t c:f IMAGE.not", 1, "IMAGE.not: No such file or directory\n"),
     ] {
         let (found, _, err) = image.run(run, &format!("-O {line}"), "");
-        assert!(found == code && err.contains(words), "{line}: {found} {err}");
+        assert!(found == code && err.contains(expected), "{line}: {found} {err}");
     }
     let _mount = image.in_use();
     let (code, _, err) = image.run(run, "-O -t c:f IMAGE", "");

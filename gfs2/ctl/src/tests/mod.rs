@@ -38,8 +38,8 @@ impl ImageFile {
 
     /// Runs a command. `IMAGE` stands for the image's path, both in `line` and in the output.
     fn run(&self, command: Command, line: &str, input: &str) -> (i32, String, String) {
-        let words = std::iter::once("command").chain(line.split_whitespace());
-        let args: Vec<String> = words.map(|word| word.replace("IMAGE", &self.path)).collect();
+        let arguments = std::iter::once("command").chain(line.split_whitespace());
+        let args: Vec<String> = arguments.map(|word| word.replace("IMAGE", &self.path)).collect();
         let (code, out, err) = Terminal::capture(self.folder.root(), input, |t| command(&args, t));
         (code, out.replace(&self.path, "IMAGE"), err.replace(&self.path, "IMAGE"))
     }

@@ -14,7 +14,7 @@ use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Disk, Overlay};
 use plinth_gfs2_kit::{FileDisk, ListingLine, fill, tree};
 
-/// Tries our GFS2 on an image.
+/// Run Plinth's GFS2 implementation on an image file
 #[derive(Parser)]
 #[command(name = "gfs2-try")]
 struct Cli {
@@ -24,50 +24,50 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Job {
-    /// Makes a file system in a new file
+    /// Create a file system in a new file
     Make {
-        /// The file
+        /// The image file
         image: PathBuf,
-        /// How large it is to be
+        /// Size in MiB
         #[arg(long, default_value_t = 256)]
         mib: u64,
-        /// Bytes of a block
+        /// Block size in bytes
         #[arg(long, default_value_t = 4096)]
         block: u32,
-        /// How many journals
+        /// Number of journals
         #[arg(long, default_value_t = 1)]
         journals: u32,
     },
-    /// Checks an image, and leaves it as it is
+    /// Check an image without modifying it
     Check {
-        /// The file
+        /// The image file
         image: PathBuf,
-        /// Checks what it is once its journals are replayed
+        /// Check the state after journal replay
         #[arg(long)]
         replay: bool,
     },
-    /// Fills a file system with something of everything
+    /// Fill a file system with a tree that uses every feature
     Fill {
-        /// The file
+        /// The image file
         image: PathBuf,
-        /// The directory to make for it
+        /// The directory to create for the tree
         #[arg(long, default_value = "ours")]
         name: String,
-        /// Names in the largest directory
+        /// Number of entries in the largest directory
         #[arg(long, default_value_t = 2000)]
         names: usize,
-        /// Leaves the journal as after a power cut
+        /// Leave the journal dirty, as after a power cut
         #[arg(long)]
         cut: bool,
     },
-    /// Says what is in a file system, a line for each name: number, mode, links, owner, group, size, blocks of 512 bytes, time, digest, path, attributes
+    /// List each path of a file system: inode number, mode, links, owner, group, size, 512-byte blocks, time, digest, path, attributes
     List {
-        /// The file
+        /// The image file
         image: PathBuf,
         /// The journal to use
         #[arg(long, default_value_t = 0)]
         jid: usize,
-        /// Prints only where that differs from this list
+        /// Print only the differences from this listing
         #[arg(long)]
         compare: Option<PathBuf>,
     },

@@ -62,10 +62,10 @@ pub struct SimCluster {
 impl Drop for SimCluster {
     fn drop(&mut self) {
         self.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Die);
-        for life in self.lives.take() {
-            life.context.completions.abandon();
-            life.node().abandon();
-            life.node.take();
+        for mount in self.lives.take() {
+            mount.context.completions.abandon();
+            mount.node().abandon();
+            mount.node.take();
         }
     }
 }
@@ -143,41 +143,42 @@ impl SimCluster {
 
     /// Returns the mounts that are still running.
     pub fn running(&self) -> Vec<Rc<SimMount>> {
-        self.lives.borrow().iter().filter(|life| !life.is_dead.get()).cloned().collect()
+        self.lives.borrow().iter().filter(|mount| !mount.is_dead.get()).cloned().collect()
     }
 
-    /// Schedules an event to arrive no earlier than `least`, and returns its arrival time.
-    fn carry(&self, least: Mono, event: SimEvent) -> Mono {
-        let at = least.max(self.now() + Duration::from_micros(self.delay()));
+    /// Schedules an event to arrive no earlier than `earliest`, and returns its arrival time.
+    fn carry(&self, earliest: Mono, event: SimEvent) -> Mono {
+        let at = earliest.max(self.now() + Duration::from_micros(self.delay()));
         self.time.borrow_mut().at(at, event);
         at
     }
 
-    fn on_wire(&self, wire: (MountIndex, Glock, bool), least: Mono, event: SimEvent) -> Mono {
+    fn on_wire(&self, wire: (MountIndex, Glock, bool), earliest: Mono, event: SimEvent) -> Mono {
         let mut wires = self.wires.borrow_mut();
         let last = wires.entry(wire).or_default();
-        *last = self.carry(least.max(*last), event);
+        *last = self.carry(earliest.max(*last), event);
         *last
     }
 
-    pub fn wish(&self, life: &SimMount, wish: GlockRequest) {
-        self.note(life.who, format_args!("asks {}", short(&wish)));
-        let at = self.on_wire((life.who, about(wish), true), Mono::ZERO, SimEvent::Wish(life.who, wish));
-        life.wishes_at.set(life.wishes_at.get().max(at));
+    pub fn wish(&self, mount: &SimMount, request: GlockRequest) {
+        self.note(mount.who, format_args!("requests {}", short(&request)));
+        let at =
+            self.on_wire((mount.who, about(request), true), Mono::ZERO, SimEvent::Wish(mount.who, request));
+        mount.wishes_at.set(mount.wishes_at.get().max(at));
     }
 
     /// Sends an event, ordered after everything that the node has already sent.
-    pub fn send(&self, life: &SimMount, event: SimEvent) {
-        life.wishes_at.set(self.carry(life.wishes_at.get(), event));
+    pub fn send(&self, mount: &SimMount, event: SimEvent) {
+        mount.wishes_at.set(self.carry(mount.wishes_at.get(), event));
     }
 
-    fn is_member(&self, life: &SimMount) -> bool {
-        !life.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&life.who)
+    fn is_member(&self, mount: &SimMount) -> bool {
+        !mount.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&mount.who)
     }
 
-    fn announce(&self, told: &NodeEvent) {
-        for life in self.running().iter().filter(|life| self.is_member(life) && life.node().is_shared()) {
-            life.news_at.set(self.carry(life.news_at.get(), SimEvent::Tell(life.who, told.clone())));
+    fn announce(&self, event: &NodeEvent) {
+        for mount in self.running().iter().filter(|mount| self.is_member(mount) && mount.node().is_shared()) {
+            mount.news_at.set(self.carry(mount.news_at.get(), SimEvent::Tell(mount.who, event.clone())));
         }
     }
 
@@ -199,13 +200,13 @@ impl SimCluster {
             | SimEvent::Fear(who, _)
             | SimEvent::Resume(who)
                 if !self.is_member(&self.life(who)) => {}
-            SimEvent::Wish(who, wish) => {
-                self.manager.borrow_mut().take(who, wish, &mut self.random.borrow_mut());
+            SimEvent::Wish(who, request) => {
+                self.manager.borrow_mut().take(who, request, &mut self.random.borrow_mut());
             }
             SimEvent::Say(who, bytes) => self.announce(&NodeEvent::Said(self.life(who).id, bytes)),
             SimEvent::Leave(who) => free(who),
-            SimEvent::Fear(who, families) => {
-                self.manager.borrow_mut().fear(who, families, &mut self.random.borrow_mut());
+            SimEvent::Fear(who, shards) => {
+                self.manager.borrow_mut().fear(who, shards, &mut self.random.borrow_mut());
                 self.announce(&self.awaiting_fence());
             }
             SimEvent::Fence(who) if self.life(who).is_out.get() => {}
@@ -221,9 +222,9 @@ impl SimCluster {
             | SimEvent::Pass(who, ..)
             | SimEvent::Resize(who, ..)
                 if self.life(who).is_dead.get() => {}
-            SimEvent::Tell(who, told) => {
-                self.note(who, format_args!("hears {}", short(&told)));
-                self.life(who).node().hear(told);
+            SimEvent::Tell(who, notification) => {
+                self.note(who, format_args!("receives {}", short(&notification)));
+                self.life(who).node().hear(notification);
             }
             SimEvent::Job(who, number, job) => self.life(who).run_job(number, job),
             SimEvent::Step(who, number) => self.life(who).step_job(number),
@@ -239,10 +240,10 @@ impl SimCluster {
             }
         }
         let out = std::mem::take(&mut self.manager.borrow_mut().out);
-        for (who, glock, told) in out {
-            let life = self.life(who);
-            if self.is_member(&life) {
-                self.on_wire((who, glock, false), life.news_at.get(), SimEvent::Tell(who, told));
+        for (who, glock, notification) in out {
+            let mount = self.life(who);
+            if self.is_member(&mount) {
+                self.on_wire((who, glock, false), mount.news_at.get(), SimEvent::Tell(who, notification));
             }
         }
     }
@@ -251,17 +252,17 @@ impl SimCluster {
     pub fn run_until(&self, end: Mono, mut is_done: impl FnMut() -> bool) -> bool {
         loop {
             let mut deadline = Mono::NEVER;
-            for life in self.running() {
-                let node = life.node();
-                while (life.context.completions.run() > 0) | node.run() | life.go_on_with_passes() {}
+            for mount in self.running() {
+                let node = mount.node();
+                while (mount.context.completions.run() > 0) | node.run() | mount.go_on_with_passes() {}
                 if node.check_mounted().is_err() {
-                    if *node.state.borrow() == MountState::Closed && !life.is_over.get() {
-                        self.oracle.borrow_mut().synced(life.who, u64::MAX, None);
+                    if *node.state.borrow() == MountState::Closed && !mount.is_over.get() {
+                        self.oracle.borrow_mut().synced(mount.who, u64::MAX, None);
                     }
-                    self.write_off(&life);
+                    self.write_off(&mount);
                 }
-                if node.recovery.borrow().has_left && life.users.get() == 0 {
-                    self.stop(&life);
+                if node.recovery.borrow().has_left && mount.users.get() == 0 {
+                    self.stop(&mount);
                 } else {
                     deadline = deadline.min(node.deadline());
                 }
@@ -269,10 +270,10 @@ impl SimCluster {
             if is_done() {
                 return true;
             }
-            let turn =
+            let step =
                 self.time.borrow_mut().next(deadline.min(self.device.next_due().unwrap_or(Mono::NEVER)), end);
             self.device.advance(self.now());
-            match turn {
+            match step {
                 TimelineStep::Event(event) => self.happen(event),
                 TimelineStep::Deadline => {}
                 TimelineStep::Over => return false,
@@ -287,35 +288,35 @@ impl SimCluster {
     /// Runs the simulation until `is_done` returns true, and panics on timeout.
     pub fn reach(&self, what: &str, is_done: impl FnMut() -> bool) {
         if !self.run_until(self.now() + WAIT_TIMEOUT, is_done) {
-            let state = |life: &Rc<SimMount>| {
-                let glocks = life
+            let state = |mount: &Rc<SimMount>| {
+                let glocks = mount
                     .node()
                     .glocks(|view| view.waiters > 0 || view.asked.is_some() || view.wanted.is_some());
                 format!(
                     "{}: {} users, {:?}, {glocks:?}\n",
-                    life.who,
-                    life.users.get(),
-                    life.node().waits_for()
+                    mount.who,
+                    mount.users.get(),
+                    mount.node().waits_for()
                 )
             };
             let nodes: String = self.running().iter().map(state).collect();
-            panic!("{what} does not end\n{}{nodes}", self.manager.borrow().waits());
+            panic!("timed out waiting for {what}\n{}{nodes}", self.manager.borrow().waits());
         }
     }
 
     /// Starts `work` on a node. The returned cell receives its result.
     pub fn begin<T: 'static>(
         &self,
-        life: &Rc<SimMount>,
+        mount: &Rc<SimMount>,
         work: impl AsyncFnOnce(&SimMount) -> T + 'static,
     ) -> Rc<RefCell<Option<T>>> {
-        let (result, theirs) = (Rc::new(RefCell::new(None)), Rc::clone(life));
-        let place = Rc::clone(&result);
-        life.users.set(life.users.get() + 1);
-        life.node().spawn(async move {
-            let value = work(&theirs).await;
-            place.replace(Some(value));
-            theirs.users.set(theirs.users.get() - 1);
+        let (result, task_mount) = (Rc::new(RefCell::new(None)), Rc::clone(mount));
+        let result_cell = Rc::clone(&result);
+        mount.users.set(mount.users.get() + 1);
+        mount.node().spawn(async move {
+            let value = work(&task_mount).await;
+            result_cell.replace(Some(value));
+            task_mount.users.set(task_mount.users.get() - 1);
         });
         result
     }
@@ -325,8 +326,12 @@ impl SimCluster {
         result.take().unwrap()
     }
 
-    pub fn on<T: 'static>(&self, life: &Rc<SimMount>, work: impl AsyncFnOnce(&SimMount) -> T + 'static) -> T {
-        self.finish(&self.begin(life, work))
+    pub fn on<T: 'static>(
+        &self,
+        mount: &Rc<SimMount>,
+        work: impl AsyncFnOnce(&SimMount) -> T + 'static,
+    ) -> T {
+        self.finish(&self.begin(mount, work))
     }
 
     /// Starts a node, without mounting yet.
@@ -337,78 +342,78 @@ impl SimCluster {
     pub fn boot_with(self: &Rc<Self>, id: u32, settings: &NodeOptions) -> Rc<SimMount> {
         let (context, who) = (ChannelContext::in_memory_only(), self.lives.borrow().len());
         let channel = self.device.open(&context).unwrap();
-        let life = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
+        let mount = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
         let system = FileSystem::find(&mut DeviceView(self.device.clone())).unwrap();
         let disk =
-            (Rc::clone(&life) as _, life.context.pool.clone(), self.device.geometry().logical_block_bytes);
-        let settings = NodeOptions { node: settings.node.map(|_| life.id), ..settings.clone() };
-        let node = Node::new(Rc::clone(&life) as _, disk, system, settings);
+            (Rc::clone(&mount) as _, mount.context.pool.clone(), self.device.geometry().logical_block_bytes);
+        let settings = NodeOptions { node: settings.node.map(|_| mount.id), ..settings.clone() };
+        let node = Node::new(Rc::clone(&mount) as _, disk, system, settings);
         node.hear(self.awaiting_fence());
-        life.inode(node.root(), |root| root.users = 1);
-        life.node.replace(Some(node));
-        self.lives.borrow_mut().push(Rc::clone(&life));
+        mount.inode(node.root(), |root| root.users = 1);
+        mount.node.replace(Some(node));
+        self.lives.borrow_mut().push(Rc::clone(&mount));
         self.note(who, format_args!("is node {id}"));
-        life
+        mount
     }
 
     pub fn try_mount(self: &Rc<Self>, id: u32) -> Result<Rc<SimMount>, NodeError> {
-        let life = self.boot(id);
-        self.on(&life, async |life| life.mount().await).map(|()| life)
+        let mount = self.boot(id);
+        self.on(&mount, async |mount| mount.mount().await).map(|()| mount)
     }
 
     pub fn mount(self: &Rc<Self>, id: u32) -> Rc<SimMount> {
         self.try_mount(id).unwrap()
     }
 
-    pub fn unmount(&self, life: &Rc<SimMount>) {
-        self.on(life, async |life| life.unmount().await).unwrap();
-        self.reach("leaving", || life.is_out.get());
+    pub fn unmount(&self, mount: &Rc<SimMount>) {
+        self.on(mount, async |mount| mount.unmount().await).unwrap();
+        self.reach("the node to leave", || mount.is_out.get());
     }
 
-    pub fn write_off(&self, life: &SimMount) {
-        if !life.is_over.replace(true) {
-            self.note(life.who, format_args!("is over"));
-            self.oracle.borrow_mut().end(life.who);
-            self.frozen.set(self.frozen.get().filter(|who| *who != life.who));
+    pub fn write_off(&self, mount: &SimMount) {
+        if !mount.is_over.replace(true) {
+            self.note(mount.who, format_args!("has ended"));
+            self.oracle.borrow_mut().end(mount.who);
+            self.frozen.set(self.frozen.get().filter(|who| *who != mount.who));
         }
     }
 
-    fn stop(&self, life: &SimMount) {
-        self.write_off(life);
-        life.is_dead.set(true);
-        life.node().abandon();
-        life.kernel.replace(KernelModel::default());
+    fn stop(&self, mount: &SimMount) {
+        self.write_off(mount);
+        mount.is_dead.set(true);
+        mount.node().abandon();
+        mount.kernel.replace(KernelModel::default());
     }
 
     /// Makes the other nodes detect a node's failure, and fence it after `fence` microseconds, or never if `fence` is `None`.
-    fn lose(&self, life: &SimMount, fence: Option<u64>) {
-        let (noticed, families) =
+    fn lose(&self, mount: &SimMount, fence: Option<u64>) {
+        let (noticed, shards) =
             (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
-        self.after(noticed, SimEvent::Fear(life.who, if fence.is_some() { families } else { 0 }));
-        fence.into_iter().for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(life.who)));
+        self.after(noticed, SimEvent::Fear(mount.who, if fence.is_some() { shards } else { 0 }));
+        fence.into_iter().for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(mount.who)));
     }
 
-    pub fn kill(&self, life: &SimMount, fence: Option<u64>) {
-        self.note(life.who, format_args!("is killed"));
-        self.stop(life);
-        self.lose(life, fence);
+    pub fn kill(&self, mount: &SimMount, fence: Option<u64>) {
+        self.note(mount.who, format_args!("is killed"));
+        self.stop(mount);
+        self.lose(mount, fence);
     }
 
     /// Isolates a node: it keeps running without its lease, and learns only later that it was fenced.
-    pub fn cut_off(&self, life: &SimMount, fence: u64) {
-        self.note(life.who, format_args!("is cut off"));
-        life.has_lease.set(false);
-        life.is_hurt.set(true);
-        self.write_off(life);
-        self.lose(life, Some(fence));
-        self.after(DISK_DRAIN_MICROS + self.below(2 * fence + 1), SimEvent::Tell(life.who, NodeEvent::Lost));
+    pub fn cut_off(&self, mount: &SimMount, fence: u64) {
+        self.note(mount.who, format_args!("is isolated"));
+        mount.has_lease.set(false);
+        mount.is_hurt.set(true);
+        self.write_off(mount);
+        self.lose(mount, Some(fence));
+        self.after(DISK_DRAIN_MICROS + self.below(2 * fence + 1), SimEvent::Tell(mount.who, NodeEvent::Lost));
     }
 
     /// Stops all nodes and drops the disk's write cache.
     pub fn cut_power(&self) {
-        self.note(0, format_args!("the power goes"));
-        self.running().iter().for_each(|life| self.stop(life));
-        self.lives.borrow().iter().for_each(|life| life.is_out.set(true));
+        self.note(0, format_args!("power cut"));
+        self.running().iter().for_each(|mount| self.stop(mount));
+        self.lives.borrow().iter().for_each(|mount| mount.is_out.set(true));
         self.device.crash(InFlightPolicy::Die);
         self.manager.take();
     }

@@ -26,8 +26,8 @@ const RECORD: usize = 100;
 /// Creates two nodes that both have the same empty file open.
 fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
     let (world, a, b) = pair(seed);
-    let [file, _] = [&a, &b].map(|life| {
-        by(life, async |user| {
+    let [file, _] = [&a, &b].map(|mount| {
+        by(mount, async |user| {
             let file = user.provide(&key(user, "f"), FILE).await?;
             user.life.inode(file, |inode| inode.users += 1);
             user.node.opened(file, true);
@@ -37,55 +37,55 @@ fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
     (world, [a, b], file)
 }
 
-async fn pause(life: &SimMount, micros: u64) {
-    life.node().sleep(Duration::from_micros(1 + life.world().below(micros))).await.unwrap();
+async fn pause(mount: &SimMount, micros: u64) {
+    mount.node().sleep(Duration::from_micros(1 + mount.world().below(micros))).await.unwrap();
 }
 
-async fn pwrite(life: &SimMount, file: FileId, offset: u64, bytes: &[u8]) {
-    assert_eq!(life.node().write(file, offset, bufs(bytes), WriteOptions::default()).await, Ok(bytes.len()));
-    life.inode(file, |inode| inode.extend(offset + bytes.len() as u64));
+async fn pwrite(mount: &SimMount, file: FileId, offset: u64, bytes: &[u8]) {
+    assert_eq!(mount.node().write(file, offset, bufs(bytes), WriteOptions::default()).await, Ok(bytes.len()));
+    mount.inode(file, |inode| inode.extend(offset + bytes.len() as u64));
 }
 
-async fn truncate(life: &SimMount, file: FileId, size: u64) {
+async fn truncate(mount: &SimMount, file: FileId, size: u64) {
     let changes = SetattrRequest { size: Some(size), ..SetattrRequest::default() };
-    let attributes = life.node().set(file, &changes, &Root).await.unwrap();
-    life.inode(file, |inode| inode.apply(&attributes, false));
+    let attributes = mount.node().set(file, &changes, &Root).await.unwrap();
+    mount.inode(file, |inode| inode.apply(&attributes, false));
 }
 
-async fn read(life: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
-    let chunks = life.node().read(file, 0, len as u64, is_cached).await.unwrap();
+async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
+    let chunks = mount.node().read(file, 0, len as u64, is_cached).await.unwrap();
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
 
 /// Serialized by an external lock, each node seeks to the end of the file and writes or truncates. Other programs keep the glock
 /// moving between the nodes.
 pub fn records_are_written_at_the_end(seed: u64) {
-    let (world, lives, file) = shared_file(seed);
-    let is_over = Rc::new(Cell::new(false));
-    for life in &lives {
-        let is_over = Rc::clone(&is_over);
-        world.begin(life, async move |life| {
-            while !is_over.get() {
-                life.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
-                life.inode(file, super::kernel::KernelInode::invalidate);
-                pause(life, DELAY).await;
+    let (world, mounts, file) = shared_file(seed);
+    let is_finished = Rc::new(Cell::new(false));
+    for mount in &mounts {
+        let is_finished = Rc::clone(&is_finished);
+        world.begin(mount, async move |mount| {
+            while !is_finished.get() {
+                mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+                mount.inode(file, super::kernel::KernelInode::invalidate);
+                pause(mount, DELAY).await;
             }
         });
     }
     let mut size = 0;
     for _ in 0..12 {
-        size = world.on(&lives[world.below(2) as usize], async move |life| {
-            let (end, _) = life.update_attributes(file, DELAY).await.unwrap();
+        size = world.on(&mounts[world.below(2) as usize], async move |mount| {
+            let (end, _) = mount.update_attributes(file, DELAY).await.unwrap();
             assert_eq!(end, size, "SEEK_END returns an outdated size");
-            if life.world().one_in(4) {
-                truncate(life, file, end / 2).await;
+            if mount.world().one_in(4) {
+                truncate(mount, file, end / 2).await;
                 return end / 2;
             }
-            pwrite(life, file, end, &[1; RECORD]).await;
+            pwrite(mount, file, end, &[1; RECORD]).await;
             end + RECORD as u64
         });
     }
-    is_over.set(true);
+    is_finished.set(true);
 }
 
 #[test]
@@ -95,11 +95,11 @@ fn seek_end_is_correct_although_kernel_discards_replies() {
 
 pub fn a_mapped_file_is_extended(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
-    world.on(&a, async move |life| pwrite(life, file, 0, &[1; RECORD]).await);
-    world.on(&b, async move |life| {
-        let page = read(life, file, PAGE, true).await;
+    world.on(&a, async move |mount| pwrite(mount, file, 0, &[1; RECORD]).await);
+    world.on(&b, async move |mount| {
+        let page = read(mount, file, PAGE, true).await;
         assert_eq!(
-            life.inode(file, |inode| inode.i_size),
+            mount.inode(file, |inode| inode.i_size),
             page.len() as u64,
             "writeback would stop too early"
         );
@@ -114,7 +114,7 @@ fn kernel_gets_file_size_before_pages() {
 pub fn an_open_file_is_resized(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
     for size in [9000, 100, 5000] {
-        world.on(&a, async move |life| truncate(life, file, size).await);
+        world.on(&a, async move |mount| truncate(mount, file, size).await);
         world.pass(SECOND);
         assert_eq!(b.inode(file, |inode| inode.i_size), size);
     }
@@ -127,12 +127,12 @@ fn open_file_size_is_pushed_to_kernel() {
 
 /// Simulates one system call that is split into three requests. It uses either O_APPEND or RWF_APPEND, which is not visible in
 /// the requests.
-async fn append_in_pieces(life: &SimMount, file: FileId, tag: u8, has_flag: bool) {
-    let (node, call) = (life.node(), WriteCall { thread: USER, serial: tag.into() });
-    let mut offset = life.inode(file, |inode| inode.i_size);
-    life.kernel.borrow_mut().calls.push(call);
+async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: bool) {
+    let (node, call) = (mount.node(), WriteCall { thread: USER, serial: tag.into() });
+    let mut offset = mount.inode(file, |inode| inode.i_size);
+    mount.kernel.borrow_mut().calls.push(call);
     for len in [300, 300, RECORD] {
-        pause(life, DELAY).await;
+        pause(mount, DELAY).await;
         let mut how = WriteOptions { appends: has_flag, ..WriteOptions::default() };
         how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
         let written =
@@ -140,22 +140,22 @@ async fn append_in_pieces(life: &SimMount, file: FileId, tag: u8, has_flag: bool
         assert_eq!(written.await, Ok(len));
         offset += len as u64;
     }
-    life.inode(file, |inode| inode.extend(offset));
-    life.kernel.borrow_mut().calls.clear();
+    mount.inode(file, |inode| inode.extend(offset));
+    mount.kernel.borrow_mut().calls.clear();
 }
 
 pub fn appends_arrive_in_pieces(seed: u64) {
     const CALLS: u8 = 6;
-    let (world, lives, file) = shared_file(seed);
+    let (world, mounts, file) = shared_file(seed);
     let writers = [0, 1].map(|index| {
-        world.begin(&lives[usize::from(index)], async move |life| {
+        world.begin(&mounts[usize::from(index)], async move |mount| {
             for call in 0..CALLS {
-                append_in_pieces(life, file, 1 + index * CALLS + call, life.world().one_in(2)).await;
+                append_in_pieces(mount, file, 1 + index * CALLS + call, mount.world().one_in(2)).await;
             }
         })
     });
     writers.iter().for_each(|writer| world.finish(writer));
-    let content = world.on(&lives[0], async move |life| read(life, file, 1 << 20, false).await);
+    let content = world.on(&mounts[0], async move |mount| read(mount, file, 1 << 20, false).await);
     assert_eq!(content.len(), 2 * usize::from(CALLS) * 700, "an append overwrote another one");
     assert!(content.chunks(700).all(|record| record == [record[0]; 700]), "an append is torn");
 }
@@ -168,10 +168,11 @@ fn multi_request_appends_stay_contiguous() {
 #[test]
 fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
     let (world, [a, b], file) = shared_file(1);
-    world.on(&a, async move |life| pwrite(life, file, 0, &[1; RECORD]).await);
+    world.on(&a, async move |mount| pwrite(mount, file, 0, &[1; RECORD]).await);
     let write = || {
-        world.on(&b, async move |life| {
-            life.node()
+        world.on(&b, async move |mount| {
+            mount
+                .node()
                 .write_with_placement(file, 0, bufs(&[2]), WriteOptions::default(), async || {
                     Placement::Unknown
                 })
@@ -188,16 +189,17 @@ fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
 fn size_update_overtaking_write_does_not_hide_stale_offset() {
     let (world, [a, b], file) = shared_file(1);
     let write = |offset| {
-        world.on(&b, async move |life| {
+        world.on(&b, async move |mount| {
             let placement = async || Placement::Unknown;
-            life.node()
+            mount
+                .node()
                 .write_with_placement(file, offset, bufs(&[2]), WriteOptions::default(), placement)
                 .await
         })
     };
     for offset in [0, RECORD as u64] {
-        world.on(&a, async move |life| pwrite(life, file, offset, &[1; RECORD]).await);
-        world.on(&b, async move |life| life.node().sync_size(file, USER).await).unwrap();
+        world.on(&a, async move |mount| pwrite(mount, file, offset, &[1; RECORD]).await);
+        world.on(&b, async move |mount| mount.node().sync_size(file, USER).await).unwrap();
     }
     assert_eq!(write(0), Err(UserError::Stale.into()));
     assert_eq!(write(RECORD as u64), Err(UserError::Stale.into()));
@@ -206,16 +208,16 @@ fn size_update_overtaking_write_does_not_hide_stale_offset() {
 
 pub fn a_file_is_made_private(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
-    let set = move |life: &Rc<SimMount>, mode| {
+    let set = move |mount: &Rc<SimMount>, mode| {
         let settings =
             InodeAttributes { mode: Some(mode), uid: Some(0), gid: Some(0), ..InodeAttributes::default() };
-        world.on(life, async move |life| {
-            life.node().set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await
+        world.on(mount, async move |mount| {
+            mount.node().set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await
         })
     };
-    let may_open_gate = async move |life: &SimMount| {
-        let (_, mode) = life.update_attributes(file, 10 * DELAY).await.unwrap();
-        mode & 0o004 != 0 && life.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
+    let may_open_gate = async move |mount: &SimMount| {
+        let (_, mode) = mount.update_attributes(file, 10 * DELAY).await.unwrap();
+        mode & 0o004 != 0 && mount.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
     };
     set(&a, 0o644).unwrap();
     assert!(b.world().on(&b, may_open_gate));
@@ -239,12 +241,12 @@ fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
             settings: InodeAttributes { mode: Some(mode), ..InodeAttributes::default() },
             ..SetattrRequest::default()
         };
-        world.on(&a, async move |life| life.node().set(file, &changes, &Root).await).unwrap();
+        world.on(&a, async move |mount| mount.node().set(file, &changes, &Root).await).unwrap();
     };
     let execute = || b.node().recheck_access(file, &TestCaller(None), AccessMask::EXECUTE);
     for mode in [0o4755, 0o755] {
         chmod(mode);
-        world.on(&b, async move |life| life.update_attributes(file, 0).await).unwrap();
+        world.on(&b, async move |mount| mount.update_attributes(file, 0).await).unwrap();
     }
     assert_eq!(execute(), Ok(()));
     chmod(0o755);
@@ -256,13 +258,13 @@ fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
 /// A program dirties a page between the kernel's invalidation for an uncached write and that write.
 pub fn a_page_is_mapped_and_written(seed: u64) {
     let (world, [a, _], file) = shared_file(seed);
-    let content = world.on(&a, async move |life| {
-        pwrite(life, file, 0, &[1; 6]).await;
-        let mut page = read(life, file, PAGE, true).await;
+    let content = world.on(&a, async move |mount| {
+        pwrite(mount, file, 0, &[1; 6]).await;
+        let mut page = read(mount, file, PAGE, true).await;
         (page[0], page[5]) = (2, 2);
-        life.inode(file, |inode| (inode.pages.insert(0, page), inode.dirty.insert(0)));
-        pwrite(life, file, 2, &[3; 2]).await;
-        read(life, file, PAGE, false).await
+        mount.inode(file, |inode| (inode.pages.insert(0, page), inode.dirty.insert(0)));
+        pwrite(mount, file, 2, &[3; 2]).await;
+        read(mount, file, PAGE, false).await
     });
     assert_eq!(content, [2, 1, 3, 3, 1, 2]);
 }
@@ -275,10 +277,10 @@ fn writeback_does_not_undo_a_write_to_the_same_page() {
 #[test]
 fn pages_are_dropped_when_the_lease_expires() {
     let (world, [a, _], file) = shared_file(1);
-    world.on(&a, async move |life| {
-        pwrite(life, file, 0, &[1; 6]).await;
-        let page = read(life, file, PAGE, true).await;
-        life.inode(file, |inode| inode.pages.insert(0, page));
+    world.on(&a, async move |mount| {
+        pwrite(mount, file, 0, &[1; 6]).await;
+        let page = read(mount, file, PAGE, true).await;
+        mount.inode(file, |inode| inode.pages.insert(0, page));
     });
     a.has_lease.set(false);
     a.node().lease_expired();
@@ -289,22 +291,22 @@ fn pages_are_dropped_when_the_lease_expires() {
 #[test]
 fn faults_and_writeback_stop_at_the_quota() {
     let (world, a, _b) = pair(1);
-    world.on(&a, async |life| {
-        let (node, len) = (life.node(), BLOCK as u64);
+    world.on(&a, async |mount| {
+        let (node, len) = (mount.node(), BLOCK as u64);
         node.set_quota(Owner::User(1), [Some(20), None, None]).await.unwrap();
-        fill(life, "f", 0).await;
+        fill(mount, "f", 0).await;
         let file = FileId::of(node.lookup(node.root(), b"f").await.unwrap().unwrap().inode.inum);
         node.opened(file, true);
-        truncate(life, file, 100 * len).await;
+        truncate(mount, file, 100 * len).await;
         let fault = |page: u64| PageFault { offset: page * len, len, is_privileged: false };
         let mut pages = 0;
         while node.admit_fault(file, fault(pages), async || false).await.is_ok() {
-            life.inode(file, |inode| {
+            mount.inode(file, |inode| {
                 (inode.pages.insert(pages as usize, vec![1; PAGE]), inode.dirty.insert(pages as usize))
             });
             pages += 1;
         }
-        assert_eq!((pages, life.inode(file, |inode| inode.has_failed)), (19, false));
+        assert_eq!((pages, mount.inode(file, |inode| inode.has_failed)), (19, false));
         assert_eq!(node.admit_fault(file, fault(pages), async || true).await, Ok(()));
         let how = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
         let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), how).await;
@@ -315,8 +317,8 @@ fn faults_and_writeback_stop_at_the_quota() {
 #[test]
 fn owner_cannot_clear_immutable_or_append_only_flag() {
     let (world, a, _b) = pair(1);
-    world.on(&a, async |life| {
-        let (node, file) = (life.node(), fill(life, "f", 0).await.0.unwrap());
+    world.on(&a, async |mount| {
+        let (node, file) = (mount.node(), fill(mount, "f", 0).await.0.unwrap());
         for flag in [DinodeFlags::IMMUTABLE, DinodeFlags::APPEND_ONLY] {
             node.set_flags(file, flag, &Root).await.unwrap();
             assert_eq!(node.set_flags(file, 0, &TestCaller(None)).await, Err(UserError::NotOwner.into()));

@@ -93,16 +93,16 @@ impl SimUser<'_> {
     }
 
     pub async fn sync(&self, file: FileId) -> UserResult {
-        let turn = self.oracle()?.turn();
+        let step = self.oracle()?.turn();
         self.judge(self.node.sync(file, self.world.one_in(2)).await, &[])?;
-        self.oracle()?.synced(self.who, turn, Some(file));
+        self.oracle()?.synced(self.who, step, Some(file));
         Ok(())
     }
 
     fn place(&self) -> usize {
-        let most = if self.world.one_in(40) { 150_000 } else { self.world.pick(&[1, 300, 5000, 12_000]) };
+        let max = if self.world.one_in(40) { 150_000 } else { self.world.pick(&[1, 300, 5000, 12_000]) };
         let unit = self.world.pick(&[1, 1, 512, PAGE]);
-        self.world.below(most) as usize / unit * unit
+        self.world.below(max) as usize / unit * unit
     }
 
     fn length(&self) -> usize {
@@ -111,7 +111,7 @@ impl SimUser<'_> {
 
     fn bytes(&self, len: usize) -> Vec<u8> {
         let (first, step) = (self.world.below(255) as usize, self.world.below(250) as usize);
-        let round: Vec<u8> = (0..251).map(|place| 1 + ((first + place * step) % 255) as u8).collect();
+        let round: Vec<u8> = (0..251).map(|index| 1 + ((first + index * step) % 255) as u8).collect();
         round.repeat(len / 251 + 1)[..len].to_vec()
     }
 
@@ -176,10 +176,11 @@ impl SimUser<'_> {
             self.node.set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await,
             &[],
         )?;
-        for life in self.world.running().iter().filter(|life| life.who != self.who && !life.is_over.get()) {
-            let owner = life.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
-            let is_wrong = |(told, until)| old != uid && told != uid && until > self.world.now();
-            assert!(!owner.is_some_and(is_wrong), "{} goes by the old owner of {file:?}", life.who);
+        for mount in self.world.running().iter().filter(|mount| mount.who != self.who && !mount.is_over.get())
+        {
+            let owner = mount.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
+            let is_wrong = |(cached_uid, until)| old != uid && cached_uid != uid && until > self.world.now();
+            assert!(!owner.is_some_and(is_wrong), "{} still caches the old owner of {file:?}", mount.who);
         }
         Ok(())
     }
@@ -231,13 +232,13 @@ impl SimUser<'_> {
         self.read_page(file, page).await?;
         self.rest(300).await?;
         let bytes = self.life.inode(file, |inode| {
-            let there = inode
+            let page_bytes = inode
                 .pages
                 .get_mut(&page)
-                .filter(|there| !there.is_empty() && !inode.locked.contains(&page))?;
-            *there = self.bytes(there.len());
+                .filter(|page_bytes| !page_bytes.is_empty() && !inode.locked.contains(&page))?;
+            *page_bytes = self.bytes(page_bytes.len());
             inode.dirty.insert(page);
-            Some(there.clone())
+            Some(page_bytes.clone())
         });
         let work = async {
             let _ = self.rest(self.world.pick(&[1000, 30_000])).await;
@@ -259,25 +260,22 @@ impl SimUser<'_> {
         let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), how).await;
         assert_eq!(self.judge(written, &[])?, RECORD);
         let mut oracle = self.oracle()?;
-        let turn = oracle.turn();
-        oracle.records.insert(tag, (Some(self.who), turn));
+        let step = oracle.turn();
+        oracle.records.insert(tag, (Some(self.who), step));
         Ok(())
     }
 
     /// Verifies the log file and returns its number of records.
     pub async fn read_log(&self, file: FileId) -> UserResult<usize> {
-        let turn = self.oracle()?.turn();
+        let step = self.oracle()?.turn();
         let (bytes, mut tags) = (self.fetch(file, (0, WHOLE_FILE_BYTES), false).await?, BTreeSet::new());
         for record in bytes.chunks(RECORD) {
             let tag = u64::from_be_bytes(*record.first_chunk().unwrap());
-            assert!(
-                tag != 0 && record == tag.to_be_bytes().repeat(RECORD / 8),
-                "an append is not whole: {record:?}"
-            );
-            assert!(tags.insert(tag), "an append is there twice");
+            assert!(tag != 0 && record == tag.to_be_bytes().repeat(RECORD / 8), "torn append: {record:?}");
+            assert!(tags.insert(tag), "duplicate append");
         }
-        for (tag, (by, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < turn) {
-            assert!(tags.contains(tag), "{} misses append {tag}", self.who);
+        for (tag, (by, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < step) {
+            assert!(tags.contains(tag), "{} does not see append {tag}", self.who);
             by.take_if(|by| *by != self.who);
         }
         Ok(tags.len())

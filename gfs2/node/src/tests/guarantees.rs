@@ -25,16 +25,19 @@ use crate::{
 
 fn alone(settings: NodeOptions) -> (Rc<SimCluster>, Rc<SimMount>) {
     let world = SimCluster::new(1, FsLayout { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
-    let life = world.mount(1);
-    (world, life)
+    let mount = world.mount(1);
+    (world, mount)
 }
 
-fn made(life: &Rc<SimMount>, name: &'static str, blocks: usize) -> FileId {
-    life.world().on(life, async move |life| fill(life, name, blocks).await).0.unwrap()
+fn made(mount: &Rc<SimMount>, name: &'static str, blocks: usize) -> FileId {
+    mount.world().on(mount, async move |mount| fill(mount, name, blocks).await).0.unwrap()
 }
 
-fn lookup(life: &Rc<SimMount>, name: &'static str) -> Option<crate::LookupResult> {
-    life.world().on(life, async |life| life.node().lookup(life.node().root(), name.as_bytes()).await).unwrap()
+fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::LookupResult> {
+    mount
+        .world()
+        .on(mount, async |mount| mount.node().lookup(mount.node().root(), name.as_bytes()).await)
+        .unwrap()
 }
 
 /// Changes a file's owner, including while a node with cached directory entries has failed and is not fenced.
@@ -85,7 +88,7 @@ fn open_through_stale_cached_dentry_returns_estale() {
     let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
     world.pass(6 * SECOND);
     assert!(lookup(&a, "f").unwrap().lease > Some(Duration::ZERO));
-    let open = || world.on(&a, async move |life| life.node().open(file, false).await.map(drop));
+    let open = || world.on(&a, async move |mount| mount.node().open(file, false).await.map(drop));
     assert_eq!(open(), Ok(()));
     by(&b, async |user| user.rename_to(&key(user, "f"), key(user, "f1"), RenameMode::Replace, false).await);
     assert_eq!([open(), open()], [Err(UserError::Stale.into()), Ok(())]);
@@ -95,13 +98,13 @@ fn open_through_stale_cached_dentry_returns_estale() {
 fn freeze_folds_statfs_changes_of_all_nodes() {
     world::each_seed(20, |seed| {
         let (world, a, b) = pair(seed);
-        for (life, name) in [(&a, "a"), (&b, "b")] {
-            made(life, name, 3);
+        for (mount, name) in [(&a, "a"), (&b, "b")] {
+            made(mount, name, 3);
         }
-        world.begin(&a, async |life| fill(life, "c", 2).await);
-        world.begin(&b, async |life| fill(life, "d", 2).await);
-        world.on(&a, async |life| life.node().freeze().await).unwrap();
-        assert_eq!([&a, &b].map(|life| life.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
+        world.begin(&a, async |mount| fill(mount, "c", 2).await);
+        world.begin(&b, async |mount| fill(mount, "d", 2).await);
+        world.on(&a, async |mount| mount.node().freeze().await).unwrap();
+        assert_eq!([&a, &b].map(|mount| mount.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
         super::image::checked(&world.device, false);
     });
 }
@@ -111,16 +114,16 @@ fn commit_right_after_thaw_survives_power_cut() {
     world::each_seed(20, |seed| {
         let (world, a, b) = pair(seed);
         let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
-        world.on(&a, async |life| life.node().freeze().await).unwrap();
-        world.begin(&b, async |life| fill(life, "waits", 0).await);
+        world.on(&a, async |mount| mount.node().freeze().await).unwrap();
+        world.begin(&b, async |mount| fill(mount, "waits", 0).await);
         a.node().thaw();
         for _ in 0..3 {
-            world.begin(&a, async move |life| {
-                let user = super::workload::SimUser::new(life, DEFAULT_WORKLOAD);
+            world.begin(&a, async move |mount| {
+                let user = super::workload::SimUser::new(mount, DEFAULT_WORKLOAD);
                 while user.append(file).await.and(user.commit().await).is_ok() {}
             });
         }
-        world.reach("the glock's move", || b.node().fs.borrow().right(Glock::Freeze).is_some());
+        world.reach("the glock transfer", || b.node().fs.borrow().right(Glock::Freeze).is_some());
         world.cut_power();
         by(&world.mount(1), async move |user| user.read_log(file).await);
     });
@@ -134,21 +137,23 @@ fn mount_succeeds_after_power_cut_in_grow_or_jadd_checkpoint() {
             FsLayout { block_bytes: 512, journals: 1, groups: 4 },
             NodeOptions::default(),
         );
-        let life = world.mount(1);
-        let grow = async |life: &SimMount| {
-            super::workload::SimUser::new(life, DEFAULT_WORKLOAD).grow(60_000).await.is_ok()
+        let mount = world.mount(1);
+        let grow = async |mount: &SimMount| {
+            super::workload::SimUser::new(mount, DEFAULT_WORKLOAD).grow(60_000).await.is_ok()
         };
         if adds_journal {
-            assert!(world.on(&life, grow));
-            world.begin(&life, async |life| life.node().add_journal(8 << 20).await);
+            assert!(world.on(&mount, grow));
+            world.begin(&mount, async |mount| mount.node().add_journal(8 << 20).await);
         } else {
-            world.begin(&life, grow);
+            world.begin(&mount, grow);
         }
-        let node = life.node();
+        let node = mount.node();
         let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
         let is_written = || node.fs.borrow().settled() < node.fs.borrow().done();
-        world.reach("its beginning", || node.recovery.borrow().grows);
-        world.reach("its last commit", || !node.recovery.borrow().grows || is_committed() && is_written());
+        world.reach("the start of the grow or journal add", || node.recovery.borrow().grows);
+        world.reach("the last commit of the grow or journal add", || {
+            !node.recovery.borrow().grows || is_committed() && is_written()
+        });
         world.pass(world.below(200));
         world.cut_power();
         conclude(&world);
@@ -195,18 +200,18 @@ fn setattr_permission_uses_current_owner_and_group() {
         ((0, 1), touch, None, None),
         ((0, 1), touch, Some(Capability::DacOverride), Some(0o644)),
     ];
-    for ((uid, gid), settings, capability, right) in cases {
+    for ((uid, gid), settings, capability, expected) in cases {
         let given = SetattrRequest {
             settings: Inode { uid: Some(uid), gid: Some(gid), mode: Some(0o644), ..same },
             ..SetattrRequest::default()
         };
-        world.on(&b, async move |life| life.node().set(file, &given, &Root).await).unwrap();
+        world.on(&b, async move |mount| mount.node().set(file, &given, &Root).await).unwrap();
         let changes = SetattrRequest { settings, ..SetattrRequest::default() };
         let set =
-            world.on(&a, async move |life| life.node().set(file, &changes, &TestCaller(capability)).await);
+            world.on(&a, async move |mount| mount.node().set(file, &changes, &TestCaller(capability)).await);
         assert_eq!(
             set.map(|inode| inode.mode & 0o7777),
-            right.ok_or(UserError::NotOwner.into()),
+            expected.ok_or(UserError::NotOwner.into()),
             "{uid}:{gid} {settings:?}"
         );
     }
@@ -216,11 +221,11 @@ fn setattr_permission_uses_current_owner_and_group() {
 fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
     let (world, a, b) = pair(1);
     let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
-    let ends_udp_or_template = |file| {
+    let assert_write_is_interruptible = |file| {
         let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
-        let place = Rc::clone(&result);
+        let result_cell = Rc::clone(&result);
         let write = async move {
-            _ = place.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
+            _ = result_cell.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
         };
         let task = b.node().spawn(write);
         world.pass(SECOND);
@@ -228,19 +233,21 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         b.node().kill(task);
         assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
     };
-    world.on(&b, async |life| life.node().freeze().await).unwrap();
-    ends_udp_or_template(own);
+    world.on(&b, async |mount| mount.node().freeze().await).unwrap();
+    assert_write_is_interruptible(own);
     b.node().thaw();
     b.has_lease.set(false);
-    ends_udp_or_template(own);
+    assert_write_is_interruptible(own);
     b.has_lease.set(true);
-    world.on(&a, async move |life| life.node().set(theirs, &SetattrRequest::default(), &Root).await).unwrap();
+    world
+        .on(&a, async move |mount| mount.node().set(theirs, &SetattrRequest::default(), &Root).await)
+        .unwrap();
     world.kill(&a, None);
-    ends_udp_or_template(theirs);
+    assert_write_is_interruptible(theirs);
     world.after(0, SimEvent::Fence(a.who));
     for file in [theirs, own] {
         assert_eq!(
-            world.on(&b, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+            world.on(&b, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
             [7]
         );
     }
@@ -251,37 +258,42 @@ fn write_lost_in_crash_is_not_exposed_in_file_gap() {
     const PIECES: u64 = 100;
     let (world, a, b) = pair(1);
     let (file, block) = (made(&a, "f", 1), BLOCK as u64);
-    world.on(&b, async move |life| {
+    world.on(&b, async move |mount| {
         for piece in 1..=PIECES {
-            life.node().allocate(file, (2 * piece * block, block), true, 0).await.unwrap();
+            mount.node().allocate(file, (2 * piece * block, block), true, 0).await.unwrap();
         }
     });
-    world.on(&a, async move |life| {
-        life.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+    world.on(&a, async move |mount| {
+        mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
         for piece in 1..=PIECES {
-            life.node()
+            mount
+                .node()
                 .write(file, 2 * piece * block, bufs(&[9; BLOCK]), WriteOptions::default())
                 .await
                 .unwrap();
         }
     });
     world.kill(&a, Some(0));
-    let read = world.on(&b, async move |life| {
-        assert_eq!(life.node().stat(file).await.unwrap().size, block);
-        life.node().write(file, 2 * PIECES * block + 100, bufs(&[0]), WriteOptions::default()).await.unwrap();
-        life.node().read(file, block, 2 * PIECES * block, false).await.unwrap()
+    let read = world.on(&b, async move |mount| {
+        assert_eq!(mount.node().stat(file).await.unwrap().size, block);
+        mount
+            .node()
+            .write(file, 2 * PIECES * block + 100, bufs(&[0]), WriteOptions::default())
+            .await
+            .unwrap();
+        mount.node().read(file, block, 2 * PIECES * block, false).await.unwrap()
     });
     assert!(read.len() > PIECES as usize && read.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)));
 }
 
 /// Counts the disk blocks that hold the pattern written by [`fill`]. Discarded blocks are excluded, because the disk may retain
 /// their data.
-fn filled(life: &SimMount) -> usize {
-    let world = life.world();
+fn filled(mount: &SimMount) -> usize {
+    let world = mount.world();
     let is_filled = |at: &u64| {
         let mut block = [0; BLOCK];
         world.device.visible(*at, &mut block);
-        block == [7; BLOCK] && !life.discarded.borrow().iter().any(|bytes| bytes.contains(at))
+        block == [7; BLOCK] && !mount.discarded.borrow().iter().any(|bytes| bytes.contains(at))
     };
     (0..world.device.geometry().size_bytes).step_by(BLOCK).filter(is_filled).count()
 }
@@ -289,28 +301,29 @@ fn filled(life: &SimMount) -> usize {
 #[test]
 fn free_blocks_are_discarded_online_or_by_trim() {
     for discards in [true, false] {
-        let (world, life) = alone(NodeOptions { discards, ..NodeOptions::default() });
+        let (world, mount) = alone(NodeOptions { discards, ..NodeOptions::default() });
         for (name, blocks) in [("stays", 30), ("goes", 300)] {
-            made(&life, name, blocks);
+            made(&mount, name, blocks);
         }
-        world.on(&life, async |life| remove(life, "goes").await).unwrap();
+        world.on(&mount, async |mount| remove(mount, "goes").await).unwrap();
         world.pass(20 * SECOND);
-        assert_eq!(filled(&life), if discards { 30 } else { 330 });
-        let trim = |least| world.on(&life, async move |life| life.node().trim(0..u64::MAX, least).await);
+        assert_eq!(filled(&mount), if discards { 30 } else { 330 });
+        let trim =
+            |min_bytes| world.on(&mount, async move |mount| mount.node().trim(0..u64::MAX, min_bytes).await);
         assert_eq!(trim(u64::MAX), Ok(0));
-        assert_eq!(trim(0), Ok(free(&life) as u64 * BLOCK as u64));
-        assert_eq!(filled(&life), 30);
+        assert_eq!(trim(0), Ok(free(&mount) as u64 * BLOCK as u64));
+        assert_eq!(filled(&mount), 30);
     }
 }
 
 #[test]
 fn dirsync_makes_directory_changes_survive_power_cut() {
-    let (world, life) = alone(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
-    made(&life, "f", 0);
+    let (world, mount) = alone(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
+    made(&mount, "f", 0);
     world.cut_power();
-    let life = world.mount(1);
-    assert!(lookup(&life, "f").is_some());
-    world.on(&life, async |life| remove(life, "f").await).unwrap();
+    let mount = world.mount(1);
+    assert!(lookup(&mount, "f").is_some());
+    world.on(&mount, async |mount| remove(mount, "f").await).unwrap();
     world.cut_power();
     assert!(lookup(&world.mount(1), "f").is_none());
 }
@@ -318,7 +331,9 @@ fn dirsync_makes_directory_changes_survive_power_cut() {
 #[test]
 fn quota_warning_is_logged_once() {
     let (world, a, _b) = pair(1);
-    world.on(&a, async |life| life.node().set_quota(Owner::Group(1), [None, Some(20), None]).await).unwrap();
+    world
+        .on(&a, async |mount| mount.node().set_quota(Owner::Group(1), [None, Some(20), None]).await)
+        .unwrap();
     let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
     made(&a, "f", 19);
     assert_eq!(warnings(), 0);
@@ -330,13 +345,13 @@ fn quota_warning_is_logged_once() {
 fn file_system_with_different_uuid_cannot_join_lockspace() {
     let (world, a) = alone(NodeOptions { node: Some(NodeId(0)), ..NodeOptions::default() });
     let mount_another = || {
-        let life = world.boot(2);
-        let (mut system, options) = (life.node().system(Clone::clone), life.node().settings().options(0));
+        let mount = world.boot(2);
+        let (mut system, options) = (mount.node().system(Clone::clone), mount.node().settings().options(0));
         system.superblock.uuid[3] ^= 2;
-        life.node().fs.replace(FileSystem::watch(system, options));
-        world.on(&life, async |life| life.mount().await)
+        mount.node().fs.replace(FileSystem::watch(system, options));
+        world.on(&mount, async |mount| mount.mount().await)
     };
-    assert!(mount_another().unwrap_err().to_string().contains("the same lock table and another UUID"));
+    assert!(mount_another().unwrap_err().to_string().contains("the same lock table but a different UUID"));
     world.unmount(&a);
     assert_eq!(mount_another(), Ok(()));
 }
@@ -345,16 +360,16 @@ fn file_system_with_different_uuid_cannot_join_lockspace() {
 fn bulk_creates_and_removals_rarely_wait_for_glocks() {
     const FILES: u64 = 600;
     let (world, a, b) = pair(1);
-    let waits = |life: &SimMount| life.node().status().counts.waits.count();
-    world.on(&a, async |life| {
+    let waits = |mount: &SimMount| mount.node().status().counts.waits.count();
+    world.on(&a, async |mount| {
         for number in 0..FILES {
-            assert_eq!(fill(life, &format!("f{number}"), 0).await.1, None);
-            life.node().sleep(Duration::from_micros(100)).await.unwrap();
+            assert_eq!(fill(mount, &format!("f{number}"), 0).await.1, None);
+            mount.node().sleep(Duration::from_micros(100)).await.unwrap();
         }
     });
-    world.on(&b, async |life| {
+    world.on(&b, async |mount| {
         for number in 0..FILES {
-            remove(life, &format!("f{number}")).await.unwrap();
+            remove(mount, &format!("f{number}")).await.unwrap();
         }
     });
     assert!(waits(&a) < FILES / 10 && waits(&b) < FILES / 4, "{} and {}", waits(&a), waits(&b));

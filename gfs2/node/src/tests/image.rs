@@ -37,10 +37,10 @@ pub fn image(shape: FsLayout) -> Rc<DiskImage> {
 }
 
 fn make(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImage {
-    let wishes = gfs2_make::MkfsOptions { block_bytes, journals, ..Default::default() };
+    let options = gfs2_make::MkfsOptions { block_bytes, journals, ..Default::default() };
     let mut sizes = (u64::from(journals) * 9 * 16..).map(|steps| steps << 16);
     let (size, plan) =
-        sizes.find_map(|size| Some((size, MkfsPlan::new(size, wishes.clone()).ok()?))).unwrap();
+        sizes.find_map(|size| Some((size, MkfsPlan::new(size, options.clone()).ok()?))).unwrap();
     let mut disk = (size, SparseBytes::default());
     plan.write(&mut disk, &mut |_| ()).unwrap();
     for _ in 0..groups {
@@ -159,6 +159,6 @@ pub fn checked(device: &FaultDevice, replays: bool) -> CheckReport {
         }
     }
     let report = gfs2_check::check(&mut disk).unwrap();
-    assert!(report.is_clean(), "the checker finds {:?}", &report.faults[..report.faults.len().min(4)]);
+    assert!(report.is_clean(), "the checker found {:?}", &report.faults[..report.faults.len().min(4)]);
     report
 }

@@ -122,15 +122,16 @@ impl SimMount {
     pub fn resize(self: &Rc<Self>, number: u64, file: FileId, size: Option<u64>) {
         let is_known = self.kernel.borrow().inodes.contains_key(&file);
         if is_known && size.is_none() {
-            let life = Rc::clone(self);
+            let mount = Rc::clone(self);
             self.inode(file, |inode| inode.users += 1);
             self.node().spawn(async move {
                 let mut is_applied = false;
                 for _ in 0..32 {
-                    is_applied = is_applied || matches!(life.getattr(file, HELPER, 100).await, Ok((_, true)));
+                    is_applied =
+                        is_applied || matches!(mount.getattr(file, HELPER, 100).await, Ok((_, true)));
                 }
-                life.inode(file, |inode| inode.users = inode.users.saturating_sub(1));
-                life.node().hear(NodeEvent::Resized(number, is_applied));
+                mount.inode(file, |inode| inode.users = inode.users.saturating_sub(1));
+                mount.node().hear(NodeEvent::Resized(number, is_applied));
             });
             return;
         }
@@ -181,8 +182,8 @@ impl SimMount {
                 for page in pages {
                     pass.next = page;
                     if inode.dirty.contains(&page) && inode.locked.insert(page) {
-                        let (life, file) = (Rc::clone(self), pass.file);
-                        self.node().spawn(async move { life.launder(file, page).await });
+                        let (mount, file) = (Rc::clone(self), pass.file);
+                        self.node().spawn(async move { mount.launder(file, page).await });
                         any = true;
                     }
                     if inode.locked.contains(&page) {

@@ -56,16 +56,19 @@ impl ModelLockManager {
         self.stalled & family(glock) != 0
     }
 
-    pub fn take(&mut self, who: MountIndex, wish: GlockRequest, random: &mut SeededRandom) {
-        let glock = about(wish);
+    pub fn take(&mut self, who: MountIndex, request: GlockRequest, random: &mut SeededRandom) {
+        let glock = about(request);
         let is_stalled = self.is_stalled(glock);
         let resource = self.resources.entry(glock).or_default();
         let held = resource.holders.get(&who).and_then(|(held, _)| *held);
-        assert!(resource.queue.iter().all(|(other, _)| *other != who), "{who}: {wish:?} while it waits");
-        assert_ne!(resource.upgrade, Some(who), "{wish:?} while it waits");
-        match wish {
+        assert!(
+            resource.queue.iter().all(|(other, _)| *other != who),
+            "{who}: {request:?} while an earlier request is pending"
+        );
+        assert_ne!(resource.upgrade, Some(who), "{request:?} while an earlier request is pending");
+        match request {
             GlockRequest::Get(_, mode) => {
-                assert_eq!(held, None, "{who}: {wish:?}");
+                assert_eq!(held, None, "{who}: {request:?}");
                 resource.queue.push_back((who, mode));
             }
             GlockRequest::Try(..) if held.is_some() && resource.upgrade.is_none() && !random.one_in(3) => {
@@ -82,9 +85,9 @@ impl ModelLockManager {
                 });
             }
             GlockRequest::Lower(_, to, value) => {
-                assert!(held.is_some() && to <= held, "{who}: {wish:?} with {held:?}");
+                assert!(held.is_some() && to <= held, "{who}: {request:?} with {held:?}");
                 if let Some(value) = value {
-                    assert_eq!(held, Some(GlockMode::Exclusive), "{who}: {wish:?}");
+                    assert_eq!(held, Some(GlockMode::Exclusive), "{who}: {request:?}");
                     (resource.value, resource.is_spoilt) = (value, false);
                 }
                 resource.holders.entry(who).and_modify(|(held, _)| *held = to);
@@ -122,9 +125,9 @@ impl ModelLockManager {
         }
         let upgrade = resource.upgrade.map(|who| (who, GlockMode::Exclusive));
         for (asker, mode) in upgrade.iter().chain(&resource.queue) {
-            for (who, (held, told)) in &mut resource.holders {
-                if who != asker && excludes(*held, *mode) && *told < Some(*mode) {
-                    *told = Some(*mode);
+            for (who, (held, notified_mode)) in &mut resource.holders {
+                if who != asker && excludes(*held, *mode) && *notified_mode < Some(*mode) {
+                    *notified_mode = Some(*mode);
                     self.out.push((*who, glock, NodeEvent::Wanted(glock, *mode)));
                 }
             }
@@ -134,10 +137,10 @@ impl ModelLockManager {
         }
     }
 
-    /// Handles the failure of a node that was the master of the shards in `families`.
-    pub fn fear(&mut self, who: MountIndex, families: u8, random: &mut SeededRandom) {
+    /// Handles the failure of a node that was the master of `shards`.
+    pub fn fear(&mut self, who: MountIndex, shards: u8, random: &mut SeededRandom) {
         self.awaiting_fence.insert(who);
-        self.stalled |= families;
+        self.stalled |= shards;
         self.resources.values_mut().for_each(|resource| resource.waits_no_more(who));
         self.settle_all(random);
     }
@@ -178,10 +181,10 @@ pub fn family(glock: Glock) -> u8 {
     1 << ((u64::from(kind) + number) % 8)
 }
 
-pub fn about(wish: GlockRequest) -> Glock {
+pub fn about(request: GlockRequest) -> Glock {
     let (GlockRequest::Get(glock, _)
     | GlockRequest::Try(glock, _)
     | GlockRequest::Lower(glock, ..)
-    | GlockRequest::Drop(glock)) = wish;
+    | GlockRequest::Drop(glock)) = request;
     glock
 }

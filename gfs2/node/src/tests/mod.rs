@@ -98,6 +98,6 @@ fn simulator_detects_every_broken_safety_rule() {
         // Any change to the node's code changes what a seed produces, so try the following seeds too.
         let seed = (first..first + 300).find(|seed| world::catch_panic(|| world(*seed)).is_err());
         BROKEN.set(None);
-        world(seed.unwrap_or_else(|| panic!("no world misses {rule:?}")));
+        world(seed.unwrap_or_else(|| panic!("no seed fails without {rule:?}")));
     }
 }

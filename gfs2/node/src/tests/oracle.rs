@@ -144,7 +144,7 @@ impl Oracle {
         fact.now.retain(|value| fits(*value));
         assert!(
             !fact.now.is_empty(),
-            "{by} finds something else than {before:?} as {:?} of {:?}",
+            "{by} expected one of {before:?} for {:?} in {:?}",
             String::from_utf8_lossy(&key.1),
             key.0
         );
@@ -154,7 +154,10 @@ impl Oracle {
 
     pub fn set(&mut self, by: MountIndex, key: &Key, values: Vec<Option<u64>>, now: Mono) {
         let mut leases = self.leases.range((key.clone(), 0)..=(key.clone(), MountIndex::MAX));
-        assert!(leases.all(|((_, who), until)| *who == by || *until <= now), "a name changes that is lent");
+        assert!(
+            leases.all(|((_, who), until)| *who == by || *until <= now),
+            "a directory entry changed while another node had a lease on it"
+        );
         self.leases.remove(&(key.clone(), by));
         let turn = self.turn();
         self.fact(key).set(by, turn, values);
@@ -180,7 +183,7 @@ impl Oracle {
     }
 
     fn content(&mut self, file: FileId) -> &mut FileContent {
-        self.contents.get_mut(&file).expect("a file that nobody made")
+        self.contents.get_mut(&file).expect("the file was never created")
     }
 
     /// Makes a user the file's only writer. Returns false if the file already has a writer.
@@ -244,11 +247,11 @@ impl Oracle {
                 bytes.len(),
                 lens().collect::<Vec<_>>()
             );
-            for (place, byte) in (at..).zip(bytes) {
-                let all = || states.iter().map(|state| state.get(place).copied().unwrap_or(0));
+            for (offset, byte) in (at..).zip(bytes) {
+                let all = || states.iter().map(|state| state.get(offset).copied().unwrap_or(0));
                 assert!(
                     all().any(|one| one == *byte),
-                    "{by} reads {byte} at {place} of {file:?}, not {:?}",
+                    "{by} reads {byte} at {offset} of {file:?}, not {:?}",
                     all().collect::<Vec<_>>()
                 );
             }

@@ -40,16 +40,16 @@ pub fn pair(seed: u64) -> (Rc<SimCluster>, Rc<SimMount>, Rc<SimMount>) {
 
 /// Runs `work` as a simulated user and expects it to succeed.
 pub fn by<T: 'static>(
-    life: &Rc<SimMount>,
+    mount: &Rc<SimMount>,
     work: impl AsyncFnOnce(&mut SimUser<'_>) -> UserResult<T> + 'static,
 ) -> T {
-    let done = life.world().on(life, async |life| {
-        let mut user = SimUser::new(life, DEFAULT_WORKLOAD);
+    let done = mount.world().on(mount, async |mount| {
+        let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
         let done = work(&mut user).await;
         user.put_all();
         done.ok()
     });
-    done.expect("it was given up")
+    done.expect("the operation was abandoned")
 }
 
 pub fn key(user: &SimUser<'_>, name: &str) -> (FileId, Vec<u8>) {
@@ -58,8 +58,8 @@ pub fn key(user: &SimUser<'_>, name: &str) -> (FileId, Vec<u8>) {
 
 /// Creates a file owned by user 1, bypassing the oracle, and writes up to `blocks` blocks to it. Returns the file and the error,
 /// if any, that stopped the writes.
-pub async fn fill(life: &SimMount, name: &str, blocks: usize) -> (Option<FileId>, Option<NodeError>) {
-    let (node, new) = (life.node(), NewInode { mode: FILE, uid: 1, gid: 1, ..NewInode::default() });
+pub async fn fill(mount: &SimMount, name: &str, blocks: usize) -> (Option<FileId>, Option<NodeError>) {
+    let (node, new) = (mount.node(), NewInode { mode: FILE, uid: 1, gid: 1, ..NewInode::default() });
     let file = match node.create(node.root(), name.as_bytes(), &CreateRequest { new, umask: 0 }).await {
         Ok(found) => FileId::of(found.inode.inum),
         Err(e) => return (None, Some(e)),
@@ -76,14 +76,14 @@ pub async fn fill(life: &SimMount, name: &str, blocks: usize) -> (Option<FileId>
     (Some(file), refusal)
 }
 
-pub async fn remove(life: &SimMount, name: &str) -> Result<(), NodeError> {
-    life.node().remove(life.node().root(), name.as_bytes(), false).await
+pub async fn remove(mount: &SimMount, name: &str) -> Result<(), NodeError> {
+    mount.node().remove(mount.node().root(), name.as_bytes(), false).await
 }
 
-pub fn free(life: &Rc<SimMount>) -> i64 {
+pub fn free(mount: &Rc<SimMount>) -> i64 {
     let totals =
-        async |life: &SimMount| life.node().merge_quota_and_statfs().await.and(life.node().statfs().await);
-    life.world().on(life, totals).unwrap().free
+        async |mount: &SimMount| mount.node().merge_quota_and_statfs().await.and(mount.node().statfs().await);
+    mount.world().on(mount, totals).unwrap().free
 }
 
 #[test]
@@ -91,20 +91,20 @@ fn reader_is_not_starved_by_busy_writer() {
     let (world, a, b) = pair(2);
     let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
     let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
-    world.begin(&a, async move |life| {
+    world.begin(&a, async move |mount| {
         while !ended.get() {
-            assert_eq!((fill(life, "f", 0).await.1, remove(life, "f").await), (None, Ok(())));
+            assert_eq!((fill(mount, "f", 0).await.1, remove(mount, "f").await), (None, Ok(())));
             counted.set(counted.get() + 1);
-            life.node().sleep(Duration::from_micros(300)).await.unwrap();
+            mount.node().sleep(Duration::from_micros(300)).await.unwrap();
         }
     });
     for _ in 0..20 {
         world.pass(5000);
         let began = world.now();
-        world.on(&b, async |life| life.node().list(life.node().root(), 0, 100, true).await).unwrap();
+        world.on(&b, async |mount| mount.node().list(mount.node().root(), 0, 100, true).await).unwrap();
         assert!(world.now() - began < Duration::from_secs(1));
     }
-    assert!(rounds.get() >= 10, "the writer has made {} names", rounds.get());
+    assert!(rounds.get() >= 10, "the writer created only {} files", rounds.get());
     ends.set(true);
     world.pass(SECOND);
 }
@@ -112,12 +112,12 @@ fn reader_is_not_starved_by_busy_writer() {
 #[test]
 fn first_mount_after_power_cut_replays_all_journals() {
     let world = cluster(8, 3);
-    for life in [1, 2, 3].map(|id| world.mount(id)) {
-        world.begin(&life, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(1000).await);
+    for mount in [1, 2, 3].map(|id| world.mount(id)) {
+        world.begin(&mount, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(1000).await);
     }
     world.pass(SECOND);
-    let is_live = |life: &Rc<SimMount>| {
-        let (node, status) = (life.node(), life.node().status());
+    let is_live = |mount: &Rc<SimMount>| {
+        let (node, status) = (mount.node(), mount.node().status());
         let fs = node.fs.borrow();
         fs.done() > fs.settled() && !status.is_frozen
     };
@@ -125,7 +125,7 @@ fn first_mount_after_power_cut_replays_all_journals() {
     world.cut_power();
     let first = world.mount(2);
     assert!(first.node().status().counts.replays == 3);
-    world.on(&first, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(200).await);
+    world.on(&first, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(200).await);
     conclude(&world);
 }
 
@@ -133,13 +133,13 @@ fn first_mount_after_power_cut_replays_all_journals() {
 fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
     for (kind, withdraws) in [(IoErrorKind::Medium, false), (IoErrorKind::Fenced, true)] {
         let (world, a, b) = pair(9);
-        world.on(&b, async |life| fill(life, "file", 3).await).0.unwrap();
+        world.on(&b, async |mount| fill(mount, "file", 3).await).0.unwrap();
         world.unmount(&b);
         world.pass(SECOND);
         a.is_hurt.set(true);
         a.error_kind.set(kind);
         a.errors.set(1);
-        let lookup = async |life: &SimMount| life.node().lookup(life.node().root(), b"file").await.is_ok();
+        let lookup = async |mount: &SimMount| mount.node().lookup(mount.node().root(), b"file").await.is_ok();
         assert!(!world.on(&a, lookup));
         assert_eq!(a.node().withdrawn().is_some(), withdraws, "{kind:?}");
     }
@@ -148,7 +148,7 @@ fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
 #[test]
 fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
     let (world, a, b) = pair(9);
-    let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
+    let file = world.on(&b, async |mount| fill(mount, "bad", 3).await).0.unwrap();
     world.unmount(&b);
     let channel = world.device.open(&block::ChannelContext::in_memory_only()).unwrap();
     let zeroes = std::iter::once(Buf::copy_of(&[0; BLOCK])).collect();
@@ -156,7 +156,9 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
     world.pass(SECOND);
     assert_eq!(a.node().status().counts.corruption, None);
     a.is_hurt.set(true);
-    assert!(world.on(&a, async move |life| life.node().look(|view| view.inode(file.block())).await).is_err());
+    assert!(
+        world.on(&a, async move |mount| mount.node().look(|view| view.inode(file.block())).await).is_err()
+    );
     let status = a.node().status();
     assert_eq!(status.withdrawn, None);
     assert!(status.counts.corruption.unwrap().contains(&file.block().to_string()));
@@ -165,7 +167,7 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
 #[test]
 fn corrupt_block_count_withdraws_only_one_mount() {
     let (world, a, b) = pair(9);
-    let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
+    let file = world.on(&b, async |mount| fill(mount, "bad", 3).await).0.unwrap();
     world.unmount(&b);
     let (mut block, at) = (vec![0; BLOCK], file.block() * BLOCK as u64);
     world.device.visible(at, &mut block);
@@ -176,30 +178,30 @@ fn corrupt_block_count_withdraws_only_one_mount() {
     let b = world.mount(2);
     a.is_hurt.set(true);
     b.is_hurt.set(true);
-    world.on(&a, async |life| remove(life, "bad").await).unwrap();
+    world.on(&a, async |mount| remove(mount, "bad").await).unwrap();
     world.reach("the withdrawal", || a.is_out.get());
-    let words = a.node().status().withdrawn.unwrap();
+    let message = a.node().status().withdrawn.unwrap();
     assert!(
         [&format!("block {}", file.block()), "di_blocks", "fsck.gfs2"]
             .iter()
-            .all(|word| words.contains(word)),
-        "{words}"
+            .all(|word| message.contains(word)),
+        "{message}"
     );
     world.pass(SECOND);
     let a = world.boot(1);
     a.is_hurt.set(true);
-    world.on(&a, async |life| life.mount().await).unwrap();
-    for (life, name) in [(b, "b"), (a, "a")] {
+    world.on(&a, async |mount| mount.mount().await).unwrap();
+    for (mount, name) in [(b, "b"), (a, "a")] {
         world.pass(SECOND);
-        assert_eq!(world.on(&life, async |life| fill(life, name, 2).await).1, None);
+        assert_eq!(world.on(&mount, async |mount| fill(mount, name, 2).await).1, None);
     }
 }
 
 #[test]
 fn failed_fencing_blocks_only_locks_of_failed_node() {
     let (world, a, b) = pair(12);
-    let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(life, name)| {
-        by(life, async move |user| {
+    let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(mount, name)| {
+        by(mount, async move |user| {
             let at = user.provide(&key(user, name), DIRECTORY).await?;
             let file = user.provide(&(at, b"f".into()), FILE).await?;
             user.write(file, 0, vec![1; 9000], false).await?;
@@ -208,7 +210,7 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
     });
     world.kill(&a, None);
     world.pass(SECOND);
-    let held_up = world.begin(&b, async move |life| life.node().stat(theirs.1).await);
+    let held_up = world.begin(&b, async move |mount| mount.node().stat(theirs.1).await);
     by(&b, async move |user| {
         let file = user.provide(&(own.0, b"f2".into()), FILE).await?;
         user.write(file, 0, vec![2; 9000], false).await?;
@@ -216,10 +218,8 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
     });
     world.pass(11 * SECOND);
     assert!(held_up.borrow().is_none());
-    assert!(b.node().waits_for().unwrap().starts_with("the fencing of node 1, lost 1"));
-    assert!(
-        b.lines.borrow().iter().any(|line| line.contains("has been waited for 10 s: the fencing of node 1"))
-    );
+    assert!(b.node().waits_for().unwrap().starts_with("the fencing of node 1, which failed 1"));
+    assert!(b.lines.borrow().iter().any(|line| line.contains("after 10 s: the fencing of node 1")));
     world.after(0, SimEvent::Fence(a.who));
     assert_eq!(world.finish(&held_up).unwrap().size, 9000);
     conclude(&world);
@@ -229,15 +229,15 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
 /// request.
 pub fn wishes_cross(seed: u64) {
     let world = cluster(seed, 3);
-    let lives = [1, 2, 3].map(|id| world.mount(id));
-    let file = by(&lives[0], async |user| user.provide(&key(user, "log"), FILE).await);
+    let mounts = [1, 2, 3].map(|id| world.mount(id));
+    let file = by(&mounts[0], async |user| user.provide(&key(user, "log"), FILE).await);
     for _ in 0..100 {
-        let once = async move |life: &SimMount| {
-            let user = SimUser::new(life, DEFAULT_WORKLOAD);
+        let once = async move |mount: &SimMount| {
+            let user = SimUser::new(mount, DEFAULT_WORKLOAD);
             user.rest(1500).await?;
             if user.world.one_in(2) { user.append(file).await } else { user.read_log(file).await.map(drop) }
         };
-        let all = lives.each_ref().map(|life| world.begin(life, once));
+        let all = mounts.each_ref().map(|mount| world.begin(mount, once));
         assert!(all.iter().all(|one| world.finish(one).is_ok()));
     }
     conclude(&world);
@@ -272,8 +272,8 @@ fn journal_is_replayed_although_its_glock_was_refused() {
 /// The disk stalls an append while a commit is requested, and then power is cut.
 pub fn content_is_late(seed: u64) {
     let world = cluster(seed, 2);
-    let life = world.mount(1);
-    let file = by(&life, async |user| {
+    let mount = world.mount(1);
+    let file = by(&mount, async |user| {
         let file = user.provide(&key(user, "log"), FILE).await?;
         for _ in 0..50 {
             user.append(file).await?;
@@ -281,9 +281,9 @@ pub fn content_is_late(seed: u64) {
         user.commit().await.map(|()| file)
     });
     world.device.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
-    world.begin(&life, async move |life| SimUser::new(life, DEFAULT_WORKLOAD).append(file).await);
+    world.begin(&mount, async move |mount| SimUser::new(mount, DEFAULT_WORKLOAD).append(file).await);
     world.pass(DISK_DRAIN_MICROS);
-    world.begin(&life, async |life| life.node().commit().await);
+    world.begin(&mount, async |mount| mount.node().commit().await);
     world.pass(SECOND);
     world.cut_power();
     assert_eq!(by(&world.mount(2), async move |user| user.read_log(file).await), 50);
@@ -298,11 +298,13 @@ fn commit_waits_for_data_it_references() {
 fn nodes_keep_separate_resource_groups_as_disk_fills() {
     let (world, a, b) = pair(14);
     let before = free(&a) as usize;
-    let fills = [(&a, "a"), (&b, "b")]
-        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, before * 485 / 1000).await));
+    let fills = [(&a, "a"), (&b, "b")].map(|(mount, name)| {
+        world.begin(mount, async move |mount| fill(mount, name, before * 485 / 1000).await)
+    });
     assert_eq!(fills.map(|fill| world.finish(&fill).1), [None, None]);
-    let moves = |life: &Rc<SimMount>| {
-        life.node()
+    let moves = |mount: &Rc<SimMount>| {
+        mount
+            .node()
             .glocks(|view| matches!(view.glock, Glock::Group(_)))
             .iter()
             .map(|view| view.moves)
@@ -314,18 +316,18 @@ fn nodes_keep_separate_resource_groups_as_disk_fills() {
 #[test]
 fn last_free_block_can_be_allocated() {
     let (world, a, b) = pair(15);
-    world.on(&a, async |life| {
+    world.on(&a, async |mount| {
         let mut count = 0;
-        while fill(life, &format!("f{count}"), 1).await.1.is_none() {
+        while fill(mount, &format!("f{count}"), 1).await.1.is_none() {
             count += 1;
         }
         for number in (0..count).step_by(2) {
-            remove(life, &format!("f{number}")).await.unwrap();
+            remove(mount, &format!("f{number}")).await.unwrap();
         }
     });
     world.pass(SECOND);
     assert_eq!(
-        world.on(&b, async |life| fill(life, "large", usize::MAX).await).1,
+        world.on(&b, async |mount| fill(mount, "large", usize::MAX).await).1,
         Some(UserError::NoSpace.into())
     );
     free(&a);
@@ -336,11 +338,11 @@ fn last_free_block_can_be_allocated() {
 fn statfs_totals_are_correct_after_crash() {
     let (world, a, b) = pair(16);
     let before = free(&b);
-    world.on(&a, async |life| fill(life, "f", 300).await);
+    world.on(&a, async |mount| fill(mount, "f", 300).await);
     assert!(free(&a) < before - 300);
-    world.on(&a, async |life| remove(life, "f").await).unwrap();
+    world.on(&a, async |mount| remove(mount, "f").await).unwrap();
     world.pass(SECOND / 2);
-    world.on(&a, async |life| life.node().commit().await).unwrap();
+    world.on(&a, async |mount| mount.node().commit().await).unwrap();
     world.kill(&a, Some(0));
     world.pass(SECOND);
     assert_eq!(free(&b), before);
@@ -350,15 +352,15 @@ fn statfs_totals_are_correct_after_crash() {
 fn unlinked_file_open_on_dead_node_is_freed_once() {
     let (world, a, b) = pair(17);
     let before = free(&b);
-    world.on(&a, async |life| fill(life, "f", 300).await);
-    let file = world.on(&a, async |life| {
-        let found = life.node().lookup(life.node().root(), b"f").await.unwrap().unwrap();
-        FileId::of(life.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
+    world.on(&a, async |mount| fill(mount, "f", 300).await);
+    let file = world.on(&a, async |mount| {
+        let found = mount.node().lookup(mount.node().root(), b"f").await.unwrap().unwrap();
+        FileId::of(mount.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
     });
-    world.on(&b, async |life| remove(life, "f").await).unwrap();
+    world.on(&b, async |mount| remove(mount, "f").await).unwrap();
     world.pass(2 * SECOND);
     assert_eq!(
-        world.on(&a, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+        world.on(&a, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
         [7]
     );
     world.kill(&a, Some(0));
@@ -370,18 +372,23 @@ fn unlinked_file_open_on_dead_node_is_freed_once() {
 #[test]
 fn two_nodes_exceed_quota_by_at_most_a_quarter() {
     let (world, a, b) = pair(18);
-    world.on(&a, async |life| life.node().set_quota(Owner::User(1), [Some(400), None, None]).await).unwrap();
+    world
+        .on(&a, async |mount| mount.node().set_quota(Owner::User(1), [Some(400), None, None]).await)
+        .unwrap();
     let fills = [(&a, "a"), (&b, "b")]
-        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, usize::MAX).await));
+        .map(|(mount, name)| world.begin(mount, async move |mount| fill(mount, name, usize::MAX).await));
     assert_eq!(
         fills.map(|fill| world.finish(&fill).1),
         [Some(UserError::Quota.into()), Some(UserError::Quota.into())]
     );
-    for life in [&a, &b] {
-        assert_eq!(life.lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(), 1);
+    for mount in [&a, &b] {
+        assert_eq!(
+            mount.lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(),
+            1
+        );
     }
     world.unmount(&b);
-    let counted = world.on(&a, async |life| life.node().quota(Owner::User(1)).await).unwrap().value;
+    let counted = world.on(&a, async |mount| mount.node().quota(Owner::User(1)).await).unwrap().value;
     world.unmount(&a);
     assert_eq!(checked(&world.device, false).usage[&Owner::User(1)], counted as u64);
     assert!((399..=500).contains(&counted), "{counted}");
@@ -390,13 +397,15 @@ fn two_nodes_exceed_quota_by_at_most_a_quarter() {
 #[test]
 fn unlimited_owner_does_not_wait_for_unfenced_nodes_quota_lock() {
     let (world, a, b) = pair(18);
-    let file = world.on(&a, async |life| fill(life, "a", 4).await).0.unwrap();
-    world.on(&a, async |life| life.node().lookup(life.node().root(), b"a").await).unwrap();
+    let file = world.on(&a, async |mount| fill(mount, "a", 4).await).0.unwrap();
+    world.on(&a, async |mount| mount.node().lookup(mount.node().root(), b"a").await).unwrap();
     world.pass(3 * SECOND);
-    world.on(&b, async |life| life.node().set_quota(Owner::User(2), [Some(400), None, None]).await).unwrap();
+    world
+        .on(&b, async |mount| mount.node().set_quota(Owner::User(2), [Some(400), None, None]).await)
+        .unwrap();
     world.kill(&b, None);
-    let append = async move |life: &SimMount| {
-        life.node().write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await
+    let append = async move |mount: &SimMount| {
+        mount.node().write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await
     };
     world.on(&a, append).unwrap();
 }
@@ -408,17 +417,17 @@ fn lookup_finishes_an_interrupted_truncate() {
         FsLayout { block_bytes: BLOCK as u32, journals: 1, groups: 6 },
         NodeOptions::default(),
     );
-    let life = world.mount(1);
-    by(&life, async |user| user.grow(6000).await);
-    let file = world.on(&life, async |life| fill(life, "f", 4200).await).0.unwrap();
+    let mount = world.mount(1);
+    by(&mount, async |user| user.grow(6000).await);
+    let file = world.on(&mount, async |mount| fill(mount, "f", 4200).await).0.unwrap();
     let first_step =
         move |change: &mut gfs2_core::FsChange<'_>| gfs2_core::file_data::truncate(change, file.block(), 0);
-    let is_done =
-        world.on(&life, async move |life| life.node().change(crate::retry::OpContext::OWN, first_step).await);
+    let is_done = world
+        .on(&mount, async move |mount| mount.node().change(crate::retry::OpContext::OWN, first_step).await);
     assert_eq!(is_done, Ok(false));
-    world.on(&life, async |life| life.node().lookup(life.node().root(), b"f").await).unwrap();
+    world.on(&mount, async |mount| mount.node().lookup(mount.node().root(), b"f").await).unwrap();
     world.pass(SECOND);
-    let inode = world.on(&life, async move |life| life.node().stat(file).await).unwrap();
+    let inode = world.on(&mount, async move |mount| mount.node().stat(file).await).unwrap();
     assert_eq!((inode.blocks, inode.has(DinodeFlags::TRUNCATING)), (1, false));
 }
 
@@ -426,13 +435,13 @@ fn lookup_finishes_an_interrupted_truncate() {
 fn node_can_mount_after_grow_and_journal_add() {
     let (world, a, b) = pair(19);
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
-    let add = || world.on(&a, async |life| life.node().add_journal(8 << 20).await);
+    let add = || world.on(&a, async |mount| mount.node().add_journal(8 << 20).await);
     assert_eq!(add(), Err(UserError::NoSpace.into()));
     by(&b, async |user| user.grow(2048).await);
     assert_eq!(add(), Ok(2));
     let c = world.mount(3);
     assert_eq!(c.node().status().jid, Some(2));
-    world.on(&c, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(30).await);
+    world.on(&c, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(30).await);
     world.kill(&c, Some(0));
     conclude(&world);
 }
@@ -441,14 +450,14 @@ fn node_can_mount_after_grow_and_journal_add() {
 fn failed_journal_add_frees_all_its_blocks() {
     let world =
         SimCluster::new(19, FsLayout { block_bytes: 512, journals: 1, groups: 1 }, NodeOptions::default());
-    let life = world.mount(1);
-    by(&life, async |user| user.grow(6000).await);
-    let before = free(&life);
+    let mount = world.mount(1);
+    by(&mount, async |user| user.grow(6000).await);
+    let before = free(&mount);
     assert_eq!(
-        world.on(&life, async |life| life.node().add_journal(8 << 20).await),
+        world.on(&mount, async |mount| mount.node().add_journal(8 << 20).await),
         Err(UserError::NoSpace.into())
     );
-    assert_eq!(free(&life), before);
+    assert_eq!(free(&mount), before);
     conclude(&world);
 }
 
@@ -456,10 +465,10 @@ fn failed_journal_add_frees_all_its_blocks() {
 fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
     let (world, a, b) = pair(21);
     let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
-    let appends = [&a, &a, &b, &b].map(|life| {
-        world.begin(life, async move |life| {
+    let appends = [&a, &a, &b, &b].map(|mount| {
+        world.begin(mount, async move |mount| {
             for _ in 0..250 {
-                assert!(SimUser::new(life, DEFAULT_WORKLOAD).append(file).await.is_ok());
+                assert!(SimUser::new(mount, DEFAULT_WORKLOAD).append(file).await.is_ok());
             }
         })
     });
@@ -472,8 +481,8 @@ fn journaled_data_survives_repeated_journal_wraparound() {
     world::each_seed(3, |seed| {
         let (world, a, _b) = pair(seed);
         for name in ["f0", "f1", "f2", "f3", "f4"] {
-            world.begin(&a, async move |life| {
-                let mut user = SimUser::new(life, DEFAULT_WORKLOAD);
+            world.begin(&a, async move |mount| {
+                let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
                 let file = user.provide(&key(&user, name), FILE).await?;
                 user.judge(user.node.set_flags(file, DinodeFlags::JDATA, &Root).await, &[])?;
                 assert!(user.oracle()?.claim(user.who, file));
@@ -497,23 +506,23 @@ fn spectator_sees_writes_of_others_and_is_read_only() {
     let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
     let spectator =
         world.boot_with(3, &NodeOptions { is_spectator: true, is_read_only: true, ..world.settings.clone() });
-    world.on(&spectator, async |life| life.mount().await).unwrap();
-    for (count, life) in [(1, &b), (2, &a)] {
-        by(life, async move |user| user.append(file).await.and(user.commit().await));
-        world.kill(life, Some(0));
+    world.on(&spectator, async |mount| mount.mount().await).unwrap();
+    for (count, mount) in [(1, &b), (2, &a)] {
+        by(mount, async move |user| user.append(file).await.and(user.commit().await));
+        world.kill(mount, Some(0));
         world.pass(SECOND);
-        let read = world.begin(&spectator, async move |life| {
-            SimUser::new(life, DEFAULT_WORKLOAD).read_log(file).await.ok()
+        let read = world.begin(&spectator, async move |mount| {
+            SimUser::new(mount, DEFAULT_WORKLOAD).read_log(file).await.ok()
         });
         if count == 2 {
             world.pass(5 * SECOND);
-            assert!(read.borrow().is_none(), "nobody has replayed the journal");
+            assert!(read.borrow().is_none(), "the read finished before the journal was replayed");
             world.mount(1);
         }
         assert_eq!(world.finish(&read), Some(count));
     }
     assert_eq!(
-        world.on(&spectator, async |life| fill(life, "f", 1).await).1,
+        world.on(&spectator, async |mount| fill(mount, "f", 1).await).1,
         Some(UserError::ReadOnly.into())
     );
 }
@@ -535,8 +544,8 @@ async fn short_story(mut user: SimUser<'_>) -> UserResult {
 /// whether the workload reached that write.
 fn crash_at(write: u64, is_total: bool) -> bool {
     let (world, a, b) = pair(4);
-    for life in [&a, &b] {
-        world.begin(life, async |life| short_story(SimUser::new(life, DEFAULT_WORKLOAD)).await.is_ok());
+    for mount in [&a, &b] {
+        world.begin(mount, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok());
     }
     let until = |more: u64| {
         let last = world.writes.get() + more;
@@ -545,7 +554,7 @@ fn crash_at(write: u64, is_total: bool) -> bool {
     let is_cut = until(write);
     if is_total {
         world.cut_power();
-        world.begin(&world.boot(1), async |life| life.mount().await);
+        world.begin(&world.boot(1), async |mount| mount.mount().await);
     } else {
         world.kill(&a, Some(0));
     }
@@ -565,10 +574,10 @@ fn crash_at_any_write_loses_no_synced_or_observed_data() {
 fn journal_replay_survives_power_cut_at_every_write() {
     let cut_at = |write: u64| {
         let (world, a, _) = pair(5);
-        assert!(world.on(&a, async |life| short_story(SimUser::new(life, DEFAULT_WORKLOAD)).await.is_ok()));
+        assert!(world.on(&a, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok()));
         world.cut_power();
         let last = world.writes.get() + write;
-        world.begin(&world.boot(2), async |life| life.mount().await);
+        world.begin(&world.boot(2), async |mount| mount.mount().await);
         let is_cut = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
         world.cut_power();
         conclude(&world);

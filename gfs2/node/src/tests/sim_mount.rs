@@ -141,7 +141,7 @@ impl SimMount {
         );
         if !matches!(request.op, Op::Read | Op::Flush) {
             assert!(self.has_lease.get() && !self.is_out.get(), "{} writes without a lease", self.who);
-            assert_eq!(world.frozen.get(), None, "{} writes while it is frozen", self.who);
+            assert_eq!(world.frozen.get(), None, "{} writes while the file system is frozen", self.who);
             assert!(!self.node().settings().is_spectator, "a spectator writes");
             world.writes.set(world.writes.get() + 1);
         }
@@ -184,15 +184,15 @@ impl NodeHost for SimMount {
         self.has_lease.get()
     }
 
-    fn ask(&self, wish: GlockRequest) {
-        assert!(self.node().is_shared(), "{wish:?} without a lock manager");
-        match wish {
+    fn ask(&self, request: GlockRequest) {
+        assert!(self.node().is_shared(), "{request:?} without a lock manager");
+        match request {
             _ if self.is_over.get() || self.is_closing.get() => {}
             GlockRequest::Lower(Glock::Inode(at), to, _) => self.kernel.borrow().check_lowered(at, to),
             GlockRequest::Drop(Glock::Inode(at)) => self.kernel.borrow().check_lowered(at, None),
             _ => {}
         }
-        self.world().wish(self, wish);
+        self.world().wish(self, request);
     }
 
     fn say(&self, bytes: Vec<u8>) {
@@ -237,7 +237,7 @@ impl NodeHost for SimMount {
 
     fn log(&self, level: LogLevel, line: &str) {
         self.world().note(self.who, format_args!("{level:?}: {line}"));
-        assert!(level != LogLevel::Error || self.is_hurt.get(), "{} says: {line}", self.who);
+        assert!(level != LogLevel::Error || self.is_hurt.get(), "{} logged an error: {line}", self.who);
         self.lines.borrow_mut().push(line.to_owned());
     }
 }

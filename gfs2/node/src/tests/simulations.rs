@@ -41,35 +41,35 @@ impl Simulation {
         };
         let weights =
             [[1, 4, 12], [1, 6, 12], [0, 1, 4], [0, 1, 4], [0, 1, 2]].map(|some| random.pick(&some));
-        let habits = Workload {
+        let workload = Workload {
             names: random.pick(&[1, 3, 20]),
             weights,
             pause: random.pick(&[100, 3000, 20_000]),
             memory: random.pick(&[1, 4, 50]),
         };
         let world = SimCluster::new(seed, FsLayout { block_bytes, journals: nodes, groups }, settings);
-        world.note(0, format_args!("{:?} {habits:?} {:?}", world.shape, world.settings));
-        Simulation { world, habits, nodes }
+        world.note(0, format_args!("{:?} {workload:?} {:?}", world.shape, world.settings));
+        Simulation { world, habits: workload, nodes }
     }
 
     /// Mounts on nodes that have no mount, and starts users on mounts that have none.
     fn populate(&self) {
-        let (world, habits) = (&self.world, self.habits);
+        let (world, workload) = (&self.world, self.habits);
         for id in 1..=self.nodes {
-            let last = world.lives.borrow().iter().rfind(|life| life.id == NodeId(id)).cloned();
+            let last = world.lives.borrow().iter().rfind(|mount| mount.id == NodeId(id)).cloned();
             match last {
-                Some(life) if is_up(&life) && life.users.get() == 0 => {
+                Some(mount) if is_up(&mount) && mount.users.get() == 0 => {
                     for _ in 0..=world.below(3) {
-                        world.begin(&life, async move |life| SimUser::new(life, habits).work(12).await);
+                        world.begin(&mount, async move |mount| SimUser::new(mount, workload).work(12).await);
                     }
                 }
-                Some(life) if !life.is_out.get() || !life.is_dead.get() => {}
+                Some(mount) if !mount.is_out.get() || !mount.is_dead.get() => {}
                 _ if world.one_in(4) => {}
-                _ => drop(world.begin(&world.boot(id), async move |life| match life.mount().await {
-                    Ok(()) => SimUser::new(life, habits).work(12).await,
+                _ => drop(world.begin(&world.boot(id), async move |mount| match mount.mount().await {
+                    Ok(()) => SimUser::new(mount, workload).work(12).await,
                     // Another node may be cleaning up what was left in the only free journal.
-                    Err(NodeError::Other(words)) if words.contains("gfs2_jadd") => {}
-                    Err(e) => assert!(life.is_hurt.get(), "{} does not mount: {e}", life.who),
+                    Err(NodeError::Other(message)) if message.contains("gfs2_jadd") => {}
+                    Err(e) => assert!(mount.is_hurt.get(), "{} cannot mount: {e}", mount.who),
                 })),
             }
         }
@@ -77,27 +77,27 @@ impl Simulation {
 
     fn accident(&self) {
         let world = &self.world;
-        let lives: Vec<_> = world.running().into_iter().filter(|life| life.has_lease.get()).collect();
-        let Some(life) = lives.get(world.below(lives.len().max(1) as u64) as usize) else { return };
+        let mounts: Vec<_> = world.running().into_iter().filter(|mount| mount.has_lease.get()).collect();
+        let Some(mount) = mounts.get(world.below(mounts.len().max(1) as u64) as usize) else { return };
         let (fence, is_shared) = (world.below(world.pick(&[1000, 50_000, 800_000])), self.nodes > 1);
         match world.below(12) {
-            0..3 => world.kill(life, Some(fence)),
-            11 if lives.len() > 2 => {
-                world.kill(&lives[0], Some(0));
-                world.kill(&lives[1], Some(fence));
+            0..3 => world.kill(mount, Some(fence)),
+            11 if mounts.len() > 2 => {
+                world.kill(&mounts[0], Some(0));
+                world.kill(&mounts[1], Some(fence));
             }
-            3 if is_shared => world.cut_off(life, fence),
+            3 if is_shared => world.cut_off(mount, fence),
             4 if is_shared => {
-                life.has_lease.set(false);
-                world.after(fence, SimEvent::Resume(life.who));
+                mount.has_lease.set(false);
+                world.after(fence, SimEvent::Resume(mount.who));
             }
             5 => {
-                life.is_hurt.set(true);
-                life.errors.set(1 + world.below(3) as u32);
+                mount.is_hurt.set(true);
+                mount.errors.set(1 + world.below(3) as u32);
             }
             6 => {
-                life.is_hurt.set(true);
-                life.node().withdraw("the admin wants it");
+                mount.is_hurt.set(true);
+                mount.node().withdraw("requested by the administrator");
             }
             7 => {
                 world.cut_power();
@@ -105,12 +105,12 @@ impl Simulation {
             }
             8..11 => {
                 world.run_until(world.now() + Duration::from_secs(2), || {
-                    life.users.get() == 0 || life.is_dead.get()
+                    mount.users.get() == 0 || mount.is_dead.get()
                 });
-                if is_up(life) && life.users.get() == 0 {
-                    life.is_closing.set(true);
-                    world.begin(life, async |life| {
-                        assert!(life.unmount().await.is_ok() || life.is_hurt.get());
+                if is_up(mount) && mount.users.get() == 0 {
+                    mount.is_closing.set(true);
+                    world.begin(mount, async |mount| {
+                        assert!(mount.unmount().await.is_ok() || mount.is_hurt.get());
                     });
                 }
             }
@@ -119,51 +119,53 @@ impl Simulation {
     }
 }
 
-fn is_up(life: &SimMount) -> bool {
-    life.is_mounted.get()
-        && !life.is_over.get()
-        && !life.is_closing.get()
-        && life.node().check_mounted().is_ok()
+fn is_up(mount: &SimMount) -> bool {
+    mount.is_mounted.get()
+        && !mount.is_over.get()
+        && !mount.is_closing.get()
+        && mount.node().check_mounted().is_ok()
 }
 
 /// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.
 pub fn conclude(world: &Rc<SimCluster>) {
-    world.running().iter().for_each(|life| life.errors.set(0));
-    let is_steady_state = |life: &Rc<SimMount>| {
-        if life.is_over.get() { life.is_out.get() && life.is_dead.get() } else { life.users.get() == 0 }
+    world.running().iter().for_each(|mount| mount.errors.set(0));
+    let is_steady_state = |mount: &Rc<SimMount>| {
+        if mount.is_over.get() { mount.is_out.get() && mount.is_dead.get() } else { mount.users.get() == 0 }
     };
-    world.reach("what users do", || world.lives.borrow().iter().all(is_steady_state));
+    world.reach("the users' operations", || world.lives.borrow().iter().all(is_steady_state));
     if world.running().is_empty() {
         world.mount(1);
     }
-    for life in world.running() {
-        let surveyed = world.on(&life, async |life| {
-            let mut user = SimUser::new(life, DEFAULT_WORKLOAD);
+    for mount in world.running() {
+        let surveyed = world.on(&mount, async |mount| {
+            let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
             user.survey().await.map(|()| user.forget(|| true))
         });
-        assert!(surveyed.is_ok(), "{} cannot look at everything", life.who);
+        assert!(surveyed.is_ok(), "{} cannot verify the whole file system", mount.who);
     }
     world.pass(3_000_000);
-    let lives = world.running();
-    lives[1..].iter().for_each(|life| world.unmount(life));
+    let mounts = world.running();
+    mounts[1..].iter().for_each(|mount| world.unmount(mount));
     world.pass(1_000_000);
-    let quotas = world.on(&lives[0], async |life| life.node().quotas().await);
-    let totals = world.on(&lives[0], async |life| life.node().statfs().await).unwrap();
-    world.unmount(&lives[0]);
+    let quotas = world.on(&mounts[0], async |mount| mount.node().quotas().await);
+    let totals = world.on(&mounts[0], async |mount| mount.node().statfs().await).unwrap();
+    world.unmount(&mounts[0]);
     let report = checked(&world.device, false);
     // If a disk error prevented freeing an inode, the next mount finds it.
-    let has_erred =
-        |life: &Rc<SimMount>| life.lines.borrow().iter().any(|line| line.contains("is not freed"));
+    let failed_to_free =
+        |mount: &Rc<SimMount>| mount.lines.borrow().iter().any(|line| line.contains("cannot free inode"));
     assert!(
-        report.unlinked.is_empty() || world.lives.borrow().iter().any(has_erred),
-        "orphans stay: {:?}",
+        report.unlinked.is_empty() || world.lives.borrow().iter().any(failed_to_free),
+        "orphans remain: {:?}",
         report.unlinked
     );
-    let has_kept = |life: &Rc<SimMount>| life.lines.borrow().iter().any(|line| line.contains("sums stay"));
-    if world.lives.borrow().iter().any(has_kept) {
+    let has_unmerged_changes = |mount: &Rc<SimMount>| {
+        mount.lines.borrow().iter().any(|line| line.contains("changes; they remain in"))
+    };
+    if world.lives.borrow().iter().any(has_unmerged_changes) {
         return;
     }
-    assert_eq!(totals.dinodes as u64, report.inodes, "the totals do not add up");
+    assert_eq!(totals.dinodes as u64, report.inodes, "the statfs inode count is wrong");
     for owner in [Owner::User(1), Owner::User(2), Owner::Group(1), Owner::Group(2)] {
         let counted = quotas.as_ref().unwrap().get(&owner).map_or(0, |quota| quota.value);
         let used = report.usage.get(&owner).copied().unwrap_or(0);
@@ -176,10 +178,10 @@ pub fn conclude(world: &Rc<SimCluster>) {
 
 /// Runs one simulation. Returns the number of disk writes and the end time.
 pub fn story(seed: u64) -> (u64, base::Mono) {
-    let story = Simulation::new(seed);
-    let (world, calm) = (&story.world, story.world.pick(&[1, 2, 2, 6]));
+    let simulation = Simulation::new(seed);
+    let (world, calm) = (&simulation.world, simulation.world.pick(&[1, 2, 2, 6]));
     for _ in 0..14 {
-        story.populate();
+        simulation.populate();
         world.pass(world.below(world.pick(&[5000, 60_000, 300_000])));
         if world.one_in(calm) {
             let writes = world.writes.get();
@@ -187,7 +189,7 @@ pub fn story(seed: u64) -> (u64, base::Mono) {
             if world.one_in(2) {
                 world.run_until(world.now() + Duration::from_millis(200), || world.writes.get() > writes);
             }
-            story.accident();
+            simulation.accident();
         }
     }
     conclude(world);

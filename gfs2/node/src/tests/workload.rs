@@ -50,8 +50,15 @@ pub struct Abandoned;
 pub type UserResult<T = ()> = Result<T, Abandoned>;
 
 impl<'a> SimUser<'a> {
-    pub fn new(life: &'a SimMount, habits: Workload) -> Self {
-        SimUser { life, who: life.who, world: life.world(), node: life.node(), habits, held: Vec::new() }
+    pub fn new(mount: &'a SimMount, workload: Workload) -> Self {
+        SimUser {
+            life: mount,
+            who: mount.who,
+            world: mount.world(),
+            node: mount.node(),
+            habits: workload,
+            held: Vec::new(),
+        }
     }
 
     /// Returns the oracle, or `Abandoned` if this mount has ended.
@@ -72,13 +79,13 @@ impl<'a> SimUser<'a> {
             Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)) => {}
             Err(NodeError::Refused(UserError::Stale | UserError::NotFound)) if may_be_gone() => {}
             Err(NodeError::Io(_)) if self.life.is_hurt.get() => {}
-            Err(e) => panic!("{} is told {e:?} about {files:?}", self.who),
+            Err(e) => panic!("{} got the unexpected error {e:?} for {files:?}", self.who),
         }
         Err(Abandoned)
     }
 
-    pub async fn rest(&self, most: u64) -> UserResult {
-        self.node.sleep(Duration::from_micros(self.world.below(most + 1))).await.map_err(|_| Abandoned)
+    pub async fn rest(&self, max: u64) -> UserResult {
+        self.node.sleep(Duration::from_micros(self.world.below(max + 1))).await.map_err(|_| Abandoned)
     }
 
     pub async fn work(&mut self, operations: u64) {
@@ -214,7 +221,7 @@ impl<'a> SimUser<'a> {
         self.life.inode(file, |inode| inode.users += 1);
         self.held.push(file);
         let inode = self.judge(self.node.stat(file).await, &[file])?;
-        assert_eq!(FileId::of(inode.inum), file, "{} is given another file", self.who);
+        assert_eq!(FileId::of(inode.inum), file, "{} got a different inode", self.who);
         let name = (file, b"user.0".to_vec());
         self.judge(
             self.node.set_attribute(file, (&name.1, &value(0)), XattrPrecondition::Any, &Root).await,
@@ -266,16 +273,16 @@ impl<'a> SimUser<'a> {
             renamed => self.judge(renamed, &[from.0, to.0])?,
         }
         let moved = self.expect(from, true)?;
-        let there =
-            self.oracle()?.found(self.who, &to, |there| taken != RenameMode::Refuse || there.is_none());
+        let existing =
+            self.oracle()?.found(self.who, &to, |existing| taken != RenameMode::Refuse || existing.is_none());
         // A rename between two links to the same file does nothing.
-        let same: Vec<_> = moved.iter().copied().filter(|one| there.contains(one)).collect();
-        if same.len() == 1 && moved.len() + there.len() == 2 {
+        let same: Vec<_> = moved.iter().copied().filter(|one| existing.contains(one)).collect();
+        if same.len() == 1 && moved.len() + existing.len() == 2 {
             return Ok(());
         }
         let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.who)).copied());
         let leases = [(&to, lent(from)?), (from, lent(&to)?.filter(|_| taken == RenameMode::Exchange))];
-        self.set(from, if taken == RenameMode::Exchange { there } else { [same, vec![None]].concat() })?;
+        self.set(from, if taken == RenameMode::Exchange { existing } else { [same, vec![None]].concat() })?;
         self.set(&to, moved)?;
         for (key, until) in leases {
             self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.who), until)));
@@ -384,9 +391,9 @@ impl<'a> SimUser<'a> {
     }
 
     pub async fn commit(&self) -> UserResult {
-        let turn = self.oracle()?.turn();
+        let step = self.oracle()?.turn();
         self.judge(self.node.commit().await, &[])?;
-        self.oracle()?.synced(self.who, turn, None);
+        self.oracle()?.synced(self.who, step, None);
         Ok(())
     }
 
@@ -421,8 +428,8 @@ impl<'a> SimUser<'a> {
             Err(NodeError::Other(_)) => return Ok(()),
             frozen => self.judge(frozen, &[])?,
         }
-        self.world.note(self.who, format_args!("has frozen it"));
-        assert_eq!(self.world.frozen.replace(Some(self.who)), None, "it is frozen twice");
+        self.world.note(self.who, format_args!("froze the file system"));
+        assert_eq!(self.world.frozen.replace(Some(self.who)), None, "the file system was frozen twice");
         if self.world.one_in(4) {
             checked(&self.world.device, false);
         }

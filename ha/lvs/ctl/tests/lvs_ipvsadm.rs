@@ -37,23 +37,23 @@ impl ControlHandler for MockDaemon {
             return Ok(json!(self.table));
         }
         let changes: Vec<TableChange> = serde_json::from_value(body).unwrap();
-        let answer = |change: &TableChange| {
+        let result_of = |change: &TableChange| {
             (*change == TableChange::DeleteService(mark(9))).then_some(TableChangeError::NoService)
         };
-        let answers: Vec<_> = changes.iter().map(answer).collect();
+        let results: Vec<_> = changes.iter().map(result_of).collect();
         self.asked.lock().unwrap().push(changes);
-        Ok(json!(answers))
+        Ok(json!(results))
     }
 }
 
 type CommandFn = fn(&[String], &mut Terminal<'_>) -> i32;
 
-fn call(played: &Arc<MockDaemon>, command: CommandFn, line: &str, input: &str) -> (i32, String, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let root = Root::new(folder.path());
+fn call(daemon: &Arc<MockDaemon>, command: CommandFn, line: &str, input: &str) -> (i32, String, String) {
+    let directory = tempfile::tempdir().unwrap();
+    let root = Root::new(directory.path());
     let socket = root.join(control::SOCKET);
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
-    let _daemon = control::ControlServer::bind(&socket, played.clone()).unwrap();
+    let _daemon = control::ControlServer::bind(&socket, daemon.clone()).unwrap();
     let args: Vec<String> =
         ["ipvsadm"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();
     Terminal::capture(&root, input, |t| command(&args, t))
@@ -67,32 +67,32 @@ fn order(line: &str) -> Result<IpvsadmAction, CommandLineError> {
     read(&line.split(' ').collect::<Vec<_>>(), &NameResolver::none())
 }
 
-fn batches(played: &MockDaemon) -> Vec<usize> {
-    played.asked.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
+fn batches(daemon: &MockDaemon) -> Vec<usize> {
+    daemon.asked.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
 }
 
 #[test]
 fn restore_is_batched_and_continues_after_a_rejected_rule() {
-    let played = Arc::new(MockDaemon::default());
+    let daemon = Arc::new(MockDaemon::default());
     let many: String = (10..CHANGES_MAX + 15).map(|n| format!("ipvsadm -A -f {n} # one more\n\n")).collect();
-    assert_eq!(call(&played, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
-    assert_eq!(batches(&played), [CHANGES_MAX, 5]);
-    let said = call(&played, ipvsadm::run, "-R", "-D -f 9\n-A -f 1 --no\n-A -f 2");
-    assert_eq!(said, (0, String::new(), "No such service\n--no: unknown option\n".into()));
-    assert_eq!(call(&played, ipvsadm::run, "-R", "-A -f 1\n-D -f 9\n").0, 255);
-    assert_eq!(batches(&played), [1, 1, 2]);
+    assert_eq!(call(&daemon, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
+    assert_eq!(batches(&daemon), [CHANGES_MAX, 5]);
+    let output = call(&daemon, ipvsadm::run, "-R", "-D -f 9\n-A -f 1 --no\n-A -f 2");
+    assert_eq!(output, (0, String::new(), "No such service\n--no: unknown option\n".into()));
+    assert_eq!(call(&daemon, ipvsadm::run, "-R", "-A -f 1\n-D -f 9\n").0, 255);
+    assert_eq!(batches(&daemon), [1, 1, 2]);
 }
 
 #[test]
 fn invalid_line_aborts_restore_after_applying_earlier_lines() {
-    let played = Arc::new(MockDaemon::default());
-    let said = call(&played, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
-    assert_eq!(said, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
+    let daemon = Arc::new(MockDaemon::default());
+    let output = call(&daemon, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
+    assert_eq!(output, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
     let done = [TableChange::Clear, TableChange::AddService(Service::new(mark(1), Scheduler::Wlc))];
-    assert_eq!(*played.asked.lock().unwrap(), [done]);
-    assert_eq!(call(&played, ipvsadm::run, "-R", &"x".repeat(5000)).2, "a line has more than 4096 bytes\n");
-    assert_eq!(call(&played, ipvsadm::run_restore, "rules.txt", "").0, 1);
-    assert_eq!(batches(&played), [2]);
+    assert_eq!(*daemon.asked.lock().unwrap(), [done]);
+    assert_eq!(call(&daemon, ipvsadm::run, "-R", &"x".repeat(5000)).2, "input line exceeds 4096 bytes\n");
+    assert_eq!(call(&daemon, ipvsadm::run_restore, "rules.txt", "").0, 1);
+    assert_eq!(batches(&daemon), [2]);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn only_help_works_without_a_daemon() {
     for line in ["-L", "-C", "-Lc"] {
         let (code, out, err) = alone(line);
         assert_eq!((code, out.as_str()), (2, ""));
-        assert!(err.starts_with("Can't initialize ipvs: no node daemon answers"), "{err}");
+        assert!(err.starts_with("Can't initialize ipvs: cannot connect to the node daemon"), "{err}");
     }
     assert!(alone("--help").1.starts_with("Usage:"));
 }
@@ -147,8 +147,8 @@ fn busy() -> Arc<MockDaemon> {
 
 #[test]
 fn large_numbers_use_unit_suffixes_unless_exact() {
-    let played = busy();
-    let last = |line| call(&played, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
+    let daemon = busy();
+    let last = |line| call(&daemon, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
     assert_eq!(
         last("-Ln --stats"),
         "  -> 10.1.0.1:81                  99999999  100000K   99999M     100G     100T"
@@ -166,12 +166,12 @@ fn large_numbers_use_unit_suffixes_unless_exact() {
 
 #[test]
 fn listings_support_json_output() {
-    let played = busy();
-    let json = |played, line| serde_json::from_str::<Value>(&call(played, ipvsadm::run, line, "").1).unwrap();
-    assert_eq!(json(&played, "-L --json"), json!(played.table.services));
-    assert_eq!(json(&played, "-Lc --json"), json!(played.connections));
-    assert_eq!(json(&played, "-L --timeout --json")["udp"], 300);
-    assert_eq!(json(&played, "-G --json")[0]["connections"], 2);
+    let daemon = busy();
+    let json = |daemon, line| serde_json::from_str::<Value>(&call(daemon, ipvsadm::run, line, "").1).unwrap();
+    assert_eq!(json(&daemon, "-L --json"), json!(daemon.table.services));
+    assert_eq!(json(&daemon, "-Lc --json"), json!(daemon.connections));
+    assert_eq!(json(&daemon, "-L --timeout --json")["udp"], 300);
+    assert_eq!(json(&daemon, "-G --json")[0]["connections"], 2);
     assert_eq!(json(&Arc::default(), "-Lc --json"), json!([]));
 }
 

@@ -99,21 +99,21 @@ fn hands_over(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
     let first = hosts[0].start(reaches[0].clone(), key, &tables[0]).unwrap();
     let begun = Instant::now();
     let second = hosts[1].start(reaches[1].clone(), key, &tables[1]).unwrap();
-    wait_for("the whole table", || entries(&tables[1]) == count && second.view().is_whole);
+    wait_for("the initial sync", || entries(&tables[1]) == count && second.view().is_whole);
     println!("{count} entries after {:?}", begun.elapsed());
-    wait_for("counts", || {
+    wait_for("the peer's entry count", || {
         first.view().peers.iter().any(|peer| peer.hears_us && peer.entries == u64::from(count))
     });
     assert_eq!(second.view().is_keyed, key.is_some());
 
     servers.push(send(&tables[1], count));
-    wait_for("a change the other way", || entries(&tables[0]) == count + 1);
+    wait_for("a change in the other direction", || entries(&tables[0]) == count + 1);
     assert_eq!(send(&tables[0], count), servers[count as usize]);
 
     servers.extend((count + 1..count + 500).map(|client| send(&tables[0], client)));
     drop(first);
-    wait_for("what was left", || entries(&tables[1]) == count + 500);
-    wait_for("the goodbye", || second.view().peers.is_empty());
+    wait_for("the changes sent at shutdown", || entries(&tables[1]) == count + 500);
+    wait_for("the peer's departure", || second.view().peers.is_empty());
     for (client, server) in servers.iter().enumerate().rev() {
         assert_eq!(send(&tables[1], client as u32), *server);
     }
@@ -148,10 +148,12 @@ fn connections_sync_over_ipv6_unicast_needs_root() {
 fn sync_resumes_after_interface_is_recreated_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
     let both = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
-    wait_for("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
+    wait_for("peer discovery", || both[0].view().peers.iter().any(|peer| peer.hears_us));
     hosts[0].ip("link delete sync0");
-    let says = |words| both[1].view().problems.iter().any(|problem| problem.contains(words));
-    wait_for("the problems", || says("there is no interface sync0") && says("10.9.0.1 is silent"));
+    let has_problem = |text| both[1].view().problems.iter().any(|problem| problem.contains(text));
+    wait_for("the problems", || {
+        has_problem("interface sync0 not found") && has_problem("10.9.0.1 is not responding")
+    });
     send(&tables[0], 1);
     connect(&hosts);
     wait_for("the change", || entries(&tables[1]) == 1 && both[1].view().problems.is_empty());
@@ -162,10 +164,10 @@ fn invalid_settings_are_rejected_with_a_reason_needs_root() {
     let (hosts, table) = (hosts(), table());
     let refusal = |reach| hosts[0].start(reach, None, &table).err().unwrap().to_string();
     let elsewhere = SyncTransport::Group { interface: "eth9".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
-    assert_eq!(refusal(elsewhere), "there is no interface eth9");
-    assert!(refusal(group(address("10.9.0.2:8848"))).starts_with("10.9.0.2 is no multicast group"));
-    assert!(refusal(peers("10.9.0.1:1", "[fd09::2]:1")[0].clone()).ends_with("their families differ"));
+    assert_eq!(refusal(elsewhere), "interface eth9 not found");
+    assert!(refusal(group(address("10.9.0.2:8848"))).starts_with("10.9.0.2 is not a multicast group"));
+    assert!(refusal(peers("10.9.0.1:1", "[fd09::2]:1")[0].clone()).ends_with("the address families differ"));
     let [reach, _] = peers("10.9.0.1:8848", "10.9.0.2:8848");
     let _first = hosts[0].start(reach.clone(), None, &table).unwrap();
-    assert!(refusal(reach).starts_with("UDP 10.9.0.1:8848: Address already in use"));
+    assert!(refusal(reach).starts_with("cannot bind to UDP 10.9.0.1:8848: Address already in use"));
 }

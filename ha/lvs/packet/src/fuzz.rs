@@ -81,25 +81,29 @@ fn mend(packet: &mut [u8]) {
 /// `bytes` is a sequence of packets, each preceded by two bytes of choices and its length.
 pub fn fuzz(mut bytes: &[u8]) {
     let (mut forwarder, mut output, mut now) = (Forwarder::new(0), OutputPackets::default(), Mono::ZERO);
-    while let Some((&[flows, ways, high, low], rest)) = bytes.split_first_chunk() {
+    while let Some((&[flows, route_choices, high, low], rest)) = bytes.split_first_chunk() {
         let (packet, rest) = rest.split_at(rest.len().min(u16::from_be_bytes([high, low]).into()));
         let mut packet = packet.to_vec();
         bytes = rest;
-        if ways & 16 == 0 {
+        if route_choices & 16 == 0 {
             mend(&mut packet);
         }
-        now = now + Duration::from_secs(u64::from(ways >> 5) * 5);
+        now = now + Duration::from_secs(u64::from(route_choices >> 5) * 5);
         output.clear();
-        let mut cx =
-            ForwarderContext { now, flows: &mut Oracle(flows), ways: &mut Oracle(ways), output: &mut output };
+        let mut cx = ForwarderContext {
+            now,
+            flows: &mut Oracle(flows),
+            ways: &mut Oracle(route_choices),
+            output: &mut output,
+        };
         forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_own: flows & 64 != 0 });
         assert!(forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
-        let came = Headers::parse(&packet);
+        let received = Headers::parse(&packet);
         for (exit, sent) in output.iter() {
             assert_eq!(Ip::parse(sent).map(|ip| ip.bytes), Some(sent.len()), "{exit:?} {sent:02x?}");
-            if let (Some(came), Some(left), true) = (came, Headers::parse(sent), flows & 7 < 3) {
+            if let (Some(received), Some(left), true) = (received, Headers::parse(sent), flows & 7 < 3) {
                 assert_eq!(
-                    came.is_intact(&packet),
+                    received.is_intact(&packet),
                     left.is_intact(sent),
                     "{packet:02x?} left as {sent:02x?}"
                 );

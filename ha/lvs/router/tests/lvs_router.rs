@@ -17,20 +17,18 @@ use testkit::command::ChildGuard;
 use testkit::netns::Namespace;
 use testkit::wait::wait_for;
 
-fn ip(words: &str) -> String {
-    let said = Command::new("ip").args(words.split(' ')).output().unwrap();
-    assert!(said.status.success(), "ip {words}: {}", String::from_utf8_lossy(&said.stderr));
-    String::from_utf8(said.stdout).unwrap()
+fn ip(arguments: &str) -> String {
+    let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Creates two hosts whose `eth0` interfaces are connected, and moves this thread into the first.
-fn machines() -> [Namespace; 2] {
+fn hosts() -> [Namespace; 2] {
     let both = ["first", "second"].map(|label| Namespace::new(label).unwrap());
     both[0].connect("eth0", &both[1], "eth0", "").unwrap();
-    for (number, state_machine) in (1..).zip(&both) {
-        state_machine
-            .add_addresses("eth0", &[format!("10.9.0.{number}/24"), format!("fd09::{number}/64")])
-            .unwrap();
+    for (number, host) in (1..).zip(&both) {
+        host.add_addresses("eth0", &[format!("10.9.0.{number}/24"), format!("fd09::{number}/64")]).unwrap();
     }
     both[0].enter().unwrap();
     both
@@ -72,7 +70,7 @@ fn shell(text: &str) -> Script {
 
 #[test]
 fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
-    let _machines = machines();
+    let _hosts = hosts();
     let mut one = instance("10.9.0.100");
     one.addresses[0] = Address { prefix: 24, label: Some("eth0:1".into()), ..one.addresses[0].clone() };
     one.excluded =
@@ -102,10 +100,12 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     ip("route add 10.7.0.0/16 via 10.9.0.2 metric 7 proto 18");
 
     let may_take_over = Arc::new(AtomicBool::new(false));
-    let asked = may_take_over.clone();
-    let routers = Routers::start(Arc::new(move || asked.load(Ordering::Relaxed))).unwrap();
+    let gate = may_take_over.clone();
+    let routers = Routers::start(Arc::new(move || gate.load(Ordering::Relaxed))).unwrap();
     routers.set(&alone(one));
-    wait_for("it waits", || routers.views().iter().any(|view| view.why.concat().contains("fetching")));
+    wait_for("the router waits for connection sync", || {
+        routers.views().iter().any(|view| view.why.concat().contains("still syncing connections"))
+    });
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
     may_take_over.store(true, Ordering::Relaxed);
     reach(&routers, VrrpState::Master);
@@ -113,18 +113,18 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     assert!(is_whole(), "{}", all());
     ip("address del 10.9.0.100/24 dev eth0");
     ip("route del 10.7.0.0/16");
-    wait_for("what was deleted is back", is_whole);
+    wait_for("the deleted address and route are restored", is_whole);
     ip("link set eth0 down");
     reach(&routers, VrrpState::Fault);
     ip("link set eth0 up");
-    wait_for("all is back with the link", is_whole);
+    wait_for("addresses and routes are restored after link up", is_whole);
     routers.stop();
     assert!(wanted.iter().all(|one| !all().contains(one)), "{}", all());
 }
 
 #[test]
 fn routers_without_an_address_elect_a_master_needs_root() {
-    let [_first, second] = machines();
+    let [_first, second] = hosts();
     let with = |priority| {
         alone(Instance {
             addresses: Vec::new(),
@@ -139,7 +139,9 @@ fn routers_without_an_address_elect_a_master_needs_root() {
     second.enter().unwrap();
     let higher = start(&with(255));
     reach(&higher, VrrpState::Master);
-    wait_for("the other one hears it", || lower.views().iter().any(|view| view.master.is_some()));
+    wait_for("the other router receives an advert", || {
+        lower.views().iter().any(|view| view.master.is_some())
+    });
     reach(&lower, VrrpState::Backup);
     higher.stop();
     reach(&lower, VrrpState::Master);
@@ -147,7 +149,7 @@ fn routers_without_an_address_elect_a_master_needs_root() {
 
 #[test]
 fn address_owner_keeps_the_interface_address_on_stop_needs_root() {
-    let _machines = machines();
+    let _hosts = hosts();
     let routers = start(&alone(Instance { priority: 255, ..instance("10.9.0.1") }));
     reach(&routers, VrrpState::Master);
     routers.stop();
@@ -157,34 +159,36 @@ fn address_owner_keeps_the_interface_address_on_stop_needs_root() {
 
 #[test]
 fn static_addresses_and_routes_follow_config_and_survive_stop_needs_root() {
-    let _machines = machines();
+    let _hosts = hosts();
     let own = |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
     let route = Route { via: Some(address("10.8.0.2")), ..Route::new(address("10.7.0.0"), 16) };
     let static_addresses = vec![own("10.8.0.1"), own("10.6.0.1")];
     let routers =
         start(&VrrpConfig { static_addresses, static_routes: vec![route], ..VrrpConfig::default() });
-    let has = |words| ip("route").contains(words);
-    wait_for("they are there", || has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1"));
+    let has = |arguments| ip("route").contains(arguments);
+    wait_for("the static addresses and route are added", || {
+        has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1")
+    });
     routers.set(&VrrpConfig { static_addresses: vec![own("10.8.0.1")], ..VrrpConfig::default() });
-    wait_for("two are gone", || !has("10.7.0.0") && !has("10.6.0.1"));
+    wait_for("one address and the route are removed", || !has("10.7.0.0") && !has("10.6.0.1"));
     routers.stop();
     assert!(has("10.8.0.1") && !ip("-4 address").contains("dynamic"), "{}", ip("address"));
 }
 
 #[test]
 fn address_rejected_by_kernel_causes_fault_state_needs_root() {
-    let _machines = machines();
+    let _hosts = hosts();
     let mut one = instance("10.9.0.100");
     one.addresses[0].prefix = 33;
     let routers = start(&alone(one));
     reach(&routers, VrrpState::Fault);
-    assert!(routers.views()[0].problems[0].starts_with("10.9.0.100/33 on eth0 cannot be added"));
+    assert!(routers.views()[0].problems[0].starts_with("cannot add 10.9.0.100/33 on eth0"));
 }
 
 #[test]
 fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
     for (vip, mac) in [("10.9.0.100", "00:00:5e:00:01:33"), ("fd09::100", "00:00:5e:00:02:33")] {
-        let [first, second] = machines();
+        let [first, second] = hosts();
         let with = |priority| alone(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) });
         let routers = start(&with(100));
         reach(&routers, VrrpState::Master);
@@ -193,7 +197,7 @@ fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
         second.enter().unwrap();
         let client = UdpSocket::bind(if vip.contains(':') { "[::]:0" } else { "0.0.0.0:0" }).unwrap();
         client.set_nonblocking(true).unwrap();
-        wait_for("an answer comes", || {
+        wait_for("a reply arrives", || {
             let _ = client.send_to(b"?", (address(vip), 7));
             let _ = server.recv_from(&mut [0]).and_then(|(_, from)| server.send_to(b"!", from));
             client.recv(&mut [0]).is_ok()
@@ -202,7 +206,7 @@ fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
         let higher = start(&with(150));
         reach(&higher, VrrpState::Master);
         first.enter().unwrap();
-        wait_for("the first has given way", || {
+        wait_for("the first router becomes backup", || {
             routers.views()[0].state == VrrpState::Backup && !ip("link").contains(mac)
         });
     }
@@ -210,9 +214,9 @@ fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
 
 #[test]
 fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs_root() {
-    let _machines = machines();
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let _hosts = hosts();
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
     let track = |what, weight| Track { what, weight, is_reversed: false };
     let tracks = vec![
         track(Tracked::Script("s".into()), 0),
@@ -226,8 +230,8 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         ..NotifyScripts::default()
     };
     let script = TrackedScript::new(shell(&format!("test ! -e {}", path("broken"))));
-    let words = ["cat", "-", &path("unique")];
-    let process = TrackedProcess::new(words.map(str::to_owned).into());
+    let arguments = ["cat", "-", &path("unique")];
+    let process = TrackedProcess::new(arguments.map(str::to_owned).into());
     let routers = start(&VrrpConfig {
         scripts: [("s".into(), TrackedScript { interval_ms: 200, timeout_ms: Some(60_000), ..script })]
             .into(),
@@ -241,7 +245,8 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
     };
     priority(106);
-    let running = ChildGuard(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap());
+    let running =
+        ChildGuard(Command::new(arguments[0]).args(&arguments[1..]).stdin(Stdio::piped()).spawn().unwrap());
     priority(116);
     std::fs::write(path("number"), "-20\n").unwrap();
     priority(70);
@@ -250,11 +255,12 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
     std::fs::write(path("broken"), "").unwrap();
     reach(&routers, VrrpState::Fault);
     routers.stop();
-    let told = || std::fs::read_to_string(path("told")).unwrap_or_default();
-    wait_for("the last script has run", || told().contains("STOP"));
+    let reported = || std::fs::read_to_string(path("told")).unwrap_or_default();
+    wait_for("the last script has run", || reported().contains("STOP"));
     assert!(
-        told().ends_with("INSTANCE V BACKUP\nslow\nINSTANCE V MASTER\nINSTANCE V FAULT\nINSTANCE V STOP\n"),
+        reported()
+            .ends_with("INSTANCE V BACKUP\nslow\nINSTANCE V MASTER\nINSTANCE V FAULT\nINSTANCE V STOP\n"),
         "{}",
-        told()
+        reported()
     );
 }

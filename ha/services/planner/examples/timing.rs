@@ -12,11 +12,11 @@ const CONFIGURATIONS: u64 = 20;
 const TRIES: usize = 3;
 
 fn main() {
-    let mut cases = ["all start", "nothing to do", "a node is lost"].map(|name| (name, Vec::new()));
+    let mut cases = ["all start", "nothing to do", "a node fails"].map(|name| (name, Vec::new()));
     let (mut resources, mut constraints) = (0, 0);
     for seed in 0..CONFIGURATIONS {
         let text = random(seed, ServiceMix { nodes: 16, services: 500, trees: true, holds: false });
-        let rm = ha_conf::rm::read(&text).expect("a random configuration is in order").rm;
+        let rm = ha_conf::rm::read(&text).expect("a random configuration is valid").rm;
         resources += rm.resources.len() as u64;
         constraints += (rm.locations.len() + rm.colocations.len() + rm.orders.len()) as u64;
         let mut state = PlannerState::empty(&rm);

@@ -74,7 +74,7 @@ pub fn run(plane: &mut Accelerator, hook: ProgramType, frame: &[u8], now: Mono) 
         (ProgramType::Xdp, 4) | (ProgramType::Tc, 7) => Ok(out),
         (ProgramType::Xdp, 1) | (ProgramType::Tc, 2) => Err(true),
         (ProgramType::Xdp, 2) | (ProgramType::Tc, u32::MAX) => {
-            assert_eq!(out, frame, "what is passed is not changed");
+            assert_eq!(out, frame, "a passed frame must not be modified");
             Err(false)
         }
         other => panic!("{other:?}"),
@@ -174,9 +174,9 @@ impl DifferentialPair {
         what: &str,
         change: impl Fn(&mut dyn Plane) -> T,
     ) -> T {
-        let (ours, theirs) = (change(&mut self.plane), change(&mut self.table));
-        assert_eq!(ours, theirs, "{what}");
-        ours
+        let (actual, reference) = (change(&mut self.plane), change(&mut self.table));
+        assert_eq!(actual, reference, "{what}");
+        actual
     }
 
     fn set_service(&mut self, key: ServiceKey) {
@@ -250,18 +250,18 @@ impl DifferentialPair {
                 self.both("set_timeouts", |plane| plane.set_timeouts(timeouts)).unwrap();
             }
             12..=15 => {
-                let told = self.told(key, server);
-                self.both("adopt", |plane| plane.adopt(&[told], now)).unwrap();
+                let synced = self.synced_connection(key, server);
+                self.both("adopt", |plane| plane.adopt(&[synced], now)).unwrap();
             }
             _ => drop(self.both("set_server", |plane| plane.set_server(&key, &server))),
         }
     }
 
     /// Returns a connection as another director would report it: either a new one, or an update to an existing one.
-    fn told(&mut self, service: ServiceKey, server: Server) -> Connection {
+    fn synced_connection(&mut self, service: ServiceKey, server: Server) -> Connection {
         let tuple = self.tuple(service);
         let state = self.pick(&[FlowState::Established, FlowState::FinWait, FlowState::TimeWait]);
-        let mut told = Connection {
+        let mut synced = Connection {
             service,
             tuple,
             server: server.address,
@@ -276,10 +276,11 @@ impl DifferentialPair {
         let mut here = walk(&mut self.table, self.now);
         here.retain(|one| one.local.is_none());
         if !here.is_empty() && self.one_in(2) {
-            told = self.pick(&here);
-            told.state = if told.is_template || told.state == FlowState::Udp { told.state } else { state };
+            synced = self.pick(&here);
+            synced.state =
+                if synced.is_template || synced.state == FlowState::Udp { synced.state } else { state };
         }
-        Connection { expires_ms: self.pick(&[0, 4000, 100_000]), is_adopted: self.one_in(5), ..told }
+        Connection { expires_ms: self.pick(&[0, 4000, 100_000]), is_adopted: self.one_in(5), ..synced }
     }
 
     fn tuple(&mut self, key: ServiceKey) -> Tuple {
@@ -386,13 +387,13 @@ impl DifferentialPair {
             course.forward.translates().then_some(reply)
         });
         match replies {
-            [Some(ours), Some(theirs)] if self.one_in(2) => ([ours, theirs], flags),
+            [Some(actual), Some(reference)] if self.one_in(2) => ([actual, reference], flags),
             _ => ([tuple; 2], flags),
         }
     }
 
     fn packet(&mut self) {
-        let ([tuple, theirs], flags) = self.next_packet();
+        let ([tuple, reference], flags) = self.next_packet();
         let (packet, now, hook) =
             (self.build(&tuple, flags), self.now, self.pick(&[ProgramType::Xdp, ProgramType::Tc]));
         let is_marked = [Family::Inet, Family::Inet6]
@@ -409,10 +410,11 @@ impl DifferentialPair {
             output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect::<Vec<_>>()
         };
         let ran = run(&mut self.plane, hook, &frame(&packet), now);
-        let slowly = (ran == Err(false)).then(|| forward(&mut self.plane));
-        let wanted = forward(&mut Oracle { table: &mut self.table, plane: &mut self.plane, tuple: theirs });
+        let slow_path = (ran == Err(false)).then(|| forward(&mut self.plane));
+        let wanted =
+            forward(&mut Oracle { table: &mut self.table, plane: &mut self.plane, tuple: reference });
         let what = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
-        let Ok(sent) = ran else { return assert_eq!(slowly.unwrap_or_default(), wanted, "{what}") };
+        let Ok(sent) = ran else { return assert_eq!(slow_path.unwrap_or_default(), wanted, "{what}") };
         let [(PacketEgress::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
         // Bytes after the IP packet are link-layer padding, which the program may leave in the frame.
         let padding = packet.len() - lvs_packet::Ip::parse(&packet).unwrap().bytes;
@@ -466,9 +468,9 @@ impl DifferentialPair {
             15..=17 => drop(self.both("walk", |plane| without_local(walk(plane, now)))),
             _ => self.packet(),
         }
-        let (ours, theirs) = (self.plane.figures().unwrap(), self.table.figures().unwrap());
-        assert_eq!(ours.len(), theirs.len());
-        ours.iter().zip(&theirs).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
+        let (actual, reference) = (self.plane.figures().unwrap(), self.table.figures().unwrap());
+        assert_eq!(actual.len(), reference.len());
+        actual.iter().zip(&reference).for_each(|(actual, reference)| assert_eq!(actual, reference));
         self.both("entries", |plane| (plane.path().entries, plane.path().dropped_full));
     }
 }
@@ -476,14 +478,14 @@ impl DifferentialPair {
 fn pair(net: &TestHost, seed: u64) -> DifferentialPair {
     let room = if seed % 4 == 3 { 40 } else { 4096 };
     let mut table = Table::new(room, seed);
-    let families = [Family::Inet, Family::Inet6];
+    let shards = [Family::Inet, Family::Inet6];
     table.set_sources(
-        families
+        shards
             .iter()
             .flat_map(|f| (1..10).map(|n| (ip(*f, 2, n), ip(*f, 2, 254))))
             .collect::<BTreeMap<_, _>>(),
     );
-    let (one, other) = (families[seed as usize % 2], families[1 - seed as usize % 2]);
+    let (one, other) = (shards[seed as usize % 2], shards[1 - seed as usize % 2]);
     let port = |family, protocol, port| ServiceKey::Port {
         protocol,
         address: SocketAddr::new(ip(family, 9, 1), port),
@@ -519,7 +521,7 @@ fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
         }
         pair.plane.tend(pair.now).unwrap();
         (0..STEPS).for_each(|_| pair.step());
-        assert!(pair.fast > STEPS / 20, "only {} packets left by the programs", pair.fast);
+        assert!(pair.fast > STEPS / 20, "the programs forwarded only {} packets", pair.fast);
         pair.plane.close().unwrap();
     }
 }
@@ -533,17 +535,17 @@ fn every_scheduler_reaches_last_of_1024_servers_needs_root() {
         Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), ForwardMethod::Route, weight)
     };
     pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
-    for (most, port) in [(1, 1000), (3, 2000)] {
+    for (max, port) in [(1, 1000), (3, 2000)] {
         pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
         for n in 0..lvs_model::SERVERS_MAX {
-            let server = server(n, if n == 0 { 1 } else { pair.below(most) as u32 });
+            let server = server(n, if n == 0 { 1 } else { pair.below(max) as u32 });
             pair.both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
         }
         for (scheduler, name) in Scheduler::ALL {
-            let flags = SchedulerFlags { fallback: true, port: true, third: most == 3 };
+            let flags = SchedulerFlags { fallback: true, port: true, third: max == 3 };
             pair.both(name, |plane| plane.set_service(&Service { flags, ..Service::new(key, scheduler) }))
                 .unwrap();
-            for port in port..port + 300 / (4 - most as u16) {
+            for port in port..port + 300 / (4 - max as u16) {
                 let source = (ip(Family::Inet, 7, scheduler as u8), port).into();
                 let seen = PacketInfo {
                     tuple: Tuple { source, ..pair.tuple(key) },

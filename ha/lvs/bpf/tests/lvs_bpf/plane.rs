@@ -57,20 +57,20 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
     unsealed[24] ^= 1;
     let large = Segment { flags: TcpFlags::SYN, data: &[0; 1461], ..Segment::default() };
     let odd = [
-        ("another's address", with(5, 1)),
+        ("another host's MAC address", with(5, 1)),
         ("a VLAN", [&good[..12], &[0x81, 0, 0, 5], &good[12..]].concat()),
         ("options", with(14, 0x46)),
         ("longer than its frame", with(17, 41)),
         ("shorter than its header", with(17, 30)),
         ("a first fragment", with(20, 0x20)),
-        ("a later one", with(21, 1)),
-        ("its last hop", with(22, 1)),
+        ("a later fragment", with(21, 1)),
+        ("TTL 1", with(22, 1)),
         ("ICMP", with(23, 1)),
         ("a wrong checksum", unsealed),
         ("from loopback", with(26, 127)),
-        ("from a group", with(26, 224)),
+        ("from a multicast address", with(26, 224)),
         ("a short TCP header", with(46, 0x40)),
-        ("a long one", with(46, 0x60)),
+        ("a long TCP header", with(46, 0x60)),
         ("no SYN", segment(end(7, 2, 1000), service, TcpFlags::ACK)),
         ("another port", segment(client, end(9, 1, 81), TcpFlags::SYN)),
         ("too large", frame(&build::tcp(client, service, &large))),
@@ -96,7 +96,7 @@ fn connection_changes_are_reported_for_sync_needs_root() {
     let key =
         serve(&mut plane, Protocol::Tcp, Some(Persistence { timeout_s: 30, mask: Family::Inet.mask(32) }));
     plane.watch(true).unwrap();
-    let mut heard = |flags: &[u8], seconds| {
+    let mut changes_after = |flags: &[u8], seconds| {
         for flags in flags {
             run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1000), end(9, 1, 80), *flags), at(seconds))
                 .unwrap();
@@ -106,24 +106,29 @@ fn connection_changes_are_reported_for_sync_needs_root() {
         all.iter().map(|one| (one.state, one.expires_ms / 1000)).collect::<Vec<_>>()
     };
     assert_eq!(
-        heard(&[TcpFlags::SYN], 1),
+        changes_after(&[TcpFlags::SYN], 1),
         [(FlowState::None, 30)],
         "a template, and no half-open connection"
     );
-    assert_eq!(heard(&[TcpFlags::ACK, TcpFlags::ACK], 2), [(FlowState::Established, 900)]);
-    assert_eq!(heard(&[TcpFlags::ACK], 20), []);
-    assert_eq!(heard(&[], 40), [(FlowState::None, 60)], "its connection holds the template");
+    assert_eq!(changes_after(&[TcpFlags::ACK, TcpFlags::ACK], 2), [(FlowState::Established, 900)]);
+    assert_eq!(changes_after(&[TcpFlags::ACK], 20), []);
+    assert_eq!(changes_after(&[], 40), [(FlowState::None, 60)], "its connection holds the template");
     assert_eq!(
-        heard(&[], 400),
+        changes_after(&[], 400),
         [(FlowState::None, 60), (FlowState::Established, 520)],
-        "it was prolonged, and is idle since"
+        "the connection was refreshed and has been idle since"
     );
-    assert_eq!(heard(&[], 402), []);
-    assert_eq!(heard(&[TcpFlags::FIN, TcpFlags::RST], 404), [(FlowState::Close, 10)], "only the last of two");
+    assert_eq!(changes_after(&[], 402), []);
+    assert_eq!(
+        changes_after(&[TcpFlags::FIN, TcpFlags::RST], 404),
+        [(FlowState::Close, 10)],
+        "only the last of two"
+    );
 
-    let told = Connection { state: FlowState::Established, expires_ms: 9000, ..walk(&mut plane, at(404))[1] };
-    let told = Connection { tuple: lvs_model::Tuple { source: end(7, 2, 1), ..told.tuple }, ..told };
-    assert_eq!(plane.adopt(&[told], at(404)), Ok(0));
+    let synced =
+        Connection { state: FlowState::Established, expires_ms: 9000, ..walk(&mut plane, at(404))[1] };
+    let synced = Connection { tuple: lvs_model::Tuple { source: end(7, 2, 1), ..synced.tuple }, ..synced };
+    assert_eq!(plane.adopt(&[synced], at(404)), Ok(0));
     plane.end(&key, end(2, 1, 8080), ExpireScope::All).unwrap();
     let ended = plane.changes(at(404)).unwrap().connections;
     assert_eq!(
@@ -181,27 +186,30 @@ fn next_hop_follows_routes_and_neighbours_not_packets_needs_root() {
             .map(|frame| run(&mut plane, ProgramType::Tc, frame, at(1)));
         (next.map(|sent| sent.ok().map(|frame| [frame[5], frame[10]])), plane.path().problems.len())
     };
-    let (there, router) = (Some([1, 2]), Some([0xfe, 1]));
-    assert_eq!(after(":"), ([there, router], 0));
+    let (to_server, router) = (Some([1, 2]), Some([0xfe, 1]));
+    assert_eq!(after(":"), ([to_server, router], 0));
     assert_eq!(
         after("ip neighbour replace 10.1.0.1 lladdr 2:0:0:0:0:77 dev front").0,
-        [there, Some([0x77, 1])]
+        [to_server, Some([0x77, 1])]
     );
-    assert_eq!(after("ip route add 10.7.0.0/16 via 10.2.0.3").0, [there, Some([3, 2])]);
-    assert_eq!(after("ip route add 10.7.0.0/24 dev front").0, [there, None]);
-    assert_eq!(after("ip neighbour replace 10.7.0.1 lladdr 2:0:0:0:0:fe dev front").0, [there, router]);
+    assert_eq!(after("ip route add 10.7.0.0/16 via 10.2.0.3").0, [to_server, Some([3, 2])]);
+    assert_eq!(after("ip route add 10.7.0.0/24 dev front").0, [to_server, None]);
+    assert_eq!(after("ip neighbour replace 10.7.0.1 lladdr 2:0:0:0:0:fe dev front").0, [to_server, router]);
     assert_eq!(after("ip route add 10.2.0.1/32 via 10.2.0.2").0, [Some([2, 2]), router]);
     assert_eq!(
         after(
             "ip route del 10.2.0.1/32; ip route add default via 10.2.0.4 table 9; ip rule add from 10.8.0.1 table 9"
         ),
-        ([there, router], 0)
+        ([to_server, router], 0)
     );
-    assert_eq!(after("ip rule add from 10.9.0.1 table 9"), ([there, None], 1));
-    assert_eq!(after("ip rule del from 10.9.0.1; ip route add blackhole 10.7.0.1/32"), ([there, None], 0));
+    assert_eq!(after("ip rule add from 10.9.0.1 table 9"), ([to_server, None], 1));
+    assert_eq!(
+        after("ip rule del from 10.9.0.1; ip route add blackhole 10.7.0.1/32"),
+        ([to_server, None], 0)
+    );
     assert_eq!(
         after("ip route replace 10.7.0.1/32 nexthop via 10.2.0.5 nexthop via 10.2.0.6").0,
-        [there, Some([5, 2])]
+        [to_server, Some([5, 2])]
     );
     assert_eq!(after("ip address add 10.7.0.1/32 dev lo; ip address add 10.2.0.1/32 dev lo").0, [None, None]);
 }
@@ -220,19 +228,19 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     let has = |plane: &mut Accelerator, wanted: &[(&str, &str, &str)]| {
         let all = plane.path().interfaces;
         assert_eq!(all.len(), wanted.len(), "{all:?}");
-        for (name, way, why) in wanted {
+        for (name, mode, reason) in wanted {
             let found = all.iter().find(|(own, ..)| own == name).unwrap();
-            assert!(found.1 == *way && found.2.as_deref().unwrap_or("").contains(why), "{all:?}");
+            assert!(found.1 == *mode && found.2.as_deref().unwrap_or("").contains(reason), "{all:?}");
             assert!(net.sh(&format!("tc filter show dev {name} ingress")).contains("plinth_lvs"));
             assert_eq!(
                 net.sh(&format!("ip link show {name}")).contains("xdp"),
-                *way == "xdp" || *name == "taken"
+                *mode == "xdp" || *name == "taken"
             );
         }
     };
     let mut first = open(&net, Hook::Xdp, 100);
     let (jumbo, taken, bridge) =
-        (("jumbo", "tc", "MTU of 9000"), ("taken", "tc", "(other)"), ("br0", "tc", "no XDP"));
+        (("jumbo", "tc", "at MTU 9000"), ("taken", "tc", "(other)"), ("br0", "tc", "does not support XDP"));
     has(&mut first, &[("plain", "xdp", ""), jumbo, taken, bridge]);
     net.sh("ip link del jumbo; ip address add 10.0.0.1/32 dev bare; tc qdisc del dev br0 clsact");
     first.tend(at(0)).unwrap();
@@ -248,11 +256,14 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
         })
         .unwrap()
     });
-    assert!(net.sh("ip link show plain").contains("xdp"), "nothing changes before it is tended");
+    assert!(
+        net.sh("ip link show plain").contains("xdp"),
+        "the hooks must not change before the first maintenance run"
+    );
     second.tend(at(0)).unwrap();
     first.close().unwrap();
-    has(&mut second, &[("plain", "tc", "a veth"), ("br0", "tc", "a bridge")]);
-    assert_eq!(second.path().problems, ["there is no Ethernet interface nosuch"]);
+    has(&mut second, &[("plain", "tc", "veth device"), ("br0", "tc", "bridge device")]);
+    assert_eq!(second.path().problems, ["Ethernet interface nosuch not found"]);
     let are_gone = || {
         let left =
             net.sh("ip link; for name in plain bare taken br0; do tc filter show dev $name ingress; done");
@@ -294,25 +305,25 @@ fn table_fills_to_its_limits_and_reuses_rows_needs_root() {
         plane.set_server(&key(port), &server).unwrap();
     }
     let refusal = plane.set_service(&Service::new(key(0), Scheduler::Rr)).unwrap_err();
-    assert!(refusal.0.contains("16384 services"), "{refusal}");
+    assert!(refusal.0.contains("limit of 16384 services"), "{refusal}");
     run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0))
         .unwrap();
 
     // Each connection refers to a different, unknown server.
     let first = walk(&mut plane, at(0))[0];
-    let told = (0..50_000).map(|n| {
+    let synced = (0..50_000).map(|n| {
         let tuple = lvs_model::Tuple { source: end(7, 2, n), ..first.tuple };
         Connection { tuple, server: end(3, 1, n), ..first }
     });
-    assert_eq!(plane.adopt(&told.collect::<Vec<_>>(), at(0)), Ok(50_000 + 16_384 - 49_152));
+    assert_eq!(plane.adopt(&synced.collect::<Vec<_>>(), at(0)), Ok(50_000 + 16_384 - 49_152));
     let new = Server { address: end(2, 2, 80), ..server };
     assert!(plane.set_server(&key(1), &new).unwrap_err().0.contains("still have connections"));
     (0..4).for_each(|_| plane.tend(at(100)).unwrap());
     plane.set_server(&key(1), &new).unwrap();
-    let figures = plane.figures().unwrap();
+    let stats = plane.figures().unwrap();
     drop(plane);
     let mut next = open(&net, Hook::Tc, 100_000);
-    assert!(next.figures().unwrap() == figures);
+    assert!(next.figures().unwrap() == stats);
     assert_eq!(
         run(&mut next, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 1), TcpFlags::SYN), at(100))
             .unwrap()[5],

@@ -173,7 +173,7 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
         assert!(family == Family::Inet6 || Headers::parse(&got[4..bytes]).unwrap().is_intact(&got[4..bytes]));
     }
     let wanted = if hook == Hook::Xdp { "xdp" } else { "tc" };
-    assert!(plane.path().interfaces.iter().all(|(_, way, _)| way == wanted), "{:?}", plane.path());
+    assert!(plane.path().interfaces.iter().all(|(_, mode, _)| mode == wanted), "{:?}", plane.path());
     let errors = "awk '/^Tcp: [0-9]/ { print $16 }' /proc/net/snmp";
     assert_eq!([site.client.sh(errors), site.server.sh(errors)], ["0\n"; 2], "wrong checksums");
     plane
@@ -202,7 +202,12 @@ fn tcp_flows_at_tc_in_large_packets_needs_root() {
 
 /// Returns a decapsulator for the server's end of a tunnel, because this kernel may lack support for it. Inner packets are
 /// delivered to the server itself.
-fn unwrap(server: &TestHost, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> impl FnOnce() + Send {
+fn unwrap(
+    server: &TestHost,
+    tunnel: Tunnel,
+    outer: Family,
+    is_finished: &AtomicBool,
+) -> impl FnOnce() + Send {
     let raw = |family, protocol| {
         let family = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
         let protocol = NonZeroU32::new(protocol).map(rustix::net::Protocol::from_raw);
@@ -219,7 +224,7 @@ fn unwrap(server: &TestHost, tunnel: Tunnel, outer: Family, is_over: &AtomicBool
     from.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     move || {
         let mut got = [0; 2000];
-        while !is_over.load(Ordering::Relaxed) {
+        while !is_finished.load(Ordering::Relaxed) {
             let Ok(bytes) = from.recv(&mut got) else { continue };
             let inner = usize::from(got[before] >> 4 == 6);
             to[inner].send_to(&got[before..bytes], (ip(FAMILIES[inner], 9, 2), 0)).unwrap();
@@ -245,14 +250,14 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
         (gue, four, four),
     ];
     for ((tunnel, inner, outer), port) in all.into_iter().zip(80..) {
-        let is_over = AtomicBool::new(false);
+        let is_finished = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            scope.spawn(unwrap(&site.server, tunnel, outer, &is_over));
+            scope.spawn(unwrap(&site.server, tunnel, outer, &is_finished));
             let talking = || {
                 talk(&site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port), 500_000);
             };
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(talking));
-            is_over.store(true, Ordering::Relaxed);
+            is_finished.store(true, Ordering::Relaxed);
             assert!(done.is_ok(), "{tunnel:?}, {inner:?} in {outer:?}");
         });
     }
@@ -333,7 +338,7 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
     servers.iter().for_each(|server| plane.set_server(&key, server).unwrap());
     // All accelerators share the same maps.
     let mut senders = [(); 2].map(|()| open(&site.director, Hook::Tc, 1000));
-    let is_over = AtomicBool::new(false);
+    let is_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let senders = senders.each_mut().map(|sender| {
             scope.spawn(move || {
@@ -349,24 +354,24 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
             })
         });
         scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
-                let told = walk(&mut plane, now());
+            while !is_finished.load(Ordering::Relaxed) {
+                let connections = walk(&mut plane, now());
                 servers.iter().for_each(|server| plane.end(&key, server.address, ExpireScope::All).unwrap());
-                plane.adopt(&told, now()).unwrap();
+                plane.adopt(&connections, now()).unwrap();
             }
         });
         let done = senders.map(std::thread::ScopedJoinHandle::join);
-        is_over.store(true, Ordering::Relaxed);
+        is_finished.store(true, Ordering::Relaxed);
         assert!(done.iter().all(Result::is_ok));
     });
     let all = walk(&mut plane, now());
-    for figures in &plane.figures().unwrap()[0].servers {
-        let own = || all.iter().filter(|one| one.server == figures.server.address);
+    for stats in &plane.figures().unwrap()[0].servers {
+        let own = || all.iter().filter(|one| one.server == stats.server.address);
         let (templates, active) = (
             own().filter(|one| one.is_template).count(),
             own().filter(|one| lvs_table::is_active(one.state)).count(),
         );
-        let counts = [figures.templates, figures.active, figures.inactive].map(|count| count as usize);
+        let counts = [stats.templates, stats.active, stats.inactive].map(|count| count as usize);
         assert_eq!(counts, [templates, active, own().count() - templates - active]);
     }
     assert_eq!(plane.path().entries, all.len() as u64);

@@ -24,14 +24,14 @@ fn sh(text: &str) -> Script {
 
 #[test]
 fn state_change_notifies_and_removed_check_kills_its_process_tree() {
-    let folder = tempfile::tempdir().unwrap();
-    let (flag, pid) = (folder.path().join("flag"), folder.path().join("pid"));
+    let directory = tempfile::tempdir().unwrap();
+    let (flag, pid) = (directory.path().join("flag"), directory.path().join("pid"));
     let watched =
         Check { interval_ms: 10, fall: 1, ..local(Probe::Maintenance(vec![flag.display().to_string()])) };
     let script = sh(&format!("sleep 600 & echo $! > {}; wait", pid.display()));
     let hangs = Check { timeout_ms: 600_000, ..local(Probe::Script { script, sets_weight: false }) };
-    let (tell, woken) = channel();
-    let checker = Checker::start(Box::new(move || tell.send(()).unwrap())).unwrap();
+    let (sender, woken) = channel();
+    let checker = Checker::start(Box::new(move || sender.send(()).unwrap())).unwrap();
     let next = || woken.recv_timeout(TEST_TIMEOUT).map(|()| checker.health()[&watched].is_up).unwrap();
     checker.set(&[watched.clone(), hangs].into());
     assert_eq!(next(), Some(true));
@@ -41,7 +41,7 @@ fn state_change_notifies_and_removed_check_kills_its_process_tree() {
         wait_for_value("the script starts", || fs::read_to_string(&pid).ok()?.trim().parse().ok());
     checker.set(&[watched.clone()].into());
     assert_eq!(checker.health()[&watched].is_up, Some(false));
-    wait_for_value("its child ends", || {
+    wait_for_value("the script's child exits", || {
         (!fs::read_to_string(format!("/proc/{child}/stat")).is_ok_and(|stat| !stat.contains(") Z")))
             .then_some(())
     });
@@ -56,10 +56,10 @@ fn script_exit_status_sets_health_and_weight() {
         [of("exit 0", true), of("exit 1", true), of("exit 12", true)],
         ["up", "exit code 1", "weight 10"]
     );
-    assert_eq!([of("exit 12", false), of("kill -9 $$", true)], ["exit code 12", "ended by signal 9"]);
+    assert_eq!([of("exit 12", false), of("kill -9 $$", true)], ["exit code 12", "killed by signal 9"]);
     assert_eq!(
         run_script(&sh("sleep 600"), Duration::from_millis(50)).unwrap_err().to_string(),
-        "sh: no end within 0.05 s"
+        "sh: timed out after 0.05 s"
     );
 }
 
@@ -76,14 +76,14 @@ fn script_runs_as_the_configured_user_needs_root() {
     );
     assert_eq!(
         run_script(&as_user("no one"), TEST_TIMEOUT).unwrap_err().to_string(),
-        "sh: there is no user no one"
+        "sh: unknown user no one"
     );
 }
 
 #[test]
 fn guarded_script_must_be_writable_only_by_root_needs_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let (inner, link) = (folder.path().join("inner"), folder.path().join("link"));
+    let directory = tempfile::tempdir().unwrap();
+    let (inner, link) = (directory.path().join("inner"), directory.path().join("link"));
     fs::create_dir(&inner).unwrap();
     symlink("/bin/true", inner.join("program")).unwrap();
     symlink("inner/program", &link).unwrap();
@@ -99,11 +99,11 @@ fn guarded_script_must_be_writable_only_by_root_needs_root() {
         run(true)
             .unwrap_err()
             .to_string()
-            .contains(&format!("others than root may change {}", inner.display()))
+            .contains(&format!("{} is writable by non-root users", inner.display()))
     );
     assert_eq!(run(false).map_err(|error| error.to_string()), Ok(0));
 
-    let path = folder.path().join("a.conf").display().to_string();
+    let path = directory.path().join("a.conf").display().to_string();
     let service =
         format!("virtual_server fwmark 1 {{\nquorum_up {} root\nreal_server 10.0.0.1\n}}\n", link.display());
     let read = |more: &str| {
@@ -113,28 +113,30 @@ fn guarded_script_must_be_writable_only_by_root_needs_root() {
     };
     let notices = read("").unwrap().notices;
     assert!(
-        notices[0].contains("others than root may write") && notices[1].contains("runs as root, and others"),
+        notices[0].contains("is writable by non-root users, who can use it")
+            && notices[1].contains("runs as root, and ")
+            && notices[1].ends_with("is writable by non-root users"),
         "{notices:?}"
     );
     assert!(
         read("global_defs { enable_script_security }")
             .unwrap_err()
             .message
-            .ends_with("enable_script_security is on")
+            .ends_with("enable_script_security is set")
     );
 }
 
 #[test]
 fn file_check_derives_health_and_weight_from_number() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("number").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("number").display().to_string();
     let of =
         |factor, reverse| verdict(&local(Probe::File { path: path.clone(), factor, reverse, weight: 10 }));
-    assert_eq!([of(0, false), of(0, true), of(2, false)], ["up", "it says 0", "up"]);
+    assert_eq!([of(0, false), of(0, true), of(2, false)], ["up", "the file's value is 0", "up"]);
     fs::write(&path, "3\n").unwrap();
     assert_eq!(
         [of(0, false), of(0, true), of(2, false), of(9, true)],
-        ["it says 3", "up", "weight 16", "weight 0"]
+        ["the file's value is 3", "up", "weight 16", "weight 0"]
     );
     fs::write(&path, "three").unwrap();
     assert!(of(1, false).starts_with("untried"));

@@ -22,30 +22,30 @@ fn verdict(check: &Check) -> String {
     match once(check) {
         CheckOutcome::Passed(None) => "up".into(),
         CheckOutcome::Passed(Some(weight)) => format!("weight {weight}"),
-        CheckOutcome::Failed(why) => why,
-        CheckOutcome::NotRun(why) => format!("untried: {why}"),
+        CheckOutcome::Failed(reason) => reason,
+        CheckOutcome::NotRun(reason) => format!("untried: {reason}"),
     }
 }
 
-/// Starts a server that sends one of `answers` on each connection. Its thread returns all bytes received.
-fn server(answers: Vec<Vec<u8>>) -> (SocketAddr, JoinHandle<Vec<u8>>) {
+/// Starts a server that sends one of `replies` on each connection. Its thread returns all bytes received.
+fn server(replies: Vec<Vec<u8>>) -> (SocketAddr, JoinHandle<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let serve = move || {
-        let mut heard = Vec::new();
-        for answer in answers {
+        let mut received = Vec::new();
+        for reply in replies {
             let mut stream = listener.accept().unwrap().0;
-            let _ = stream.write_all(&answer);
+            let _ = stream.write_all(&reply);
             let _ = stream.shutdown(std::net::Shutdown::Write);
-            let _ = stream.read_to_end(&mut heard);
+            let _ = stream.read_to_end(&mut received);
         }
-        heard
+        received
     };
     (address, spawn(serve))
 }
 
-/// Probes a server that replies with `answer`. Returns the verdict and what the server received.
-fn against(probe: &Probe, answer: impl AsRef<[u8]>) -> (String, String) {
-    let (address, heard) = server(vec![answer.as_ref().into()]);
-    (verdict(&check(address, probe.clone())), String::from_utf8_lossy(&heard.join().unwrap()).into())
+/// Probes a server that replies with `reply`. Returns the verdict and what the server received.
+fn against(probe: &Probe, reply: impl AsRef<[u8]>) -> (String, String) {
+    let (address, received) = server(vec![reply.as_ref().into()]);
+    (verdict(&check(address, probe.clone())), String::from_utf8_lossy(&received.join().unwrap()).into())
 }

@@ -27,14 +27,14 @@ fn page(change: impl FnOnce(&mut Http)) -> Probe {
     Probe::Http(Box::new(http))
 }
 
-/// Returns the verdict for a UDP server whose reply is computed by `answer`.
-fn datagram(probe: Probe, answer: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) -> String {
+/// Returns the verdict for a UDP server whose reply is computed by `reply`.
+fn datagram(probe: Probe, reply: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let check = check(socket.local_addr().unwrap(), probe);
     let server = spawn(move || {
-        let mut question = [0; 2048];
-        let (length, from) = socket.recv_from(&mut question).unwrap();
-        socket.send_to(&answer(&question[..length]), from).unwrap();
+        let mut request = [0; 2048];
+        let (length, from) = socket.recv_from(&mut request).unwrap();
+        socket.send_to(&reply(&request[..length]), from).unwrap();
         socket
     });
     (verdict(&check), server.join().unwrap()).0
@@ -45,12 +45,12 @@ fn tcp_check_reports_success_timeout_refusal_and_bad_source() {
     assert_eq!(against(&Probe::Tcp, "").0, "up");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
-    assert_eq!(verdict(&Check { timeout_ms: 50, ..check(address, page(|_| {})) }), "no answer within 0.05 s");
+    assert_eq!(verdict(&Check { timeout_ms: 50, ..check(address, page(|_| {})) }), "no reply within 0.05 s");
     // Use a port that this process owns but that accepts no connections.
     let taken = std::net::TcpStream::connect(address).unwrap();
     assert_eq!(verdict(&check(taken.local_addr().unwrap(), Probe::Tcp)), "Connection refused");
     let foreign = Check { source: "192.0.2.1".parse().ok(), ..check(address, Probe::Tcp) };
-    assert!(verdict(&foreign).starts_with("untried: cannot send from 192.0.2.1"));
+    assert!(verdict(&foreign).starts_with("untried: cannot bind to 192.0.2.1"));
 }
 
 #[test]
@@ -73,43 +73,43 @@ fn http_check_validates_responses_and_follows_redirects() {
     };
     let digest = |text: &str| page(|http| http.digest = Some(Md5::digest(text).into()));
     let long = format!("HTTP/1.0 200 OK\r\n\r\n{}", "x".repeat(20_000));
-    for (probe, answer, wanted) in [
+    for (probe, reply, wanted) in [
         (digest("all fine"), plain, "up"),
         (digest("all fine"), chunked, "up"),
-        (digest("other"), plain, "its digest is "),
+        (digest("other"), plain, "digest mismatch: got "),
         (text("l fi", false), chunked, "up"),
         (text("x$", false), &long, "up"),
-        (text("bad", false), plain, "the page lacks the text"),
-        (text("fine", true), plain, "the page has the unwanted text"),
+        (text("bad", false), plain, "the page does not contain the expected text"),
+        (text("fine", true), plain, "the page contains the unwanted text"),
         (page(|_| {}), "HTTP/1.1 503 Busy\r\n\r\n", "status 503"),
         (page(|http| http.statuses = vec![(401, 403)]), "HTTP/1.1 401 Who\n\n", "up"),
-        (page(|_| {}), &chunked.replace("5;x", "ffffffffffffffff"), "its chunks are broken"),
-        (page(|_| {}), "\x1b[2J key=s3cret\r\n", "no HTTP: \\u{1b}[2J ***"),
-        (page(|_| {}), &"x".repeat(40_000), "it says a line of more than"),
-        (page(|_| {}), "", "it closed the connection"),
+        (page(|_| {}), &chunked.replace("5;x", "ffffffffffffffff"), "invalid chunked encoding"),
+        (page(|_| {}), "\x1b[2J key=s3cret\r\n", "not an HTTP response: \\u{1b}[2J ***"),
+        (page(|_| {}), &"x".repeat(40_000), "the server sent a line longer than"),
+        (page(|_| {}), "", "the server closed the connection"),
         (
             page(|http| http.follows = true),
             "HTTP/1.1 302 x\r\nLocation: http://other/\r\n\r\n",
-            "a redirection to another host",
+            "redirect to another host",
         ),
     ] {
-        let (found, heard) = against(&probe, answer);
-        assert!(found.starts_with(wanted), "{found}, not {wanted}");
-        assert!(heard.starts_with("GET /ok?key=s3cret HTTP/1.0\r\nHost: shop\r\n"), "{heard}");
+        let (found, received) = against(&probe, reply);
+        assert!(found.starts_with(wanted), "got {found}, expected {wanted}");
+        assert!(received.starts_with("GET /ok?key=s3cret HTTP/1.0\r\nHost: shop\r\n"), "{received}");
     }
-    let (address, heard) =
+    let (address, received) =
         server(vec!["HTTP/1.1 301 x\r\nLocation: http://shop/new\r\n\r\n".into(), plain.into()]);
     let whole = check(address, page(|http| http.path = "/http://u:s3cret@shop/a".into()));
     assert_eq!(whole.words(), format!("HTTP {address} shop/a"));
     let moved = check(address, page(|http| http.follows = true));
     assert_eq!((verdict(&moved), moved.words()), ("up".into(), format!("HTTP {address} /ok")));
-    assert!(String::from_utf8(heard.join().unwrap()).unwrap().contains("GET /new "));
+    assert!(String::from_utf8(received.join().unwrap()).unwrap().contains("GET /new "));
 }
 
 #[test]
 fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
     for arguments in [
         "-subj /CN=ca -keyout ca.key -out ca",
         "-subj /CN=other -keyout other.key -out other",
@@ -118,7 +118,7 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
         let all = format!("req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 {arguments}");
         let made = Command::new("openssl")
             .args(all.split(' '))
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .output()
             .expect("this needs openssl");
         assert!(made.status.success(), "{made:?}");
@@ -155,7 +155,7 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
             stream.conn.server_name().map(String::from)
         });
         let found = verdict(&check);
-        assert!(found.starts_with(wanted), "{found}, not {wanted}");
+        assert!(found.starts_with(wanted), "got {found}, expected {wanted}");
         assert_eq!(server.join().unwrap().as_deref(), name);
     }
 }
@@ -164,9 +164,9 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
 fn line_protocol_checks_validate_server_replies() {
     let plain = || talk(Dialogue::Plain { send: Secret { text: "PING\n".into() }, expect: "^.PONG$".into() });
     let smtp = || talk(Dialogue::Smtp("lb1".into()));
-    for (probe, answer, wanted, fail_with_reply) in [
+    for (probe, reply, wanted, expected_request) in [
         (smtp(), "220-a\r\n220 b\r\n250 hi\r\n221 bye\r\n", "up", "HELO lb1\r\nQUIT\r\n"),
-        (smtp(), "421 busy\r\n", "its greeting: 421 busy", ""),
+        (smtp(), "421 busy\r\n", "unexpected greeting: 421 busy", ""),
         (
             talk(Dialogue::Pop(login())),
             "+OK\r\n+OK\r\n+OK\r\n",
@@ -186,9 +186,9 @@ fn line_protocol_checks_validate_server_replies() {
             "a LOGIN \"probe\" \"s3cret\"\r\n",
         ),
         (talk(Dialogue::Imap(login())), "* OK\r\na NO way\r\n", "LOGIN: NO way", "a LOGIN"),
-        (talk(Dialogue::Nntp), "400 later\r\n", "its greeting: 400 later", ""),
+        (talk(Dialogue::Nntp), "400 later\r\n", "unexpected greeting: 400 later", ""),
         (plain(), "hello\r\n+PONG", "up", "PING\n"),
-        (plain(), "-LOADING\r\n", "its answer lacks the text", "PING\n"),
+        (plain(), "-LOADING\r\n", "the reply does not contain the expected text", "PING\n"),
         (
             Probe::Sip { user: "a@b".into(), over_tcp: true },
             "SIP/2.0 100 Trying\r\n\r\nSIP/2.0 200 OK\r\n",
@@ -196,11 +196,11 @@ fn line_protocol_checks_validate_server_replies() {
             "OPTIONS sip:a@b",
         ),
     ] {
-        let (found, heard) = against(&probe, answer);
-        assert!(found == wanted && heard.starts_with(fail_with_reply), "{found}, {heard}");
+        let (found, received) = against(&probe, reply);
+        assert!(found == wanted && received.starts_with(expected_request), "{found}, {received}");
         assert!(!format!("{probe:?}").contains("s3cret"));
     }
-    for (file, wanted) in [("all fine", "up"), ("no", "the file lacks the text")] {
+    for (file, wanted) in [("all fine", "up"), ("no", "the file does not contain the expected text")] {
         let [high, low] = server(vec![file.into()]).0.port().to_be_bytes();
         let ftp = talk(Dialogue::Ftp { login: login(), path: Some("/ok".into()), expect: "fine".into() });
         assert_eq!(
@@ -221,25 +221,25 @@ fn udp_protocol_checks_validate_server_replies() {
     let udp = || {
         Probe::Udp(Udp { payload: vec![7], reply: Some(vec![(7, 0xff), (0x10, 0xf0)]), reply_bytes: (2, 9) })
     };
-    assert_eq!(datagram(udp(), |question| vec![question[0], 0x1f]), "up");
-    assert_eq!(datagram(udp(), |_| vec![7, 0x2f]), "its reply differs at byte 1");
-    assert_eq!(datagram(udp(), |_| vec![7]), "its reply has 1 bytes, not 2 to 9");
+    assert_eq!(datagram(udp(), |query| vec![query[0], 0x1f]), "up");
+    assert_eq!(datagram(udp(), |_| vec![7, 0x2f]), "the reply differs from the expected one at byte 1");
+    assert_eq!(datagram(udp(), |_| vec![7]), "the reply has 1 bytes, expected 2 to 9");
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let quiet = check(silent.local_addr().unwrap(), Probe::Udp(Udp::default()));
     assert_eq!(verdict(&Check { timeout_ms: 20, ..quiet.clone() }), "up");
     silent.connect(quiet.address).unwrap();
-    assert_eq!(verdict(&quiet), "Connection refused", "it now hears only itself");
+    assert_eq!(verdict(&quiet), "Connection refused", "the socket now accepts only its own datagrams");
     let record = |name: u8, last: u8| vec![0xc0, name, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 10, 0, 0, last];
     for (code, record, wanted) in [
         (0, record(12, 7), "up"),
-        (0, record(12, 8), "another answer: 10.0.0.8"),
+        (0, record(12, 8), "unexpected answer: 10.0.0.8"),
         (2, record(12, 7), "SERVFAIL"),
-        (0, record(21, 7), "its answer has a name without an end"),
+        (0, record(21, 7), "the response contains an unterminated name"),
     ] {
         let dns =
             Probe::Dns(Dns { name: "a.b".into(), kind: 1, expect: Some("0.7".into()), over_tcp: false });
         assert_eq!(
-            datagram(dns, move |asked| [&asked[..2], &[0x81, code, 0, 1, 0, 1], &asked[8..], &record]
+            datagram(dns, move |request| [&request[..2], &[0x81, code, 0, 1, 0, 1], &request[8..], &record]
                 .concat()),
             wanted
         );
@@ -248,17 +248,19 @@ fn udp_protocol_checks_validate_server_replies() {
         datagram(Probe::Sip { user: "a".into(), over_tcp: false }, |_| "SIP/2.0 503 Busy\r\n".into()),
         "OPTIONS: 503 Busy"
     );
-    for (code, secret, wanted) in
-        [(2, "key", "up"), (3, "key", "Access-Reject"), (2, "other", "its answer does not prove the secret")]
-    {
-        let answer = move |asked: &[u8]| {
-            let pad = Md5::digest([b"key", &asked[4..20]].concat());
-            assert!(asked[47..].iter().zip(pad).map(|(a, b)| a ^ b).take(7).eq(*b"s3cret\0"));
-            let head = [code, asked[1], 0, 20];
-            [&head[..], &Md5::digest([&head, &asked[4..20], secret.as_bytes()].concat())].concat()
+    for (code, secret, wanted) in [
+        (2, "key", "up"),
+        (3, "key", "Access-Reject"),
+        (2, "other", "the reply's authenticator does not match the shared secret"),
+    ] {
+        let reply = move |request: &[u8]| {
+            let pad = Md5::digest([b"key", &request[4..20]].concat());
+            assert!(request[47..].iter().zip(pad).map(|(a, b)| a ^ b).take(7).eq(*b"s3cret\0"));
+            let head = [code, request[1], 0, 20];
+            [&head[..], &Md5::digest([&head, &request[4..20], secret.as_bytes()].concat())].concat()
         };
         assert_eq!(
-            datagram(Probe::Radius { login: login(), secret: Secret { text: "key".into() } }, answer),
+            datagram(Probe::Radius { login: login(), secret: Secret { text: "key".into() } }, reply),
             wanted
         );
     }
@@ -270,8 +272,12 @@ fn ldap_and_database_checks_validate_server_replies() {
     let result = |operation: u8, code: u8| vec![0x30, 12, 2, 1, 1, operation, 7, 10, 1, code, 4, 0, 4, 0];
     let entry = b"\x30\x81\x0c\x02\x01\x02\x64\x07\x04\x03o=x\x30\0".to_vec();
     assert_eq!(against(&ldap, [result(0x61, 0), entry, result(0x65, 0)].concat()).0, "up");
-    assert_eq!(against(&ldap, result(0x61, 49)).0, "bind: result 49: ");
-    assert!(against(&ldap, b"\x30\x84\xff\xff\xff\xff").0.starts_with("it announces 4294967295 bytes"));
+    assert_eq!(against(&ldap, result(0x61, 49)).0, "bind failed with result 49: ");
+    assert!(
+        against(&ldap, b"\x30\x84\xff\xff\xff\xff")
+            .0
+            .starts_with("the server announced a record of 4294967295 bytes")
+    );
 
     let query = SqlQuery { login: login(), database: "d".into(), text: "SELECT 1".into() };
     let hello = [
@@ -285,7 +291,7 @@ fn ldap_and_database_checks_validate_server_replies() {
         against(&talk(Dialogue::Mysql(query.clone())), framed.collect::<Vec<_>>().concat()).0
     };
     assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\x011", b"\xfe"]), "up");
-    assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\xfe"]), "the query gives no row");
+    assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\xfe"]), "the query returned no rows");
     assert_eq!(mysql(&[&hello, b"\xff\x15\x04#28000denied"]), "error 1045: denied");
     let pgsql = |messages: &[&str]| {
         let framed = messages.iter().map(|message| {
@@ -294,7 +300,7 @@ fn ldap_and_database_checks_validate_server_replies() {
         against(&talk(Dialogue::Pgsql(query.clone())), format!("N{}", framed.collect::<String>())).0
     };
     assert_eq!(pgsql(&["R\0\0\0\x05salt", "R\0\0\0\0", "ZI", "Drow", "CSELECT 1\0", "ZI"]), "up");
-    assert_eq!(pgsql(&["R\0\0\0\0", "ZI", "CSELECT 0\0", "ZI"]), "the query gives no row");
+    assert_eq!(pgsql(&["R\0\0\0\0", "ZI", "CSELECT 0\0", "ZI"]), "the query returned no rows");
     assert_eq!(pgsql(&["ESFATAL\0Mstarting up\0\0"]), "error: starting up");
 }
 
@@ -311,24 +317,24 @@ fn iscsi_check_interprets_login_status() {
         pdu(0x23, 0x87, [0, 0], ""),
         pdu(0x26, 0x80, [0, 0], ""),
     ];
-    let of = |target: Option<&str>, answer: &[u8]| {
+    let of = |target: Option<&str>, reply: &[u8]| {
         against(
             &talk(Dialogue::Iscsi { initiator: "iqn.2026-01.a:b".into(), target: target.map(String::from) }),
-            answer,
+            reply,
         )
         .0
     };
     let disk = Some("iqn.2026-01.a:disk");
     assert_eq!(
         [of(disk, &whole.concat()), of(disk, &whole[..2].concat())],
-        ["up", "it closed the connection"]
+        ["up", "the server closed the connection"]
     );
     assert_eq!(
         [of(disk, &pdu(0x23, 0, [0, 0], "AuthMethod=CHAP\0")), of(None, &pdu(0x23, 0, [2, 1], ""))],
         ["up", "up"]
     );
-    assert!(of(disk, &pdu(0x23, 0, [2, 3], "")).starts_with("login: target not found"));
-    assert_eq!(of(None, &pdu(0x23, 0, [3, 1], "")), "login: service unavailable (0x0301)");
+    assert!(of(disk, &pdu(0x23, 0, [2, 3], "")).starts_with("login failed: target not found"));
+    assert_eq!(of(None, &pdu(0x23, 0, [3, 1], "")), "login failed: service unavailable (0x0301)");
 }
 
 #[test]

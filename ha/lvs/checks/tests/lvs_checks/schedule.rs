@@ -15,28 +15,28 @@ fn checks(count: u16, fall: u32, rise: u32) -> BTreeSet<Check> {
 }
 
 fn begin(checks: &BTreeSet<Check>) -> CheckSchedule {
-    let mut rhythm = CheckSchedule::default();
-    rhythm.set(checks, START);
-    rhythm
+    let mut schedule = CheckSchedule::default();
+    schedule.set(checks, START);
+    schedule
 }
 
-fn health(rhythm: &CheckSchedule) -> CheckHealth {
-    rhythm.health().into_values().next().unwrap()
+fn health(schedule: &CheckSchedule) -> CheckHealth {
+    schedule.health().into_values().next().unwrap()
 }
 
 /// Feeds in results (`+` passed, `-` failed, `?` not attempted), and returns the verdict after each (`U` up, `D` down, `.`
 /// unknown).
-fn play(rhythm: &mut CheckSchedule, results: &str) -> String {
+fn play(schedule: &mut CheckSchedule, results: &str) -> String {
     let step = |result| {
-        let now = rhythm.due().unwrap().max(START);
+        let now = schedule.due().unwrap().max(START);
         let outcome = match result {
             '+' => CheckOutcome::Passed(None),
             '-' => CheckOutcome::Failed("no".into()),
             _ => CheckOutcome::NotRun("no descriptor".into()),
         };
-        let (id, before) = (rhythm.take(now).unwrap().id, health(rhythm).is_up);
-        assert_eq!(rhythm.done(id, outcome, now), before != health(rhythm).is_up);
-        health(rhythm).is_up.map_or('.', |is_up| if is_up { 'U' } else { 'D' })
+        let (id, before) = (schedule.take(now).unwrap().id, health(schedule).is_up);
+        assert_eq!(schedule.done(id, outcome, now), before != health(schedule).is_up);
+        health(schedule).is_up.map_or('.', |is_up| if is_up { 'U' } else { 'D' })
     };
     results.chars().map(step).collect()
 }
@@ -45,7 +45,11 @@ fn play(rhythm: &mut CheckSchedule, results: &str) -> String {
 fn health_changes_only_at_fall_and_rise_thresholds() {
     assert_eq!(play(&mut begin(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
     assert_eq!(play(&mut begin(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
-    assert_eq!(play(&mut begin(&checks(1, 1, 1)), "?+??-?"), ".UUUDD", "the director's own failure is none");
+    assert_eq!(
+        play(&mut begin(&checks(1, 1, 1)), "?+??-?"),
+        ".UUUDD",
+        "a failure on the director does not count"
+    );
 }
 
 #[test]
@@ -57,37 +61,37 @@ fn flapping_check_is_damped() {
     play(&mut strict, &"++-".repeat(100));
     assert_eq!((health(&strict).changes, health(&strict).is_up), (3, Some(false)));
     assert_eq!(play(&mut strict, "++"), "DD");
-    assert_eq!(health(&strict).why.unwrap(), "it flaps: 2 of 3 successes in a row so far");
+    assert_eq!(health(&strict).why.unwrap(), "flapping: 2 of 3 consecutive successes so far");
     play(&mut strict, &"+".repeat(300));
-    assert_eq!(play(&mut strict, "-+"), "DU", "it is forgotten");
+    assert_eq!(play(&mut strict, "-+"), "DU", "the flap penalty has expired");
 }
 
 #[test]
 fn health_survives_reload_and_stale_result_is_dropped() {
-    let mut rhythm = begin(&checks(1, 1, 1));
-    play(&mut rhythm, "+-");
-    let (known, due) = (health(&rhythm), rhythm.due());
-    rhythm.set(&checks(2, 1, 1), START);
-    let new = rhythm.take(START).unwrap();
-    assert_eq!((new.check.address.port(), health(&rhythm), rhythm.due()), (2, known, due));
-    rhythm.set(&checks(1, 1, 1), START);
-    rhythm.set(&checks(2, 1, 1), START);
-    assert!(!rhythm.done(new.id, CheckOutcome::Passed(None), START));
-    assert_eq!(rhythm.health().values().last().unwrap().runs, 0);
+    let mut schedule = begin(&checks(1, 1, 1));
+    play(&mut schedule, "+-");
+    let (known, due) = (health(&schedule), schedule.due());
+    schedule.set(&checks(2, 1, 1), START);
+    let new = schedule.take(START).unwrap();
+    assert_eq!((new.check.address.port(), health(&schedule), schedule.due()), (2, known, due));
+    schedule.set(&checks(1, 1, 1), START);
+    schedule.set(&checks(2, 1, 1), START);
+    assert!(!schedule.done(new.id, CheckOutcome::Passed(None), START));
+    assert_eq!(schedule.health().values().last().unwrap().runs, 0);
 }
 
 #[test]
 fn checks_are_limited_in_flight_and_spread_over_the_interval() {
-    let mut rhythm = begin(&checks(1000, 1, 1));
+    let mut schedule = begin(&checks(1000, 1, 1));
     for wanted in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
-        let runs: Vec<_> = std::iter::from_fn(|| rhythm.take(START)).collect();
+        let runs: Vec<_> = std::iter::from_fn(|| schedule.take(START)).collect();
         assert_eq!(runs.len(), wanted);
-        assert!(runs.iter().all(|run| rhythm.done(run.id, CheckOutcome::Passed(None), START)));
+        assert!(runs.iter().all(|run| schedule.done(run.id, CheckOutcome::Passed(None), START)));
     }
     for tenth in 1..=30 {
         let (now, mut count) = (START + Duration::from_millis(100 * tenth), 0);
-        while let Some(run) = rhythm.take(now) {
-            rhythm.done(run.id, CheckOutcome::Passed(None), now);
+        while let Some(run) = schedule.take(now) {
+            schedule.done(run.id, CheckOutcome::Passed(None), now);
             count += 1;
         }
         assert!((95..=105).contains(&count), "{count} in tenth {tenth}");

@@ -29,14 +29,14 @@ fn text(name: &str) -> &'static str {
 
 /// Parses the first of `files`. The others are available for includes.
 fn read(files: &[(&str, &[u8])]) -> Result<DesiredConfig, String> {
-    let mut machine = InMemoryHost { hostname: "lb1.example.net".into(), ..InMemoryHost::default() };
-    machine.hosts = vec![
+    let mut host = InMemoryHost { hostname: "lb1.example.net".into(), ..InMemoryHost::default() };
+    host.hosts = vec![
         ("mail.example.net".into(), [10, 9, 0, 5].into()),
         ("r1.example.net".into(), [10, 9, 1, 1].into()),
     ];
-    machine.files.insert("/etc/services".into(), "smtp 25/tcp mail # of old\n".into());
-    machine.files.extend(files.iter().map(|(name, bytes)| (format!("/{name}"), bytes.to_vec())));
-    plinth_lvs_conf::read(&format!("/{}", files[0].0), &mut machine).map_err(|error| error.to_string())
+    host.files.insert("/etc/services".into(), "smtp 25/tcp mail # of old\n".into());
+    host.files.extend(files.iter().map(|(name, bytes)| (format!("/{name}"), bytes.to_vec())));
+    plinth_lvs_conf::read(&format!("/{}", files[0].0), &mut host).map_err(|error| error.to_string())
 }
 
 fn changed(name: &str, old: &str, new: &str) -> Result<DesiredConfig, String> {

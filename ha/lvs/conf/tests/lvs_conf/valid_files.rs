@@ -78,7 +78,7 @@ fn vrrp_instances_and_sync_groups_are_parsed() {
     );
     assert_eq!(script.script.words, ["/bin/sh", "-c", "exec 3</dev/null"]);
     assert_eq!(instance.notify.master.as_ref().unwrap().words, ["/bin/echo", "master", "two words"]);
-    notices(&wanted, &["first 8 bytes", ":9: VI_1: nopreempt beside the weight of the script api"]);
+    notices(&wanted, &["first 8 bytes", ":9: VI_1: nopreempt conflicts with the weight of script api"]);
     notices(&changed("kubernetes.conf", "weight -60", "").unwrap(), &["first 8 bytes"]);
 
     let wanted = file("gateway.conf");
@@ -90,7 +90,7 @@ fn vrrp_instances_and_sync_groups_are_parsed() {
         (wanted.sync.as_ref().unwrap().id, wanted.timeouts),
         (2, Some(Timeouts { tcp: 7200, tcp_fin: 0, udp: 60 }))
     );
-    notices(&wanted, &["inside: nopreempt has no effect beside state MASTER"]);
+    notices(&wanted, &["inside: nopreempt has no effect with state MASTER"]);
     let old = changed("gateway.conf", "group {\n\t\toutside\n\t\tinside\n\t}", "outside\ninside").unwrap();
     assert_eq!(old.vrrp.groups[0].members, ["outside", "inside"]);
 }
@@ -114,7 +114,7 @@ fn unusual_configs_that_keepalived_accepts_are_accepted() {
 fn lowercase_values_are_interpreted_as_in_keepalived() {
     let wanted = changed("gateway.conf", "state MASTER", "state master").unwrap();
     assert!(!wanted.vrrp.instances[1].starts_as_master);
-    notices(&wanted, &["state master has no effect, as in keepalived: write MASTER"]);
+    notices(&wanted, &["state master has no effect, as in keepalived; did you mean MASTER?"]);
     let wanted = changed("kubernetes.conf", "PASS", "pass").unwrap();
     assert_eq!(wanted.vrrp.instances[0].password, None);
     let text = b"virtual_server 10.9.0.5 80 {\nprotocol tcp\nlb_kind dr\nreal_server 10.9.1.1 81\n}";
@@ -134,7 +134,7 @@ fn script_that_stops_keepalived_causes_a_notice() {
     ] {
         let file = text("kubernetes.conf").replace("/bin/sh -c 'exec 3</dev/null'", command);
         let wanted = read(&[("a", file.as_bytes()), ("check", script.as_bytes())]).unwrap();
-        assert_eq!(wanted.notices[0].contains("seems to stop keepalived"), is_named, "{command}: {script}");
+        assert_eq!(wanted.notices[0].contains("appears to stop keepalived"), is_named, "{command}: {script}");
     }
 }
 
@@ -197,7 +197,7 @@ fn ldirectord_configs_are_parsed() {
     assert!(
         wanted.auto_reloads && wanted.services[0].servers[0].alpha && !wanted.services[0].servers[0].inhibit
     );
-    notices(&wanted, &["logfile", ":18: scheduler stands in line 17 already"]);
+    notices(&wanted, &["logfile", ":18: scheduler is already set on line 17"]);
     assert_eq!(changed("shop.cf", "gate 3", "gate -w 3"), Ok(wanted));
 
     let wanted = file("mail.cf");
@@ -234,7 +234,7 @@ fn ldirectord_configs_are_parsed() {
             "10.9.1.1:8000 Route 1"
         ]
     );
-    notices(&wanted, &["are not checked", "only NAT changes it"]);
+    notices(&wanted, &["are not checked", "only NAT changes the port"]);
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn conditional_lines_apply_only_to_the_named_host() {
     let weight = |wanted: &DesiredConfig| wanted.services[0].servers[0].server.weight;
     let wanted = read(&[("a", other.as_bytes())]).unwrap();
     assert_eq!(weight(&wanted), 6);
-    notices(&wanted, &["/a:2: no @ names this machine, lb1"]);
+    notices(&wanted, &["/a:2: no @ condition names this host (lb1)"]);
     assert_eq!(weight(&read(&[("a", format!("$_INSTANCE=main\n{other}").as_bytes())]).unwrap()), 5);
     let first = changed("templated.conf", "$SERVER= \\\n", "$SERVER= \\\n@main ops \\\n").unwrap();
     assert_eq!(table(&first), table(&file("templated.conf")));
@@ -282,7 +282,7 @@ fn include_expands_globs_in_sorted_order() {
         ["TCP 10.9.0.5:1 wlc", "10.9.1.1:1 Masq 1", "TCP 10.9.0.5:2 wlc", "10.9.1.1:2 Masq 1"]
     );
     assert_eq!(wanted.services[1].place, "/conf.d/b.conf:1");
-    notices(&wanted, &["finds no file"]);
+    notices(&wanted, &["matches no file"]);
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn prefix_lengths_remarks_and_unused_scripts_are_accepted() {
     assert!(plain.0.instances[0].addresses[0].is_deprecated);
     assert_eq!(file("/24", "//lower priority", broken).unwrap(), plain);
     let tracked = format!("{broken}vrrp_sync_group G {{;group {{;V;}};track_script {{;old;}};}}");
-    assert!(file("", "", &tracked).unwrap_err().contains("no shell"));
+    assert!(file("", "", &tracked).unwrap_err().contains("not run by a shell"));
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn settings_that_do_not_apply_to_their_block_are_reported() {
     };
     let notices = |text: &str| read(&[("a.conf", text.replace(';', "\n").as_bytes())]).unwrap().notices;
     for (text, expected) in [
-        (service("0.0.0.0", ""), "matches no packet"),
+        (service("0.0.0.0", ""), "matches no packets"),
         (web("lb_algo rr;sh-port"), "a scheduler flag has no effect"),
         (web("lb_algo sh;slow_start 9"), "slow_start has no effect"),
         (web("local_address 10.0.1.9"), "local_address has no effect"),
@@ -343,7 +343,7 @@ fn settings_that_do_not_apply_to_their_block_are_reported() {
         ),
         (web("sorry_server 10.0.1.7 80;sorry_server 10.0.1.8 80"), "sorry_server 10.0.1.7:80 has no effect"),
         (router("check_unicast_src"), "check_unicast_src has no effect"),
-        (router("unicast_peer {;10.0.0.0/24;}"), "only that one address is a peer"),
+        (router("unicast_peer {;10.0.0.0/24;}"), "only that single address is a peer"),
     ] {
         assert!(
             matches!(&notices(&text)[..], [notice] if notice.contains(expected)),

@@ -7,34 +7,34 @@ use super::*;
 #[test]
 fn failed_server_keeps_tcp_connections_and_loses_udp_flows() {
     let dns = key(Protocol::Udp, 53);
-    let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
-    let (port, _) = rig.connect(web());
-    assert_eq!(rig.packet(dns, 7, 0), Some(at(1)));
-    rig.load(&[wanted(web(), &[1, 2]), wanted(dns, &[1, 2])]);
-    rig.verdict(1, false);
-    assert_eq!(rig.listed(web()).unwrap(), [(at(2), 1)]);
-    assert_eq!(rig.packet(dns, 7, 0), Some(at(2)));
-    assert_eq!(rig.packet(web(), port, TcpFlags::ACK), Some(at(1)));
-    assert!((0..10).all(|_| rig.connect(web()).1 == Some(at(2))));
+    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
+    let (port, _) = fixture.connect(web());
+    assert_eq!(fixture.packet(dns, 7, 0), Some(at(1)));
+    fixture.load(&[wanted(web(), &[1, 2]), wanted(dns, &[1, 2])]);
+    fixture.verdict(1, false);
+    assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
+    assert_eq!(fixture.packet(dns, 7, 0), Some(at(2)));
+    assert_eq!(fixture.packet(web(), port, TcpFlags::ACK), Some(at(1)));
+    assert!((0..10).all(|_| fixture.connect(web()).1 == Some(at(2))));
 }
 
 #[test]
 fn health_survives_reload_check_change_and_restart() {
     let mut service = wanted(web(), &[1, 2]);
     service.servers[1].alpha = true;
-    let mut rig = DirectorFixture::new(std::slice::from_ref(&service));
+    let mut fixture = DirectorFixture::new(std::slice::from_ref(&service));
     assert_eq!(
-        [rig.standing(1), rig.standing(2)],
+        [fixture.standing(1), fixture.standing(2)],
         [Some(RealServerState::Up), Some(RealServerState::Unchecked)]
     );
-    rig.verdict(1, false);
-    rig.verdict(2, true);
+    fixture.verdict(1, false);
+    fixture.verdict(2, true);
     service.servers.iter_mut().for_each(|server| server.checks[0].interval_ms += 1);
-    rig.load(std::slice::from_ref(&service));
-    assert_eq!(rig.listed(web()).unwrap(), [(at(2), 1)]);
-    rig.restart();
-    rig.load(&[service]);
-    assert_eq!(rig.listed(web()).unwrap(), [(at(2), 1)]);
+    fixture.load(std::slice::from_ref(&service));
+    assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
+    fixture.restart();
+    fixture.load(&[service]);
+    assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
 }
 
 #[test]
@@ -49,93 +49,103 @@ fn sorry_server_is_used_below_quorum_with_hysteresis() {
         ..wanted(web(), &[1, 2, 3, 4])
     };
     (service.servers[0].notify_up, service.servers[0].notify_down) = (script("up"), script("down"));
-    let mut rig = DirectorFixture::new(&[service]);
-    assert_eq!(rig.scripts(), ["gained"]);
-    [1, 2].into_iter().for_each(|host| rig.verdict(host, false));
-    assert_eq!((rig.scripts(), rig.listed(web()).unwrap().len()), (vec!["down".into()], 2));
-    rig.verdict(3, false);
-    assert_eq!((rig.scripts(), rig.listed(web()).unwrap()), (vec!["lost".into()], vec![(at(9), 1)]));
-    [2, 3].into_iter().for_each(|host| rig.verdict(host, true));
-    assert_eq!((rig.connect(web()).1, rig.standing(4)), (Some(at(9)), Some(RealServerState::NoQuorum)));
-    rig.verdict(1, true);
+    let mut fixture = DirectorFixture::new(&[service]);
+    assert_eq!(fixture.scripts(), ["gained"]);
+    [1, 2].into_iter().for_each(|host| fixture.verdict(host, false));
+    assert_eq!((fixture.scripts(), fixture.listed(web()).unwrap().len()), (vec!["down".into()], 2));
+    fixture.verdict(3, false);
+    assert_eq!((fixture.scripts(), fixture.listed(web()).unwrap()), (vec!["lost".into()], vec![(at(9), 1)]));
+    [2, 3].into_iter().for_each(|host| fixture.verdict(host, true));
     assert_eq!(
-        (rig.scripts(), rig.standing(9)),
+        (fixture.connect(web()).1, fixture.standing(4)),
+        (Some(at(9)), Some(RealServerState::NoQuorum))
+    );
+    fixture.verdict(1, true);
+    assert_eq!(
+        (fixture.scripts(), fixture.standing(9)),
         (vec!["up".into(), "gained".into()], Some(RealServerState::Spare))
     );
-    assert!((0..8).all(|_| rig.connect(web()).1 != Some(at(9))));
-    rig.director.end();
-    assert_eq!(rig.scripts(), ["down", "lost"]);
+    assert!((0..8).all(|_| fixture.connect(web()).1 != Some(at(9))));
+    fixture.director.end();
+    assert_eq!(fixture.scripts(), ["down", "lost"]);
 }
 
 #[test]
 fn slow_start_ramps_up_recovered_server_even_with_weight_one() {
-    let mut rig = DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
-    let share = |rig: &mut DirectorFixture| (0..660).filter(|_| rig.connect(web()).1 == Some(at(1))).count();
-    assert_eq!(share(&mut rig), 330, "who is there from the start begins in full");
-    rig.verdict(1, false);
-    rig.pass(20);
-    rig.verdict(1, true);
-    assert_eq!((share(&mut rig), rig.listed(web()).unwrap()), (60, vec![(at(1), 1), (at(2), 1)]));
-    rig.pass(4);
-    assert_eq!((share(&mut rig), rig.standing(1)), (220, Some(RealServerState::Starting)));
-    rig.pass(5);
-    assert_eq!((share(&mut rig), rig.standing(1)), (330, Some(RealServerState::Up)));
+    let mut fixture =
+        DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
+    let share =
+        |fixture: &mut DirectorFixture| (0..660).filter(|_| fixture.connect(web()).1 == Some(at(1))).count();
+    assert_eq!(share(&mut fixture), 330, "a server that is up from the start gets its full weight");
+    fixture.verdict(1, false);
+    fixture.pass(20);
+    fixture.verdict(1, true);
+    assert_eq!((share(&mut fixture), fixture.listed(web()).unwrap()), (60, vec![(at(1), 1), (at(2), 1)]));
+    fixture.pass(4);
+    assert_eq!((share(&mut fixture), fixture.standing(1)), (220, Some(RealServerState::Starting)));
+    fixture.pass(5);
+    assert_eq!((share(&mut fixture), fixture.standing(1)), (330, Some(RealServerState::Up)));
 }
 
 #[test]
 fn manual_weight_overrides_script_weight() {
-    let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
-    rig.health.insert(check(1), CheckHealth { is_up: Some(true), weight: Some(7), ..CheckHealth::default() });
-    rig.round();
-    assert_eq!(rig.listed(web()).unwrap(), [(at(1), 7)]);
-    rig.change(&TableChange::EditServer(web(), server(1, 0))).unwrap();
-    assert_eq!(rig.listed(web()).unwrap(), [(at(1), 0)]);
+    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    fixture
+        .health
+        .insert(check(1), CheckHealth { is_up: Some(true), weight: Some(7), ..CheckHealth::default() });
+    fixture.round();
+    assert_eq!(fixture.listed(web()).unwrap(), [(at(1), 7)]);
+    fixture.change(&TableChange::EditServer(web(), server(1, 0))).unwrap();
+    assert_eq!(fixture.listed(web()).unwrap(), [(at(1), 0)]);
 }
 
 #[test]
 fn drain_requests_logout_once_and_only_for_iscsi() {
     let iscsi = key(Protocol::Tcp, 3260);
-    let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
-    let (port, _) = rig.connect(iscsi);
-    rig.director.set_drains(&[DrainedServer { ip: at(1).ip(), port: None }]);
-    rig.pass(2);
-    let asked: Vec<_> = rig
+    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
+    let (port, _) = fixture.connect(iscsi);
+    fixture.director.set_drains(&[DrainedServer { ip: at(1).ip(), port: None }]);
+    fixture.pass(2);
+    let request: Vec<_> = fixture
         .director
         .take_effects()
         .into_iter()
         .filter(|e| matches!(e, DirectorEffect::RequestLogout(..)))
         .collect();
-    assert_eq!(asked, [DirectorEffect::RequestLogout(iscsi, at(1))]);
-    assert_eq!((rig.packet(iscsi, port, TcpFlags::ACK), rig.connect(iscsi).1), (Some(at(1)), None));
+    assert_eq!(request, [DirectorEffect::RequestLogout(iscsi, at(1))]);
+    assert_eq!((fixture.packet(iscsi, port, TcpFlags::ACK), fixture.connect(iscsi).1), (Some(at(1)), None));
 }
 
 #[test]
 fn rates_converge_and_totals_survive_service_removal() {
     let dns = key(Protocol::Udp, 53);
-    let mut rig = DirectorFixture::new(&[wanted(dns, &[1])]);
+    let mut fixture = DirectorFixture::new(&[wanted(dns, &[1])]);
     for _ in 0..60 {
-        (0..100).for_each(|_| assert!(rig.packet(dns, 7, 0).is_some()));
-        rig.pass(1);
+        (0..100).for_each(|_| assert!(fixture.packet(dns, 7, 0).is_some()));
+        fixture.pass(1);
     }
-    let rates = rig.director.table().services[0].servers[0].rates;
+    let rates = fixture.director.table().services[0].servers[0].rates;
     assert_eq!((rates.in_packets, rates.in_bytes.div_ceil(10)), (100, 600));
-    rig.pass(120);
-    assert_eq!(rig.director.table().services[0].rates, lvs_model::Counters::default());
-    rig.change(&TableChange::Clear).unwrap();
-    rig.round();
-    assert_eq!(rig.director.total().in_packets, 6000);
+    fixture.pass(120);
+    assert_eq!(fixture.director.table().services[0].rates, lvs_model::Counters::default());
+    fixture.change(&TableChange::Clear).unwrap();
+    fixture.round();
+    assert_eq!(fixture.director.total().in_packets, 6000);
 }
 
 /// Counts how many of 240 clients go to each server, or to none.
 fn hashed_clients(
-    rig: &mut DirectorFixture,
+    fixture: &mut DirectorFixture,
 ) -> std::collections::BTreeMap<Option<std::net::SocketAddr>, usize> {
     use lvs_model::{Plane, PredictedServer, Protocol, Tuple};
     let mut counts = std::collections::BTreeMap::new();
     for host in 0..240 {
         let (source, destination) = (([10, 9, 0, host], 999).into(), ([10, 0, 0, host], 80).into());
-        let choice =
-            rig.table.predict(&web(), &Tuple { protocol: Protocol::Tcp, source, destination }, rig.now);
+        let choice = fixture.table.predict(
+            &web(),
+            &Tuple { protocol: Protocol::Tcp, source, destination },
+            fixture.now,
+        );
         let server = if let Ok(PredictedServer::Scheduled(server)) = choice { Some(server) } else { None };
         *counts.entry(server).or_default() += 1;
     }
@@ -151,15 +161,15 @@ fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
         let mut service = wanted(web(), &[1, 2, 3]);
         (service.service.scheduler, service.sorry) = (scheduler, has_sorry.then(|| server(9, 1)));
         service.servers.iter_mut().for_each(|server| server.inhibit = inhibit);
-        let mut rig = DirectorFixture::new(std::slice::from_ref(&service));
-        let before = hashed_clients(&mut rig);
+        let mut fixture = DirectorFixture::new(std::slice::from_ref(&service));
+        let before = hashed_clients(&mut fixture);
         assert!(before.len() == 3 && before.values().all(|count| (55..105).contains(count)), "{before:?}");
-        rig.verdict(2, false);
-        let servers: Vec<_> = hashed_clients(&mut rig).into_keys().collect();
+        fixture.verdict(2, false);
+        let servers: Vec<_> = hashed_clients(&mut fixture).into_keys().collect();
         assert_eq!(servers, [Some(at(1)), Some(at(3))], "{scheduler:?}");
-        assert_eq!(rig.director.table().services[0].service, service.service);
-        rig.verdict(2, true);
-        assert_eq!(hashed_clients(&mut rig), before);
+        assert_eq!(fixture.director.table().services[0].service, service.service);
+        fixture.verdict(2, true);
+        assert_eq!(hashed_clients(&mut fixture), before);
     }
 }
 
@@ -168,9 +178,9 @@ fn fallback_command_runs_for_a_service_that_begins_without_servers() {
     let mut service = wanted(web(), &[1]);
     (service.servers[0].alpha, service.notifies_at_start, service.quorum_down) =
         (true, true, script("start"));
-    let mut rig = DirectorFixture::new(&[service]);
-    rig.verdict(1, false);
-    assert_eq!(rig.scripts(), ["start"]);
+    let mut fixture = DirectorFixture::new(&[service]);
+    fixture.verdict(1, false);
+    assert_eq!(fixture.scripts(), ["start"]);
 }
 
 #[test]
@@ -179,10 +189,10 @@ fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
     for scheduler in [Sh, Mh, Dh] {
         let mut service = wanted(web(), &[1, 2]);
         service.service.scheduler = scheduler;
-        let mut rig = DirectorFixture::new(&[service]);
-        rig.health.entry(check(2)).or_default().weight = Some(0);
-        rig.verdict(2, true);
-        assert_eq!(hashed_clients(&mut rig), [(Some(at(1)), 240)].into(), "{scheduler:?}");
+        let mut fixture = DirectorFixture::new(&[service]);
+        fixture.health.entry(check(2)).or_default().weight = Some(0);
+        fixture.verdict(2, true);
+        assert_eq!(hashed_clients(&mut fixture), [(Some(at(1)), 240)].into(), "{scheduler:?}");
     }
 }
 
@@ -201,8 +211,8 @@ fn hashing_schedulers_find_the_last_server_among_many_inhibited_ones() {
         };
         (service.service.scheduler, service.servers) = (scheduler, (0..count).map(numbered).collect());
         let last = service.servers[usize::from(survivor)].server.address;
-        let mut rig = DirectorFixture::new(&[service]);
-        rig.verdict(2, false);
-        assert_eq!(hashed_clients(&mut rig), [(Some(last), 240)].into(), "{scheduler:?} {survivor}");
+        let mut fixture = DirectorFixture::new(&[service]);
+        fixture.verdict(2, false);
+        assert_eq!(hashed_clients(&mut fixture), [(Some(last), 240)].into(), "{scheduler:?} {survivor}");
     }
 }

@@ -73,10 +73,10 @@ struct DirectorFixture {
 impl DirectorFixture {
     fn new(services: &[DesiredService]) -> DirectorFixture {
         let (director, table) = (Director::default(), Table::new(4096, 1));
-        let mut rig =
+        let mut fixture =
             DirectorFixture { director, table, health: BTreeMap::new(), now: Mono::ZERO, next_port: 1024 };
-        rig.load(services);
-        rig
+        fixture.load(services);
+        fixture
     }
 
     fn round(&mut self) {
@@ -100,8 +100,8 @@ impl DirectorFixture {
 
     /// Restarts the director. The table survives, as BPF maps do.
     fn restart(&mut self) {
-        let kept = serde_json::to_string(&self.director.kept()).unwrap();
-        self.director = Director::new(serde_json::from_str(&kept).unwrap());
+        let persisted = serde_json::to_string(&self.director.kept()).unwrap();
+        self.director = Director::new(serde_json::from_str(&persisted).unwrap());
         self.health.clear();
     }
 

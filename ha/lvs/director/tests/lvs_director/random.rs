@@ -24,7 +24,7 @@ fn change() -> impl Strategy<Value = TableChange> {
 type Model = BTreeMap<ServiceKey, (Service, Vec<Server>)>;
 
 fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeError> {
-    let place = |servers: &[Server], address| servers.iter().position(|server| server.address == address);
+    let position = |servers: &[Server], address| servers.iter().position(|server| server.address == address);
     match change {
         TableChange::AddService(service) if model.contains_key(&service.key) => {
             return Err(TableChangeError::Exists);
@@ -37,7 +37,7 @@ fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeEr
         TableChange::Zero(Some(key)) => drop(model.get(key).ok_or(TableChangeError::NoService)?),
         TableChange::AddServer(key, server) | TableChange::EditServer(key, server) => {
             let servers = &mut model.get_mut(key).ok_or(TableChangeError::NoService)?.1;
-            match (place(servers, server.address), matches!(change, TableChange::AddServer(..))) {
+            match (position(servers, server.address), matches!(change, TableChange::AddServer(..))) {
                 (Some(_), true) => return Err(TableChangeError::Exists),
                 (None, false) => return Err(TableChangeError::NoEntry),
                 (None, true) => servers.insert(0, *server),
@@ -46,7 +46,7 @@ fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeEr
         }
         TableChange::DeleteServer(key, address) => {
             let servers = &mut model.get_mut(key).ok_or(TableChangeError::NoService)?.1;
-            servers.remove(place(servers, *address).ok_or(TableChangeError::NoEntry)?);
+            servers.remove(position(servers, *address).ok_or(TableChangeError::NoEntry)?);
         }
         _ => model.clear(),
     }
@@ -56,18 +56,18 @@ fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeEr
 proptest! {
     #[test]
     fn manual_changes_match_the_ip_vs_model(steps in prop::collection::vec((change(), 0..8), 0..60)) {
-        let (mut rig, mut model) = (DirectorFixture::new(&[]), Model::new());
+        let (mut fixture, mut model) = (DirectorFixture::new(&[]), Model::new());
         for (change, then) in steps {
-            prop_assert_eq!(rig.change(&change), modelled(&mut model, &change));
+            prop_assert_eq!(fixture.change(&change), modelled(&mut model, &change));
             if then < 2 {
-                rig.restart();
+                fixture.restart();
                 if then == 0 {
-                    rig.table = Table::new(4096, 2);
+                    fixture.table = Table::new(4096, 2);
                 }
-                rig.load(&[]);
+                fixture.load(&[]);
             }
-            rig.director.look(rig.table.figures().unwrap(), rig.now);
-            prop_assert_eq!(rig.director.services(), model.values().cloned().collect::<Vec<_>>());
+            fixture.director.look(fixture.table.figures().unwrap(), fixture.now);
+            prop_assert_eq!(fixture.director.services(), model.values().cloned().collect::<Vec<_>>());
         }
     }
 
@@ -75,31 +75,31 @@ proptest! {
     fn only_listed_servers_with_nonzero_weight_get_connections(
         steps in prop::collection::vec((change(), 0..6, prop::collection::btree_set(1u8..5, 0..4), 1u8..5), 0..60),
     ) {
-        let (mut services, mut rig) = (Vec::new(), DirectorFixture::new(&[]));
+        let (mut services, mut fixture) = (Vec::new(), DirectorFixture::new(&[]));
         for (change, kind, hosts, host) in steps {
             match kind {
                 0 => {
                     let hosts: Vec<u8> = hosts.into_iter().collect();
                     services = vec![DesiredService { sorry: Some(server(4, 1)), ..wanted(web(), &hosts) }];
                     services.truncate(usize::from(host > 1));
-                    rig.load(&services);
+                    fixture.load(&services);
                 }
-                1 => rig.verdict(host, hosts.len() > 1),
+                1 => fixture.verdict(host, hosts.len() > 1),
                 2 => {
-                    rig.restart();
-                    rig.load(&services);
+                    fixture.restart();
+                    fixture.load(&services);
                 }
-                _ => drop(rig.change(&change)),
+                _ => drop(fixture.change(&change)),
             }
-            let listed = rig.listed(web()).unwrap_or_default();
-            match rig.connect(web()).1 {
+            let listed = fixture.listed(web()).unwrap_or_default();
+            match fixture.connect(web()).1 {
                 Some(server) => prop_assert!(listed.iter().any(|(at, weight)| *at == server && *weight > 0)),
                 None => prop_assert!(listed.iter().all(|(_, weight)| *weight == 0)),
             }
-            let before = rig.director.table();
-            rig.round();
-            prop_assert_eq!(rig.listed(web()).unwrap_or_default(), listed, "{:?}", before);
-            prop_assert_eq!(rig.director.faults().count(), 0);
+            let before = fixture.director.table();
+            fixture.round();
+            prop_assert_eq!(fixture.listed(web()).unwrap_or_default(), listed, "{:?}", before);
+            prop_assert_eq!(fixture.director.faults().count(), 0);
         }
     }
 }

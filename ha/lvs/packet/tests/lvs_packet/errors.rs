@@ -30,22 +30,22 @@ proptest! {
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
         let (course, host) = (course(is_v4, protocol, forward), |last| host(is_v4, last));
-        let mut bench = ForwarderFixture::new(course);
+        let mut fixture = ForwarderFixture::new(course);
         let error = |from, tuple: lvs_model::Tuple| {
             let about = if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
             // Quote whole 16-bit words after the ports.
             let bytes = about.len() - read(&about).payload.len() + (read(&about).payload.len().saturating_sub(lacking).max(8) & !1);
             too_big(host(from), tuple.source.ip(), 1300, &about[..bytes])
         };
-        let sent = bench.one(&error(ROUTER, course.tuple.reversed()), host(SERVER));
+        let sent = fixture.one(&error(ROUTER, course.tuple.reversed()), host(SERVER));
         let from = if forward == ForwardMethod::FullNat { DIRECTOR } else { ROUTER };
         prop_assert_eq!(read(&sent).rest, 0);
         prop_assert_eq!(sent, with_ttl(error(from, behind(&course).reversed()), 63));
         if forward.translates() {
-            let sent = bench.one(&error(ROUTER, behind(&course)), host(CLIENT));
+            let sent = fixture.one(&error(ROUTER, behind(&course)), host(CLIENT));
             prop_assert_eq!(sent, with_ttl(error(VIRTUAL, course.tuple), 63));
         }
-        prop_assert_eq!(&bench.flows.seen, &[]);
+        prop_assert_eq!(&fixture.flows.seen, &[]);
     }
 
     #[test]
@@ -53,20 +53,20 @@ proptest! {
         let mut course = course(is_v4, Protocol::Tcp, ForwardMethod::Tunnel(tunnel));
         let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, DIRECTOR), host(outer_is_v4, ROUTER));
         course.destination.set_ip(server);
-        let (mut bench, client) = (ForwarderFixture::new(course), host(is_v4, CLIENT));
+        let (mut fixture, client) = (ForwarderFixture::new(course), host(is_v4, CLIENT));
         let (large, room) = (packet(&course.tuple, &[], &[7; 1380]), 1400 - tunnel_bytes(tunnel, server));
-        let outer = bench.one(&large, server);
-        let told = bench.one(&too_big(router, own, 1400, &outer[..200]), client);
+        let outer = fixture.one(&large, server);
+        let icmp_error = fixture.one(&too_big(router, own, 1400, &outer[..200]), client);
         let inside = &outer[tunnel_bytes(tunnel, server)..200];
-        prop_assert_eq!(told, too_big(host(is_v4, VIRTUAL), client, room, inside));
-        prop_assert_eq!(bench.one(&large, client), too_big(host(is_v4, VIRTUAL), client, room, quote(&large)));
-        bench.now = bench.now + Duration::from_secs(600);
-        bench.one(&large, server);
+        prop_assert_eq!(icmp_error, too_big(host(is_v4, VIRTUAL), client, room, inside));
+        prop_assert_eq!(fixture.one(&large, client), too_big(host(is_v4, VIRTUAL), client, room, quote(&large)));
+        fixture.now = fixture.now + Duration::from_secs(600);
+        fixture.one(&large, server);
 
         let lost = build::icmp(router, own, if outer_is_v4 { [11, 0] } else { [3, 0] }, 0, &outer[..200]);
-        prop_assert_eq!(&read(&bench.one(&lost, client)).payload[..2], if is_v4 { [3, 1] } else { [1, 3] });
-        bench.flows.course.destination.set_ip(router);
-        prop_assert_eq!(bench.all(&lost), [(PacketEgress::Pass, lost)]);
+        prop_assert_eq!(&read(&fixture.one(&lost, client)).payload[..2], if is_v4 { [3, 1] } else { [1, 3] });
+        fixture.flows.course.destination.set_ip(router);
+        prop_assert_eq!(fixture.all(&lost), [(PacketEgress::Pass, lost)]);
     }
 }
 
@@ -86,9 +86,9 @@ fn corrupt_or_misdirected_icmp_errors_pass_unchanged() {
     for is_v4 in [true, false] {
         let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let about = packet(&course.tuple.reversed(), &[], b"abc");
-        let mut harmed = too_big(host(is_v4, ROUTER), host(is_v4, VIRTUAL), 1300, &about);
-        *harmed.last_mut().unwrap() ^= 1;
-        for error in [harmed, too_big(host(is_v4, ROUTER), host(is_v4, DIRECTOR), 1300, &about)] {
+        let mut corrupted = too_big(host(is_v4, ROUTER), host(is_v4, VIRTUAL), 1300, &about);
+        *corrupted.last_mut().unwrap() ^= 1;
+        for error in [corrupted, too_big(host(is_v4, ROUTER), host(is_v4, DIRECTOR), 1300, &about)] {
             assert_eq!(ForwarderFixture::new(course).all(&error), [(PacketEgress::Pass, error)]);
         }
     }
@@ -98,20 +98,20 @@ fn corrupt_or_misdirected_icmp_errors_pass_unchanged() {
 fn undeliverable_packet_returns_icmp_error_to_sender() {
     for is_v4 in [true, false] {
         let (course, host) = (course(is_v4, Protocol::Tcp, ForwardMethod::Nat), |last| host(is_v4, last));
-        let mut bench = ForwarderFixture::new(course);
+        let mut fixture = ForwarderFixture::new(course);
         for (tuple, from) in [(course.tuple, VIRTUAL), (behind(&course).reversed(), DIRECTOR)] {
             let (large, to) = (packet(&tuple, &[], &[7; 1461]), tuple.source.ip());
-            assert_eq!(bench.one(&large, to), too_big(host(from), to, 1500, quote(&large)));
+            assert_eq!(fixture.one(&large, to), too_big(host(from), to, 1500, quote(&large)));
             let last = with_ttl(packet(&tuple, &[], b""), 1);
             assert_eq!(
-                bench.one(&last, to),
+                fixture.one(&last, to),
                 build::icmp(host(from), to, if is_v4 { [11, 0] } else { [3, 0] }, 0, &last)
             );
         }
-        bench.mtu.0 = None;
-        let lost = read(&bench.one(&packet(&course.tuple, &[], b""), host(CLIENT)));
+        fixture.mtu.0 = None;
+        let lost = read(&fixture.one(&packet(&course.tuple, &[], b""), host(CLIENT)));
         assert_eq!((lost.rest, &lost.payload[..2]), (0, if is_v4 { &[3, 1][..] } else { &[1, 3] }));
-        let counts = bench.forwarder.counts();
+        let counts = fixture.forwarder.counts();
         assert_eq!((counts.too_big, counts.expired, counts.unroutable, counts.errors_sent), (2, 2, 1, 5));
     }
 }
@@ -122,8 +122,8 @@ fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
         [(true, "224.0.0.1"), (true, "255.255.255.255"), (true, "0.0.0.0"), (false, "ff02::1"), (false, "::")]
     {
         let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
-        let (mut bench, mut tuple) = (ForwarderFixture::new(course), course.tuple);
-        bench.flows.otherwise = PacketVerdict::Refuse;
+        let (mut fixture, mut tuple) = (ForwarderFixture::new(course), course.tuple);
+        fixture.flows.otherwise = PacketVerdict::Refuse;
         tuple.source.set_ip(many.parse().unwrap());
         let error = too_big(
             host(is_v4, ROUTER),
@@ -132,7 +132,7 @@ fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
             &packet(&course.tuple.reversed(), &[], b""),
         );
         for packet in [packet(&tuple, &[], b""), packet(&tuple.reversed(), &[], b""), with_ttl(error, 1)] {
-            assert_eq!(bench.all(&packet), []);
+            assert_eq!(fixture.all(&packet), []);
         }
     }
 }
@@ -140,17 +140,17 @@ fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
 #[test]
 fn icmp_rejects_are_rate_limited_without_starving_mtu_errors() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
-    let (mut bench, client) = (ForwarderFixture::new(course), course.tuple.source);
-    bench.flows.otherwise = PacketVerdict::Refuse;
+    let (mut fixture, client) = (ForwarderFixture::new(course), course.tuple.source);
+    fixture.flows.otherwise = PacketVerdict::Refuse;
     let refused = build::udp(client, (host(true, VIRTUAL), 81).into(), b"");
     assert_eq!(
-        bench.one(&refused, client.ip()),
+        fixture.one(&refused, client.ip()),
         build::icmp(host(true, VIRTUAL), client.ip(), [3, 3], 0, &refused)
     );
     let flood =
-        |bench: &mut ForwarderFixture| (0..500).map(|_| bench.all(&refused).len() as u32).sum::<u32>();
-    assert_eq!(flood(&mut bench), ERROR_BURST_MAX - 1);
-    bench.one(&packet(&course.tuple, &[], &[0; 1500]), client.ip());
-    bench.now = bench.now + Duration::from_millis(10);
-    assert_eq!(flood(&mut bench), 10);
+        |fixture: &mut ForwarderFixture| (0..500).map(|_| fixture.all(&refused).len() as u32).sum::<u32>();
+    assert_eq!(flood(&mut fixture), ERROR_BURST_MAX - 1);
+    fixture.one(&packet(&course.tuple, &[], &[0; 1500]), client.ip());
+    fixture.now = fixture.now + Duration::from_millis(10);
+    assert_eq!(flood(&mut fixture), 10);
 }

@@ -21,19 +21,19 @@ proptest! {
         order in Just(Vec::from_iter(0..8_usize)).prop_shuffle(),
     ) {
         let (course, piece) = (course(is_v4, protocol, ForwardMethod::Nat), eighths * 8);
-        let (came, left) = if is_ours { (course.tuple, behind(&course)) } else { (course.tuple.reversed(), course.tuple.reversed()) };
+        let (received, left) = if is_ours { (course.tuple, behind(&course)) } else { (course.tuple.reversed(), course.tuple.reversed()) };
         let data = Vec::from_iter((0..8 * piece - if protocol == Protocol::Tcp { 23 } else { 11 }).map(|n| (n % 251) as u8));
-        let (mut bench, whole) = (ForwarderFixture::new(course), packet(&came, &[], &data));
+        let (mut fixture, whole) = (ForwarderFixture::new(course), packet(&received, &[], &data));
         let mut sent = Vec::new();
         for n in order[..7].iter().chain([&order[twice], &order[7]]) {
             prop_assert_eq!(&sent, &[]);
-            bench.arrival.mark = *n as u32 + 1;
-            sent = bench.all(&fragment(&whole, 77, n * piece, (n + 1) * piece));
+            fixture.arrival.mark = *n as u32 + 1;
+            sent = fixture.all(&fragment(&whole, 77, n * piece, (n + 1) * piece));
         }
         let exit = if is_ours { PacketEgress::To(host(is_v4, SERVER)) } else { PacketEgress::Pass };
         prop_assert!(sent.iter().all(|(own, packet)| *own == exit && packet.len() <= fragment(&whole, 77, 0, piece).len()));
         prop_assert_eq!(joined(&packets(sent)), read(&packet(&left, &[], &data)).payload);
-        prop_assert_eq!((bench.flows.seen.len(), bench.flows.seen[0].mark, bench.forwarder.fragment_bytes()), (1, 1, 0));
+        prop_assert_eq!((fixture.flows.seen.len(), fixture.flows.seen[0].mark, fixture.forwarder.fragment_bytes()), (1, 1, 0));
     }
 }
 
@@ -50,11 +50,11 @@ fn conflicting_fragments_discard_their_datagram() {
             (&longer, 64, 72),
             (&longer, 64, 108),
         ] {
-            let mut bench = ForwarderFixture::new(course);
+            let mut fixture = ForwarderFixture::new(course);
             for (of, from, to) in [(&whole, 0, 16), (&whole, 32, 64), (bad, from, to), (&whole, 16, 32)] {
-                assert_eq!(bench.all(&fragment(of, 1, from, to)), [], "{from}..{to}");
+                assert_eq!(fixture.all(&fragment(of, 1, from, to)), [], "{from}..{to}");
             }
-            assert_eq!(bench.forwarder.counts().incomplete, 1);
+            assert_eq!(fixture.forwarder.counts().incomplete, 1);
         }
     }
 }
@@ -62,30 +62,32 @@ fn conflicting_fragments_discard_their_datagram() {
 #[test]
 fn reassembled_datagram_over_64_kib_is_dropped() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
-    let (mut bench, mut whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b""));
+    let (mut fixture, mut whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b""));
     whole.resize(66_000, 0);
     assert_eq!(
-        [(0, 60_000), (60_000, 66_000)].map(|(from, to)| bench.all(&fragment(&whole, 1, from, to))).concat(),
+        [(0, 60_000), (60_000, 66_000)]
+            .map(|(from, to)| fixture.all(&fragment(&whole, 1, from, to)))
+            .concat(),
         []
     );
-    assert_eq!((bench.forwarder.counts().incomplete, bench.forwarder.fragment_bytes()), (1, 0));
+    assert_eq!((fixture.forwarder.counts().incomplete, fixture.forwarder.fragment_bytes()), (1, 0));
 }
 
 #[test]
 fn reassembly_is_bounded_in_memory_and_time() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
-    let (mut bench, whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1500]));
+    let (mut fixture, whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1500]));
     for id in 1..=5000 {
-        bench.all(&fragment(&whole, id, 0, 1400));
-        assert!(bench.forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
+        fixture.all(&fragment(&whole, id, 0, 1400));
+        assert!(fixture.forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
     }
     assert_eq!(
-        [1, 5000].map(|id| bench.all(&fragment(&whole, id, 1400, 2000)).len()),
+        [1, 5000].map(|id| fixture.all(&fragment(&whole, id, 1400, 2000)).len()),
         [0, 2],
-        "the oldest gave way"
+        "the oldest datagram was evicted"
     );
-    bench.forwarder.tend(bench.now + REASSEMBLY_TIMEOUT);
-    assert_eq!(bench.forwarder.fragment_bytes(), 0);
+    fixture.forwarder.tend(fixture.now + REASSEMBLY_TIMEOUT);
+    assert_eq!(fixture.forwarder.fragment_bytes(), 0);
 }
 
 #[test]
@@ -103,11 +105,11 @@ fn ipv4_fragmentation_repeats_only_options_with_the_copy_flag() {
 #[test]
 fn only_locally_generated_ipv6_is_fragmented() {
     let course = course(false, Protocol::Udp, ForwardMethod::Route);
-    let (mut bench, whole) =
+    let (mut fixture, whole) =
         (ForwarderFixture::new(course), with_extras(packet(&course.tuple, &[], &[7; 3000])));
-    assert_eq!(word(&bench.one(&whole, host(false, CLIENT)), 46), 1500);
-    bench.arrival.is_own = true;
-    let sent = packets(bench.all(&whole));
+    assert_eq!(word(&fixture.one(&whole, host(false, CLIENT)), 46), 1500);
+    fixture.arrival.is_own = true;
+    let sent = packets(fixture.all(&whole));
     assert!(sent.iter().all(|fragment| fragment.len() <= 1500 && fragment[48] == 44 && fragment[56] == 60));
     assert_eq!(joined(&sent), whole[56..]);
 }
@@ -115,8 +117,8 @@ fn only_locally_generated_ipv6_is_fragmented() {
 #[test]
 fn outer_packet_is_fragmented_if_tunnel_mtu_is_below_ipv6_minimum() {
     let course = course(false, Protocol::Udp, ForwardMethod::Tunnel(Tunnel::Ipip));
-    let (mut bench, least) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1232]));
-    bench.mtu.0 = Some(1280);
-    assert_eq!(joined(&packets(bench.all(&least))), with_ttl(least, 63));
-    assert_eq!(word(&bench.one(&packet(&course.tuple, &[], &[7; 1233]), host(false, CLIENT)), 46), 1280);
+    let (mut fixture, min) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1232]));
+    fixture.mtu.0 = Some(1280);
+    assert_eq!(joined(&packets(fixture.all(&min))), with_ttl(min, 63));
+    assert_eq!(word(&fixture.one(&packet(&course.tuple, &[], &[7; 1233]), host(false, CLIENT)), 46), 1280);
 }

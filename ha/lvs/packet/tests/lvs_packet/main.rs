@@ -29,8 +29,8 @@ fn protocols() -> impl Strategy<Value = Protocol> {
     select(&[Protocol::Tcp, Protocol::Udp][..])
 }
 
-fn bytes(most: usize) -> impl Strategy<Value = Vec<u8>> {
-    vec(any::<u8>(), 0..=most)
+fn bytes(max: usize) -> impl Strategy<Value = Vec<u8>> {
+    vec(any::<u8>(), 0..=max)
 }
 
 /// Returns the TCP options that a server would see, without padding.
@@ -56,13 +56,13 @@ proptest! {
     ) {
         let mut course = course(is_v4, protocol, forward);
         course.tuple.source.set_port(port);
-        let mut bench = ForwarderFixture::new(course);
+        let mut fixture = ForwarderFixture::new(course);
         let make = |tuple: Tuple| if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
-        let sent = bench.one(&make(course.tuple), host(is_v4, SERVER));
+        let sent = fixture.one(&make(course.tuple), host(is_v4, SERVER));
         prop_assert_eq!(read(&sent).rest, 0);
         prop_assert_eq!(sent, with_ttl(make(behind(&course)), 63));
         if forward.translates() {
-            let sent = bench.one(&make(behind(&course).reversed()), host(is_v4, CLIENT));
+            let sent = fixture.one(&make(behind(&course).reversed()), host(is_v4, CLIENT));
             prop_assert_eq!(sent, with_ttl(make(course.tuple.reversed()), 63));
         }
     }
@@ -73,12 +73,12 @@ proptest! {
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat][..]),
     ) {
         let course = course(is_v4, protocol, forward);
-        let mut bench = ForwarderFixture::new(course);
-        bench.flows.is_opening = is_opening;
-        let mut harmed = packet(&course.tuple, &options, &[&data[..], b"x"].concat());
-        *harmed.last_mut().unwrap() ^= harm;
-        let (came, left) = (read(&harmed).rest, read(&bench.one(&harmed, host(is_v4, SERVER))).rest);
-        prop_assert!(came != 0 && left == came);
+        let mut fixture = ForwarderFixture::new(course);
+        fixture.flows.is_opening = is_opening;
+        let mut corrupted = packet(&course.tuple, &options, &[&data[..], b"x"].concat());
+        *corrupted.last_mut().unwrap() ^= harm;
+        let (received, left) = (read(&corrupted).rest, read(&fixture.one(&corrupted, host(is_v4, SERVER))).rest);
+        prop_assert!(received != 0 && left == received);
     }
 
     #[test]
@@ -87,13 +87,13 @@ proptest! {
         options in vec(select(&[0_u8, 1, 1, 1, 2, 3, 4, 8, 20, 254, 254][..]), 0..=40),
     ) {
         let course = course(is_v4, Protocol::Tcp, ForwardMethod::FullNat);
-        let (mut bench, came) = (ForwarderFixture::new(course), packet(&course.tuple, &options, &data));
-        (bench.flows.is_opening, bench.mtu.0) = (is_opening, Some(came.len() + room));
-        let left = read(&bench.one(&came, host(is_v4, SERVER)));
+        let (mut fixture, received) = (ForwarderFixture::new(course), packet(&course.tuple, &options, &data));
+        (fixture.flows.is_opening, fixture.mtu.0) = (is_opening, Some(received.len() + room));
+        let left = read(&fixture.one(&received, host(is_v4, SERVER)));
         let ours: &[u8] = if is_v4 { &[254, 8, 156, 64, 10, 0, 0, 1] } else { &[254, 20, 156, 64, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1] };
         let fits = options.len().next_multiple_of(4) + ours.len() <= 40 && ours.len() <= room;
         let mut expected = Vec::from_iter((is_opening && fits).then(|| ours.to_vec()));
-        expected.extend(options_of(&read(&came).payload).into_iter().filter(|option| option[0] != 254));
+        expected.extend(options_of(&read(&received).payload).into_iter().filter(|option| option[0] != 254));
         prop_assert_eq!((left.rest, options_of(&left.payload)), (0, expected));
         prop_assert_eq!(&left.payload[usize::from(left.payload[12] >> 4) * 4..], data);
     }
@@ -111,14 +111,14 @@ proptest! {
         prop_assert!(!outer_is_v4 || (sent[6] == 0x40) == is_v4, "DF is the inner packet's");
         let (between, inside) = outer.payload.split_at(outer.payload.len() - inner.len());
         prop_assert_eq!(inside, with_ttl(inner, 63));
-        let words: Vec<_> = (0..between.len() / 2).map(|n| word(between, 2 * n)).collect();
+        let expected: Vec<_> = (0..between.len() / 2).map(|n| word(between, 2 * n)).collect();
         match tunnel {
-            Tunnel::Ipip => prop_assert_eq!((outer.protocol, words), (kind, vec![])),
-            Tunnel::Gre { checksum: false } => prop_assert_eq!((outer.protocol, words), (47, vec![0, ether])),
-            Tunnel::Gre { checksum: true } => prop_assert_eq!((outer.protocol, outer.rest, &words[..]), (47, 0, &[0x8000, ether, words[2], 0][..])),
+            Tunnel::Ipip => prop_assert_eq!((outer.protocol, expected), (kind, vec![])),
+            Tunnel::Gre { checksum: false } => prop_assert_eq!((outer.protocol, expected), (47, vec![0, ether])),
+            Tunnel::Gre { checksum: true } => prop_assert_eq!((outer.protocol, outer.rest, &expected[..]), (47, 0, &[0x8000, ether, expected[2], 0][..])),
             Tunnel::Gue { checksum, .. } => {
-                prop_assert_eq!((outer.protocol, &words[1..]), (17, &[6080, outer.payload.len(), words[3], kind.into(), 0][..]));
-                prop_assert_eq!(0, if checksum == TunnelChecksum::None { words[3] } else { outer.rest });
+                prop_assert_eq!((outer.protocol, &expected[1..]), (17, &[6080, outer.payload.len(), expected[3], kind.into(), 0][..]));
+                prop_assert_eq!(0, if checksum == TunnelChecksum::None { expected[3] } else { outer.rest });
             }
         }
     }
@@ -149,19 +149,19 @@ proptest! {
 #[test]
 fn translation_preserves_presence_or_absence_of_udp_checksum() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
-    let (mut bench, mut bare) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
+    let (mut fixture, mut bare) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
     bare[26..28].fill(0);
-    assert_eq!(word(&bench.one(&bare, host(true, SERVER)), 26), 0);
+    assert_eq!(word(&fixture.one(&bare, host(true, SERVER)), 26), 0);
     // This payload makes the checksum of the translated packet 0.
     let data = packet(&behind(&course), &[], &[0, 0])[26..28].to_vec();
-    assert_eq!(word(&bench.one(&packet(&course.tuple, &[], &data), host(true, SERVER)), 26), 0xffff);
+    assert_eq!(word(&fixture.one(&packet(&course.tuple, &[], &data), host(true, SERVER)), 26), 0xffff);
 }
 
 #[test]
 fn unrelated_packets_pass_unchanged_and_malformed_ones_are_dropped() {
     for is_v4 in [true, false] {
         let course = course(is_v4, Protocol::Tcp, ForwardMethod::Nat);
-        let (mut bench, ours) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
+        let (mut fixture, ours) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
         let other = with_ttl(packet(&course.tuple.reversed(), &[], b"abc"), 1);
         let short = mended(ours[..ours.len() - 10].to_vec());
         let echo = build::icmp(
@@ -172,18 +172,18 @@ fn unrelated_packets_pass_unchanged_and_malformed_ones_are_dropped() {
             &ours,
         );
         for packet in [&other, &short, &echo] {
-            assert_eq!(bench.all(&[packet, &[0; 6][..]].concat()), [(PacketEgress::Pass, packet.clone())]);
+            assert_eq!(fixture.all(&[packet, &[0; 6][..]].concat()), [(PacketEgress::Pass, packet.clone())]);
         }
-        bench.flows.otherwise = PacketVerdict::Drop;
-        assert_eq!((bench.all(&other), bench.all(&ours[..ours.len() - 1])), (vec![], vec![]));
-        let counts = bench.forwarder.counts();
+        fixture.flows.otherwise = PacketVerdict::Drop;
+        assert_eq!((fixture.all(&other), fixture.all(&ours[..ours.len() - 1])), (vec![], vec![]));
+        let counts = fixture.forwarder.counts();
         assert_eq!((counts.passed, counts.dropped, counts.malformed, counts.forwarded), (3, 1, 1, 0));
     }
     let mut wrong = packet(&course(true, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b"");
     wrong[8] -= 1;
     assert_eq!(Headers::parse(&wrong), None);
-    let mut under_way =
+    let mut in_transit =
         with_extras(packet(&course(false, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b""));
-    under_way[51] = 1;
-    assert_eq!(Headers::parse(&under_way), None, "a routing header with a segment left");
+    in_transit[51] = 1;
+    assert_eq!(Headers::parse(&in_transit), None, "a routing header with a segment left");
 }

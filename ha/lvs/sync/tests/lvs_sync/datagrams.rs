@@ -20,28 +20,28 @@ fn every_entry_kind_syncs_unchanged() {
     let tunnels = [Tunnel::Ipip, Tunnel::Gre { checksum: false }, Tunnel::Gre { checksum: true }]
         .into_iter()
         .chain(sums.map(gue));
-    let (mut site, mut told) = (SimulatedSite::pair(None), Vec::new());
-    let families =
+    let (mut site, mut entries) = (SimulatedSite::pair(None), Vec::new());
+    let shards =
         [["11.0.0.1:0", "192.0.2.7:80", "10.1.0.1:8080"], ["[fd01::1]:0", "[fd02::7]:80", "[fd03::1]:8080"]];
     for forward in [ForwardMethod::Nat, ForwardMethod::Route, ForwardMethod::FullNat]
         .into_iter()
         .chain(tunnels.map(ForwardMethod::Tunnel))
     {
         for n in 0..24 {
-            let [mut source, destination, _] = families[n % 2].map(at);
-            let server = at(families[(n + usize::from(matches!(forward, ForwardMethod::Tunnel(_)))) % 2][2]);
+            let [mut source, destination, _] = shards[n % 2].map(at);
+            let server = at(shards[(n + usize::from(matches!(forward, ForwardMethod::Tunnel(_)))) % 2][2]);
             let (protocol, is_template) = ([Protocol::Tcp, Protocol::Udp][n / 2 % 2], n / 4 % 2 == 1);
             let service = [
                 ServiceKey::Port { protocol, address: destination },
                 ServiceKey::Port { protocol, address: SocketAddr::new(destination.ip(), 0) },
                 ServiceKey::Mark { mark: u32::MAX, family: Family::of(source.ip()) },
             ][n / 8];
-            source.set_port(told.len() as u16);
+            source.set_port(entries.len() as u16);
             let state =
-                if protocol == Protocol::Udp { FlowState::Udp } else { FlowState::ALL[told.len() % 11].0 };
+                if protocol == Protocol::Udp { FlowState::Udp } else { FlowState::ALL[entries.len() % 11].0 };
             let local = (forward == ForwardMethod::FullNat && !is_template).then_some(server);
             let (tuple, expires_ms) = (Tuple { protocol, source, destination }, 5_000_000);
-            told.push(Connection {
+            entries.push(Connection {
                 service,
                 tuple,
                 server,
@@ -55,11 +55,11 @@ fn every_entry_kind_syncs_unchanged() {
         }
     }
     let now = site.time.now();
-    site.at(0).table.adopt(&told, now).unwrap();
+    site.at(0).table.adopt(&entries, now).unwrap();
     site.start(1);
     site.until_whole(1);
     let (ours, theirs) = (site.all(0), site.all(1));
-    assert_eq!((ours.len(), theirs.len()), (told.len(), told.len()));
+    assert_eq!((ours.len(), theirs.len()), (entries.len(), entries.len()));
     for (ours, theirs) in ours.into_iter().zip(theirs) {
         assert!(ours.expires_ms.abs_diff(theirs.expires_ms) <= 2);
         assert_eq!(Connection { expires_ms: ours.expires_ms, ..theirs }, ours);
@@ -81,7 +81,9 @@ fn wire_format_is_version_1_and_ignored_by_ip_vs() {
 
 #[test]
 fn wrong_or_missing_key_is_rejected_and_logged() {
-    for (other, words) in [(Some(&b"other"[..]), ["another key"; 2]), (None, ["prove no key", "has none"])] {
+    for (other, expected) in
+        [(Some(&b"other"[..]), ["a different key"; 2]), (None, ["are not authenticated", "has none"])]
+    {
         let mut site = SimulatedSite::pair(Some(b"secret"));
         site.connect(0, tuple(80, 1, 1));
         site.key = other;
@@ -91,7 +93,9 @@ fn wrong_or_missing_key_is_rejected_and_logged() {
             (site.entries(1), site.view(1).peers.len(), site.view(1).is_keyed),
             (0, 0, other.is_some())
         );
-        assert!((0..2).all(|node| site.view(node).refused > 0 && site.has_logged(node, true, words[node])));
+        assert!(
+            (0..2).all(|node| site.view(node).refused > 0 && site.has_logged(node, true, expected[node]))
+        );
     }
 }
 
@@ -103,7 +107,7 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>
     let server = site.connect(0, tuple(80, 1, 1)).destination;
     site.run(1000);
     assert_eq!(site.entries(1), 1);
-    let said = site
+    let datagrams = site
         .recorded
         .take()
         .unwrap()
@@ -113,12 +117,12 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>
         .collect();
     site.at(0).table.end(&key(80), server, ExpireScope::All).unwrap();
     site.run(20);
-    (site, said)
+    (site, datagrams)
 }
 
 #[test]
 fn replayed_datagrams_add_no_entries_and_are_not_heartbeats() {
-    let (mut site, said) = recording(Some(b"secret"));
+    let (mut site, datagrams) = recording(Some(b"secret"));
     site.directors.remove(&0);
     // Replay while the sender is known, after it goes silent, after it is forgotten, and after the receiver restarts.
     for (round, wait_ms) in [0, 3000, 61_000, 0].into_iter().enumerate() {
@@ -126,7 +130,7 @@ fn replayed_datagrams_add_no_entries_and_are_not_heartbeats() {
         if round == 3 {
             site.start(1);
         }
-        said.iter().chain(&said).for_each(|bytes| site.deliver(address(0), 1, bytes));
+        datagrams.iter().chain(&datagrams).for_each(|bytes| site.deliver(address(0), 1, bytes));
         site.run(200);
         assert_eq!(site.entries(1), 0);
         assert!(round == 0 || site.view(1).peers.iter().all(|peer| !peer.hears_us));
@@ -181,7 +185,7 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
     let servers = [(80, ACK), (53, 0), (443, SYN)]
         .map(|(port, flags)| site.send(0, tuple(port, 1, 1), flags).unwrap().destination);
     assert_eq!(servers, ["10.1.0.2:80", "10.1.0.3:53", "10.1.0.4:443"].map(at));
-    assert!(site.view(0).problems.iter().any(|problem| problem.contains("10.0.0.9 is a stock ip_vs")));
+    assert!(site.view(0).problems.iter().any(|problem| problem.contains("10.0.0.9 runs stock ip_vs")));
 
     let mut site = SimulatedSite::pair(Some(b"secret"));
     site.deliver(from, 0, &datagram);
@@ -191,9 +195,9 @@ fn connections_from_stock_ip_vs_director_are_adopted() {
 #[test]
 fn unsupported_entries_in_stock_datagram_are_skipped() {
     // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
-    for (place, byte) in [(9, 132), (14, 6), (17, 11)] {
+    for (offset, byte) in [(9, 132), (14, 6), (17, 11)] {
         let (mut site, mut datagram) = (SimulatedSite::pair(None), ipvs_queue());
-        datagram[place] = byte;
+        datagram[offset] = byte;
         site.deliver(at("10.0.0.9:40000"), 0, &datagram);
         assert_eq!((site.entries(0), site.send(0, tuple(80, 1, 1), ACK)), (5, None));
     }

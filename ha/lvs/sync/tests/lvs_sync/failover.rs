@@ -112,20 +112,19 @@ fn flows_keep_their_server_through_loss_crashes_and_partitions() {
         site.bytes_max = site.random.pick(&[0, 300]);
         (0..nodes).for_each(|node| site.start(node));
         let settled = Duration::from_millis(if lost == 0 { 11 } else { 700 });
-        let mut story = FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, settled };
+        let mut scenario = FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, settled };
         for _ in 0..4 {
-            story.traffic(3000);
-            story.accident();
+            scenario.traffic(3000);
+            scenario.accident();
         }
-        story.site.run(11_000);
+        scenario.site.run(11_000);
         for node in 0..nodes {
-            let view = story.site.view(node);
+            let view = scenario.site.view(node);
             assert_eq!((view.is_whole, view.peers.len(), view.problems), (true, nodes - 1, vec![]));
-            let figures = story.site.at(node).table.figures().unwrap();
-            let counted =
-                figures.iter().flat_map(|f| &f.servers).map(|f| f.active + f.inactive + f.templates);
-            assert_eq!(counted.sum::<u32>() as usize, story.site.all(node).len());
+            let stats = scenario.site.at(node).table.figures().unwrap();
+            let counted = stats.iter().flat_map(|f| &f.servers).map(|f| f.active + f.inactive + f.templates);
+            assert_eq!(counted.sum::<u32>() as usize, scenario.site.all(node).len());
         }
-        story.move_on();
+        scenario.move_on();
     });
 }

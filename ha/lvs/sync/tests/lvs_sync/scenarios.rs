@@ -32,7 +32,7 @@ fn joining_director_gets_paced_full_sync_including_adopted_entries() {
     site.until_whole(1);
     assert_eq!(site.entries(1), u64::from(count));
     assert!(site.under_way_most < 1500, "{}", site.under_way_most);
-    assert!(site.has_logged(1, false, &format!("{count} entries came from the director at 10.0.0.1")));
+    assert!(site.has_logged(1, false, &format!("received {count} entries from the director at 10.0.0.1")));
     let servers =
         |site: &mut SimulatedSite, node| site.all(node).iter().map(|c| c.server).collect::<Vec<_>>();
     let first = servers(&mut site, 0);
@@ -69,7 +69,7 @@ fn lone_director_proceeds_after_one_second_and_warns_once() {
     site.start(0);
     assert!((1000..1100).contains(&site.until_whole(0)));
     site.run(30_000);
-    let warning = "no other director is heard (UDP 224.0.0.81:8848 on eth0, sync id 7)";
+    let warning = "no other director found (UDP 224.0.0.81:8848 on eth0, sync id 7)";
     assert!(site.view(0).problems[0].starts_with(warning) && site.has_logged(0, true, warning));
     assert_eq!(site.at(0).log.len(), 2);
     site.start(1);
@@ -121,13 +121,13 @@ fn one_way_block_is_reported_on_both_directors() {
     site.net.cut(site.time.now(), id(0), id(1));
     site.run(6000);
     assert!(
-        site.has_logged(1, true, "10.0.0.1 is silent")
-            && site.has_logged(0, true, "10.0.0.2 does not hear this one")
+        site.has_logged(1, true, "10.0.0.1 is not responding")
+            && site.has_logged(0, true, "10.0.0.2 does not receive this director's datagrams")
     );
     assert!(site.view(1).peers[0].age_ms >= 6000 && !site.view(0).peers[0].hears_us);
     site.net.restore();
     site.run(600);
-    assert!(site.has_logged(1, false, "10.0.0.1 is heard again"));
+    assert!(site.has_logged(1, false, "10.0.0.1 is reachable again"));
     assert_eq!([0, 1].map(|node| site.view(node).problems.len()), [0, 0]);
 }
 
@@ -138,7 +138,11 @@ fn wait_for_full_sync_times_out_if_peer_cannot_receive() {
     site.net.cut(site.time.now(), id(1), id(0));
     site.start(1);
     assert!((5000..5600).contains(&site.until_whole(1)));
-    assert!(site.has_logged(1, true, "going on with 0 of the 1 entries of the director at 10.0.0.1"));
+    assert!(site.has_logged(
+        1,
+        true,
+        "the director at 10.0.0.1 timed out; continuing with 0 of its 1 entries"
+    ));
 }
 
 #[test]
@@ -148,7 +152,7 @@ fn full_table_is_reported_as_a_problem() {
     site.room = 10;
     site.start(1);
     site.until_whole(1);
-    assert!(site.view(1).problems[0].starts_with("the table has no room"));
+    assert!(site.view(1).problems[0].starts_with("the table is too full"));
 }
 
 #[test]
@@ -193,7 +197,7 @@ fn entries_do_not_expire_early_on_survivor_or_new_director() {
     (0..2).for_each(|node| set(&mut site, node));
     let course = site.connect(0, tuple(80, 1, 1));
     site.send(0, tuple(443, 1, 1), SYN);
-    let kept = site.send(0, tuple(443, 2, 1), SYN).unwrap().destination;
+    let template_server = site.send(0, tuple(443, 2, 1), SYN).unwrap().destination;
     site.run(7000);
     site.send(0, course.tuple, ACK);
     site.send(0, tuple(443, 2, 2), SYN);
@@ -203,7 +207,7 @@ fn entries_do_not_expire_early_on_survivor_or_new_director() {
     site.run(u64::from(PERSISTENCE_S) * 1000 - 100);
     assert_eq!(
         [0, 1].map(|node| site.all(node).iter().find(|c| c.tuple == tuple(443, 2, 0)).unwrap().server),
-        [kept; 2]
+        [template_server; 2]
     );
     site.run((Duration::from_millis(29_900) - site.time.now().since(last)).as_millis() as u64);
     assert_eq!([0, 1].map(|node| site.send(node, course.tuple, ACK)), [Some(course); 2]);
@@ -226,12 +230,12 @@ fn failed_check_expires_synced_entries_only_if_peer_agrees() {
     site.at(1).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     let late = [3, 4, 5, 6, 7].map(|client| site.connect(0, tuple(53, client, 1)))[4];
     assert_eq!(late.destination, udp.destination);
-    let is_there = |site: &mut SimulatedSite| site.all(1).iter().any(|c| c.tuple == late.tuple);
+    let exists = |site: &mut SimulatedSite| site.all(1).iter().any(|c| c.tuple == late.tuple);
     site.run(1000);
-    assert!(is_there(&mut site));
+    assert!(exists(&mut site));
     site.at(0).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     site.run(11);
-    assert!(!is_there(&mut site));
+    assert!(!exists(&mut site));
 }
 
 /// The kernel's table outlives the daemon, and holds connections that have since ended on the other director.

@@ -65,10 +65,10 @@ pub struct SimulatedSite {
 }
 
 impl SimulatedSite {
-    pub fn new(seed: u64, nodes: usize, is_group: bool, weather: NetworkConditions) -> SimulatedSite {
+    pub fn new(seed: u64, nodes: usize, is_group: bool, conditions: NetworkConditions) -> SimulatedSite {
         SimulatedSite {
             time: Timeline::starting(Mono::from_nanos(1 << 50)),
-            net: DatagramNetwork::new(1, weather),
+            net: DatagramNetwork::new(1, conditions),
             random: SeededRandom::new(seed),
             directors: BTreeMap::new(),
             key: None,
@@ -134,11 +134,11 @@ impl SimulatedSite {
         self.directors[&node].machine.view(self.time.now())
     }
 
-    pub fn has_logged(&self, node: usize, is_warning: bool, words: &str) -> bool {
+    pub fn has_logged(&self, node: usize, is_warning: bool, expected: &str) -> bool {
         self.directors[&node]
             .log
             .iter()
-            .any(|notice| notice.is_warning == is_warning && notice.text.contains(words))
+            .any(|notice| notice.is_warning == is_warning && notice.text.contains(expected))
     }
 
     pub fn all(&mut self, node: usize) -> Vec<Connection> {

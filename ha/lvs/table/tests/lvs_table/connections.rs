@@ -32,118 +32,124 @@ fn tcp_state_transitions_match_ip_vs() {
 
 #[test]
 fn nat_maps_the_port_and_finds_replies() {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[]);
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[]);
     let real = address("10.1.0.1:8080");
-    rig.table.set_server(&rig.service.key, &Server::new(real, ForwardMethod::Nat, 1)).unwrap();
-    let tuple = rig.tuple(1, 1);
+    fixture.table.set_server(&fixture.service.key, &Server::new(real, ForwardMethod::Nat, 1)).unwrap();
+    let tuple = fixture.tuple(1, 1);
     let reply = Tuple { destination: real, ..tuple }.reversed();
-    assert_eq!([ACK, SYN | RST].map(|flags| rig.packet(tuple, flags)), [PacketVerdict::Pass; 2]);
+    assert_eq!([ACK, SYN | RST].map(|flags| fixture.packet(tuple, flags)), [PacketVerdict::Pass; 2]);
     let steps = [(tuple, SYN), (reply, SYN | ACK), (tuple, ACK), (reply, ACK)].map(|(tuple, flags)| {
-        let PacketVerdict::Forward(found) = rig.packet(tuple, flags) else { panic!() };
+        let PacketVerdict::Forward(found) = fixture.packet(tuple, flags) else { panic!() };
         assert_eq!(found.course.destination, real);
         (found.direction == Direction::Inbound, found.is_opening)
     });
     assert_eq!(steps, [(true, true), (false, true), (true, true), (false, false)]);
-    assert_eq!(rig.table.find(&reply, rig.now()).unwrap().course.tuple, tuple);
-    let counters = rig.table.figures().unwrap()[0].counters;
+    assert_eq!(fixture.table.find(&reply, fixture.now()).unwrap().course.tuple, tuple);
+    let counters = fixture.table.figures().unwrap()[0].counters;
     assert_eq!((counters.connections, counters.in_packets, counters.out_bytes), (1, 2, 200));
-    rig.table.zero(None).unwrap();
-    assert_eq!(rig.table.figures().unwrap()[0].servers[0].counters, Default::default());
+    fixture.table.zero(None).unwrap();
+    assert_eq!(fixture.table.figures().unwrap()[0].servers[0].counters, Default::default());
 }
 
 #[test]
 fn service_lookup_prefers_mark_then_port_then_port_0() {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]);
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet.mask(24) });
     let all_ports = ServiceKey::Port { protocol: Protocol::Tcp, address: address("192.0.2.1:0") };
     for (key, first) in [(all_ports, 10), (ServiceKey::Mark { mark: 7, family: Family::Inet }, 20)] {
-        rig.table.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
+        fixture.table.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
         for n in [first, first + 1] {
-            rig.table
+            fixture
+                .table
                 .set_server(&key, &Server::new(([10, 1, 0, n], 0).into(), ForwardMethod::Nat, 1))
                 .unwrap();
         }
     }
-    let to = |rig: &mut TableFixture, protocol, client, destination| {
-        rig.course(Tuple { protocol, destination: address(destination), ..rig.tuple(client, 9) }, SYN)
+    let to = |fixture: &mut TableFixture, protocol, client, destination| {
+        fixture
+            .course(Tuple { protocol, destination: address(destination), ..fixture.tuple(client, 9) }, SYN)
             .destination
     };
-    assert_eq!(to(&mut rig, Protocol::Tcp, 1, "192.0.2.1:80"), server(1));
-    assert_eq!(to(&mut rig, Protocol::Tcp, 1, "192.0.2.1:22"), address("10.1.0.11:22"));
-    assert_eq!(to(&mut rig, Protocol::Tcp, 2, "192.0.2.1:443"), address("10.1.0.11:443"));
-    assert_eq!(to(&mut rig, Protocol::Tcp, 256, "192.0.2.1:443"), address("10.1.0.10:443"));
-    rig.service.key = ServiceKey::Mark { mark: 7, family: Family::Inet };
-    assert_eq!(to(&mut rig, Protocol::Tcp, 3, "192.0.2.1:80"), address("10.1.0.21:80"));
-    assert_eq!(to(&mut rig, Protocol::Udp, 4, "192.0.2.9:53"), address("10.1.0.21:53"));
+    assert_eq!(to(&mut fixture, Protocol::Tcp, 1, "192.0.2.1:80"), server(1));
+    assert_eq!(to(&mut fixture, Protocol::Tcp, 1, "192.0.2.1:22"), address("10.1.0.11:22"));
+    assert_eq!(to(&mut fixture, Protocol::Tcp, 2, "192.0.2.1:443"), address("10.1.0.11:443"));
+    assert_eq!(to(&mut fixture, Protocol::Tcp, 256, "192.0.2.1:443"), address("10.1.0.10:443"));
+    fixture.service.key = ServiceKey::Mark { mark: 7, family: Family::Inet };
+    assert_eq!(to(&mut fixture, Protocol::Tcp, 3, "192.0.2.1:80"), address("10.1.0.21:80"));
+    assert_eq!(to(&mut fixture, Protocol::Udp, 4, "192.0.2.9:53"), address("10.1.0.21:53"));
 }
 
 fn persistent(timeout_s: u32) -> TableFixture {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
-    rig.change(|service| service.persistence = Some(Persistence { timeout_s, mask: Family::Inet.mask(32) }));
-    rig
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
+    fixture
+        .change(|service| service.persistence = Some(Persistence { timeout_s, mask: Family::Inet.mask(32) }));
+    fixture
 }
 
 #[test]
 fn a_template_lives_as_long_as_its_connections() {
-    let mut rig = persistent(5);
-    assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
-    rig.pass(800);
-    assert_eq!([SYN, ACK, RST].map(|flags| rig.to(rig.tuple(1, 2), flags)), [2, 2, 2]);
-    rig.to(rig.tuple(1, 1), RST);
-    rig.pass(71);
-    assert_eq!((rig.all(), rig.to(rig.tuple(1, 3), SYN)), (vec![], 1));
+    let mut fixture = persistent(5);
+    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
+    fixture.pass(800);
+    assert_eq!([SYN, ACK, RST].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
+    fixture.to(fixture.tuple(1, 1), RST);
+    fixture.pass(71);
+    assert_eq!((fixture.all(), fixture.to(fixture.tuple(1, 3), SYN)), (vec![], 1));
 }
 
 #[test]
 fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
-    let mut rig = persistent(10_800);
-    assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
-    rig.update_overload(2, 0);
-    assert_eq!([SYN, ACK, FIN].map(|flags| rig.to(rig.tuple(1, 2), flags)), [2, 2, 2]);
-    rig.to(rig.tuple(1, 1), FIN);
-    assert_eq!((rig.to(rig.tuple(1, 3), SYN), rig.figures(2).templates), (1, 0));
+    let mut fixture = persistent(10_800);
+    assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
+    fixture.set_weight(2, 0);
+    assert_eq!([SYN, ACK, FIN].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
+    fixture.to(fixture.tuple(1, 1), FIN);
+    assert_eq!((fixture.to(fixture.tuple(1, 3), SYN), fixture.figures(2).templates), (1, 0));
 }
 
 #[test]
 fn removed_server_keeps_tcp_entries_and_udp_is_rescheduled() {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
-    let tuple = rig.tuple(1, 1);
-    assert_eq!([SYN, ACK].map(|flags| rig.to(tuple, flags)), [2, 2]);
-    rig.remove(2);
-    assert_eq!(rig.packet(tuple, ACK), PacketVerdict::Drop);
-    rig.update_overload(2, 0);
-    assert_eq!((rig.to(tuple, ACK), rig.figures(2).active), (2, 1));
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
+    let tuple = fixture.tuple(1, 1);
+    assert_eq!([SYN, ACK].map(|flags| fixture.to(tuple, flags)), [2, 2]);
+    fixture.remove(2);
+    assert_eq!(fixture.packet(tuple, ACK), PacketVerdict::Drop);
+    fixture.set_weight(2, 0);
+    assert_eq!((fixture.to(tuple, ACK), fixture.figures(2).active), (2, 1));
 
-    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
-    let tuple = rig.tuple(1, 1);
-    assert_eq!(rig.to(tuple, 0), 3);
-    rig.update_overload(3, 0);
-    assert_eq!(rig.to(tuple, 0), 3);
-    rig.table.end(&rig.service.key, server(3), ExpireScope::Unbound).unwrap();
-    assert_eq!(rig.to(tuple, 0), 2);
-    rig.remove(2);
-    assert_eq!(rig.to(tuple, 0), 1);
+    let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
+    let tuple = fixture.tuple(1, 1);
+    assert_eq!(fixture.to(tuple, 0), 3);
+    fixture.set_weight(3, 0);
+    assert_eq!(fixture.to(tuple, 0), 3);
+    fixture.table.end(&fixture.service.key, server(3), ExpireScope::Unbound).unwrap();
+    assert_eq!(fixture.to(tuple, 0), 2);
+    fixture.remove(2);
+    assert_eq!(fixture.to(tuple, 0), 1);
 }
 
 #[test]
 fn one_packet_scheduling_creates_no_entry() {
-    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
-    rig.change(|service| service.one_packet = true);
-    assert_eq!([0; 3].map(|_| rig.to(rig.tuple(1, 1), 0)), [2, 1, 2]);
-    assert_eq!((rig.all().len(), rig.figures(2).counters.connections), (0, 2));
+    let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
+    fixture.change(|service| service.one_packet = true);
+    assert_eq!([0; 3].map(|_| fixture.to(fixture.tuple(1, 1), 0)), [2, 1, 2]);
+    assert_eq!((fixture.all().len(), fixture.figures(2).counters.connections), (0, 2));
 }
 
 #[test]
 fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
-    let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::FullNat, &[1, 1]);
-    assert_eq!(rig.packet(rig.tuple(0, 1), 0), PacketVerdict::Drop);
-    assert!(rig.table.path().problems[0].starts_with("full NAT has no source left towards 10.1.0.2:80"));
+    let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::FullNat, &[1, 1]);
+    assert_eq!(fixture.packet(fixture.tuple(0, 1), 0), PacketVerdict::Drop);
+    assert!(
+        fixture.table.path().problems[0]
+            .starts_with("full NAT has no free source address and port for 10.1.0.2:80")
+    );
     let own = address("10.1.0.254:0").ip();
-    rig.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), own))));
+    fixture.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), own))));
     let mut taken = BTreeSet::new();
     // Open more connections than there are ports.
     for client in 0..50_000 {
-        let course = rig.course(rig.tuple(client, 1), 0);
+        let course = fixture.course(fixture.tuple(client, 1), 0);
         let local = course.local.unwrap();
         assert!(
             local.ip() == own
@@ -151,35 +157,38 @@ fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
                 && taken.insert((course.destination, local))
         );
         let reply = Tuple { source: course.destination, destination: local, ..course.tuple };
-        assert_eq!(rig.course(reply, 0), course);
+        assert_eq!(fixture.course(reply, 0), course);
     }
     let given = ["10.1.0.200:0", "[fd00::1]:0", "10.1.0.201:0"].map(|text| address(text).ip());
-    rig.change(|service| service.local_addresses = given.to_vec());
+    fixture.change(|service| service.local_addresses = given.to_vec());
     let used: BTreeSet<_> =
-        (0..50).map(|client| rig.course(rig.tuple(client, 2), 0).local.unwrap().ip()).collect();
+        (0..50).map(|client| fixture.course(fixture.tuple(client, 2), 0).local.unwrap().ip()).collect();
     assert_eq!(used, BTreeSet::from([given[0], given[2]]));
-    rig.pass(310);
-    assert_eq!((rig.table.path().entries, rig.table.path().problems.len()), (0, 0));
+    fixture.pass(310);
+    assert_eq!((fixture.table.path().entries, fixture.table.path().problems.len()), (0, 0));
 }
 
 #[test]
 fn full_table_evicts_nothing_and_reclaims_expired_entries_on_demand() {
-    let mut rig =
+    let mut fixture =
         TableFixture::of(TableFixture::tcp(Scheduler::Rr, &[]).service, 10, ForwardMethod::Route, &[1]);
-    assert_eq!(rig.next(10), [1; 10]);
-    assert_eq!((rig.packet(rig.tuple(99, 1), SYN), rig.table.path().dropped_full), (PacketVerdict::Drop, 1));
-    assert_eq!(rig.to(rig.tuple(1, 1000), ACK), 1);
-    rig.ms += 61_000;
-    assert_eq!((rig.next(9), rig.to(rig.tuple(1, 1000), ACK)), (vec![1; 9], 1));
+    assert_eq!(fixture.next(10), [1; 10]);
+    assert_eq!(
+        (fixture.packet(fixture.tuple(99, 1), SYN), fixture.table.path().dropped_full),
+        (PacketVerdict::Drop, 1)
+    );
+    assert_eq!(fixture.to(fixture.tuple(1, 1000), ACK), 1);
+    fixture.ms += 61_000;
+    assert_eq!((fixture.next(9), fixture.to(fixture.tuple(1, 1000), ACK)), (vec![1; 9], 1));
 }
 
 #[test]
 fn expiry_runs_in_batches() {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
-    rig.next(40_000);
-    rig.ms += 3_600_000;
-    rig.table.tend(rig.now()).unwrap();
-    assert!((1..40_000).contains(&rig.table.path().entries));
-    rig.pass(1);
-    assert_eq!(rig.table.path().entries, 0);
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]);
+    fixture.next(40_000);
+    fixture.ms += 3_600_000;
+    fixture.table.tend(fixture.now()).unwrap();
+    assert!((1..40_000).contains(&fixture.table.path().entries));
+    fixture.pass(1);
+    assert_eq!(fixture.table.path().entries, 0);
 }

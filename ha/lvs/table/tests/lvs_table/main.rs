@@ -54,11 +54,12 @@ impl TableFixture {
     }
 
     /// Adds servers 1, 2, ... in that order, so the list starts with the last server.
-    fn of(service: Service, room: u32, forward: ForwardMethod, weights: &[u32]) -> TableFixture {
-        let mut rig = TableFixture { table: Table::new(room, 1), service, forward, ms: 1 << 33, clients: 0 };
-        rig.change(|_| {});
-        (1..).zip(weights).for_each(|(n, weight)| rig.update_overload(n, *weight));
-        rig
+    fn of(service: Service, capacity: u32, forward: ForwardMethod, weights: &[u32]) -> TableFixture {
+        let mut fixture =
+            TableFixture { table: Table::new(capacity, 1), service, forward, ms: 1 << 33, clients: 0 };
+        fixture.change(|_| {});
+        (1..).zip(weights).for_each(|(n, weight)| fixture.set_weight(n, *weight));
+        fixture
     }
 
     fn tcp(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
@@ -74,7 +75,7 @@ impl TableFixture {
         self.table.set_service(&self.service).unwrap();
     }
 
-    fn update_overload(&mut self, n: u8, weight: u32) {
+    fn set_weight(&mut self, n: u8, weight: u32) {
         self.table.set_server(&self.service.key, &Server::new(server(n), self.forward, weight)).unwrap();
     }
 
@@ -129,7 +130,7 @@ impl TableFixture {
 
     fn figures(&mut self, n: u8) -> ServerStats {
         let servers = self.table.figures().unwrap().into_iter().flat_map(|service| service.servers);
-        servers.into_iter().find(|figures| figures.server.address == server(n)).unwrap()
+        servers.into_iter().find(|stats| stats.server.address == server(n)).unwrap()
     }
 
     fn all(&mut self) -> Vec<Connection> {

@@ -7,18 +7,18 @@ use crate::{SYN, TableFixture, address, server};
 
 #[test]
 fn rr_continues_after_the_last_selected_server() {
-    let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
-    assert_eq!(rig.next(5), [3, 2, 1, 3, 2]);
-    rig.update_overload(4, 1);
-    assert_eq!(rig.next(3), [1, 4, 3]);
-    rig.remove(3);
-    rig.update_overload(1, 0);
-    assert_eq!(rig.next(3), [2, 4, 2]);
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
+    assert_eq!(fixture.next(5), [3, 2, 1, 3, 2]);
+    fixture.set_weight(4, 1);
+    assert_eq!(fixture.next(3), [1, 4, 3]);
+    fixture.remove(3);
+    fixture.set_weight(1, 0);
+    assert_eq!(fixture.next(3), [2, 4, 2]);
 }
 
 #[test]
 fn wrr_selects_servers_by_descending_weight_level() {
-    let order: Vec<usize> = Wrr::order(&[40, 30, 0, 20]).map(|(_, place)| place).collect();
+    let order: Vec<usize> = Wrr::order(&[40, 30, 0, 20]).map(|(_, index)| index).collect();
     assert_eq!(order, [0, 0, 1, 0, 1, 3, 0, 1, 3]);
     assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[3, 2, 1]).next(9), [3, 2, 1, 1, 2, 1, 3, 2, 1]);
     assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[0, 0]).next(1), [0]);
@@ -26,11 +26,11 @@ fn wrr_selects_servers_by_descending_weight_level() {
 
 #[test]
 fn wrr_skips_overloaded_server_with_maximum_weight() {
-    let mut rig = TableFixture::tcp(Scheduler::Wrr, &[1]);
+    let mut fixture = TableFixture::tcp(Scheduler::Wrr, &[1]);
     let giant = Server { upper: 1, ..Server::new(server(2), ForwardMethod::Nat, WEIGHT_MAX) };
-    rig.table.set_server(&rig.service.key, &giant).unwrap();
-    assert_eq!(rig.next(1), [2]);
-    assert_eq!(rig.next(1000), [1; 1000]);
+    fixture.table.set_server(&fixture.service.key, &giant).unwrap();
+    assert_eq!(fixture.next(1), [2]);
+    assert_eq!(fixture.next(1000), [1; 1000]);
 }
 
 #[test]
@@ -49,18 +49,22 @@ fn load_based_schedulers_break_ties_by_list_order() {
 
 #[test]
 fn overload_starts_at_upper_threshold_and_ends_below_lower() {
-    let mut rig = TableFixture::tcp(Scheduler::Fo, &[1]);
-    rig.table
-        .set_server(&rig.service.key, &Server { upper: 4, ..Server::new(server(2), ForwardMethod::Nat, 2) })
+    let mut fixture = TableFixture::tcp(Scheduler::Fo, &[1]);
+    fixture
+        .table
+        .set_server(
+            &fixture.service.key,
+            &Server { upper: 4, ..Server::new(server(2), ForwardMethod::Nat, 2) },
+        )
         .unwrap();
     for _ in 0..4 {
-        assert_eq!(rig.next(1), [2]);
-        rig.pass(10);
+        assert_eq!(fixture.next(1), [2]);
+        fixture.pass(10);
     }
-    rig.pass(21);
-    assert_eq!((rig.figures(2).active, rig.next(1)), (3, vec![1]));
-    rig.pass(10);
-    assert_eq!(rig.next(3), [2, 2, 1]);
+    fixture.pass(21);
+    assert_eq!((fixture.figures(2).active, fixture.next(1)), (3, vec![1]));
+    fixture.pass(10);
+    assert_eq!(fixture.next(3), [2, 2, 1]);
 }
 
 #[test]
@@ -72,33 +76,33 @@ fn hashes_and_lookup_tables_match_linux() {
     assert_eq!(sh_order(&[2, 0, 3])[..8], [0, 0, 1, 2, 2, 2, 0, 0]);
     let order = mh_order(&[(server(1), 10), (server(2), 0), (server(3), 990), (server(4), 300)], false);
     assert_eq!(order[..16], [3, 3, 2, 3, 2, 3, 2, 2, 2, 0, 2, 2, 2, 2, 2, 2,]);
-    assert_eq!([0, 1, 2, 3].map(|place| order.iter().filter(|p| **p == place).count()), [63, 0, 3087, 943]);
+    assert_eq!([0, 1, 2, 3].map(|index| order.iter().filter(|p| **p == index).count()), [63, 0, 3087, 943]);
     assert_eq!((order.len(), mh_order(&[(server(1), 0)], false).len()), (MH_BUCKETS, 0));
 }
 
 #[test]
 fn quiescing_a_hashed_server_affects_only_its_own_clients() {
     for scheduler in [Scheduler::Sh, Scheduler::Mh] {
-        let mut rig = TableFixture::tcp(scheduler, &[1, 1, 1]);
-        let all = |rig: &mut TableFixture, port| {
-            (0..300).map(|client| rig.to(rig.tuple(client, port), SYN)).collect()
+        let mut fixture = TableFixture::tcp(scheduler, &[1, 1, 1]);
+        let all = |fixture: &mut TableFixture, port| {
+            (0..300).map(|client| fixture.to(fixture.tuple(client, port), SYN)).collect()
         };
-        let before: Vec<u8> = all(&mut rig, 1);
-        assert_eq!(before, all(&mut rig, 2));
+        let before: Vec<u8> = all(&mut fixture, 1);
+        assert_eq!(before, all(&mut fixture, 2));
         assert!((1..=3).all(|n| before.iter().filter(|to| **to == n).count() > 60));
-        rig.update_overload(2, 0);
+        fixture.set_weight(2, 0);
         assert!(
-            before.iter().zip(all(&mut rig, 3)).all(|(old, new)| new == if *old == 2 { 0 } else { *old })
+            before.iter().zip(all(&mut fixture, 3)).all(|(old, new)| new == if *old == 2 { 0 } else { *old })
         );
-        rig.change(|service| service.flags.fallback = true);
-        let after: Vec<u8> = all(&mut rig, 4);
+        fixture.change(|service| service.flags.fallback = true);
+        let after: Vec<u8> = all(&mut fixture, 4);
         assert!(before.iter().zip(&after).all(|(old, new)| if *old == 2 {
             [1, 3].contains(new)
         } else {
             new == old
         }));
-        rig.change(|service| service.flags.port = true);
-        assert_ne!(all(&mut rig, 5), all(&mut rig, 6));
+        fixture.change(|service| service.flags.port = true);
+        assert_ne!(all(&mut fixture, 5), all(&mut fixture, 6));
     }
 }
 
@@ -112,39 +116,42 @@ fn marked(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
 }
 
 /// Returns the servers chosen for `count` new clients of one destination.
-fn ask(rig: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
+fn ask(fixture: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
     let one = |_| {
-        rig.clients += 1;
-        rig.to(Tuple { destination: ([8, 8, 8, destination], 80).into(), ..rig.tuple(rig.clients, 1) }, SYN)
+        fixture.clients += 1;
+        fixture.to(
+            Tuple { destination: ([8, 8, 8, destination], 80).into(), ..fixture.tuple(fixture.clients, 1) },
+            SYN,
+        )
     };
     (0..count).map(one).collect()
 }
 
 #[test]
 fn dh_hashes_only_the_destination() {
-    let mut rig = marked(Scheduler::Dh, &[1, 50, 1]);
+    let mut fixture = marked(Scheduler::Dh, &[1, 50, 1]);
     for destination in 0..30 {
-        let place = dh_bucket([8, 8, 8, destination].into()) % 3;
-        assert_eq!(ask(&mut rig, destination, 2), [3 - place as u8; 2]);
+        let index = dh_bucket([8, 8, 8, destination].into()) % 3;
+        assert_eq!(ask(&mut fixture, destination, 2), [3 - index as u8; 2]);
     }
 }
 
 #[test]
 fn lblc_keeps_destination_until_overload_or_24_hour_expiry() {
-    let mut rig = marked(Scheduler::Lblc, &[2, 2]);
-    assert_eq!(ask(&mut rig, 1, 8), [2, 2, 2, 1, 1, 1, 1, 1]);
-    rig.pass(70);
-    assert_eq!((ask(&mut rig, 1, 1), ask(&mut rig, 2, 1)), (vec![1], vec![2]));
-    rig.pass(24 * 3600 + 60);
-    assert_eq!(ask(&mut rig, 1, 1), [2]);
+    let mut fixture = marked(Scheduler::Lblc, &[2, 2]);
+    assert_eq!(ask(&mut fixture, 1, 8), [2, 2, 2, 1, 1, 1, 1, 1]);
+    fixture.pass(70);
+    assert_eq!((ask(&mut fixture, 1, 1), ask(&mut fixture, 2, 1)), (vec![1], vec![2]));
+    fixture.pass(24 * 3600 + 60);
+    assert_eq!(ask(&mut fixture, 1, 1), [2]);
 }
 
 #[test]
 fn lblcr_replicates_busy_destination_and_shrinks_after_24_hours() {
-    let mut rig = marked(Scheduler::Lblcr, &[2, 2]);
-    assert_eq!(ask(&mut rig, 1, 9), [2, 2, 2, 1, 1, 1, 1, 2, 1]);
-    rig.pass(23 * 3600);
-    assert_eq!(ask(&mut rig, 1, 2), [1, 2]);
-    rig.pass(2 * 3600);
-    assert_eq!(ask(&mut rig, 1, 2), [2, 2]);
+    let mut fixture = marked(Scheduler::Lblcr, &[2, 2]);
+    assert_eq!(ask(&mut fixture, 1, 9), [2, 2, 2, 1, 1, 1, 1, 2, 1]);
+    fixture.pass(23 * 3600);
+    assert_eq!(ask(&mut fixture, 1, 2), [1, 2]);
+    fixture.pass(2 * 3600);
+    assert_eq!(ask(&mut fixture, 1, 2), [2, 2]);
 }

@@ -44,12 +44,12 @@ pub struct TestHost(Namespace);
 
 impl TestHost {
     pub fn new() -> TestHost {
-        let machine = TestHost(Namespace::new("trap").unwrap());
-        machine.sh(
+        let test_host = TestHost(Namespace::new("trap").unwrap());
+        test_host.sh(
             "cd /proc/sys/net; echo 0 > ipv6/conf/default/accept_dad
             echo 0 > ipv4/conf/all/rp_filter; echo 0 > ipv4/conf/default/rp_filter; echo 0 > ipv4/ip_forward",
         );
-        machine
+        test_host
     }
 
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
@@ -69,8 +69,8 @@ impl TestHost {
         // Use interface indexes that need more than one byte.
         let index = u32::from(net) * 70_001;
         self.sh(&format!("ip link add n{net} index {index} type veth peer name n{net} netns {peer}"));
-        for (machine, host) in [(self, host), (other, others)] {
-            machine.sh(&format!(
+        for (test_host, host) in [(self, host), (other, others)] {
+            test_host.sh(&format!(
                 "ip addr add 10.{net}.0.{host}/24 dev n{net}; ip addr add fd00:{net}::{host}/64 dev n{net} nodad; ip link set n{net} up"
             ));
         }

@@ -120,8 +120,8 @@ fn servers_and_clients_can_run_on_the_director_needs_root() {
         exchange(&net.director, service(87), &net.server, at(family, 2, 2, 8087));
     }
     assert_eq!(net.blocked(), []);
-    let figures = net.table.lock().unwrap().figures().unwrap();
-    assert!(figures.iter().all(|service| service.counters.connections > 0), "{figures:?}");
+    let stats = net.table.lock().unwrap().figures().unwrap();
+    assert!(stats.iter().all(|service| service.counters.connections > 0), "{stats:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();
     let left = net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
     assert!(!left.contains("plinth") && !left.contains("127.0.0.1"), "{left}");
@@ -285,7 +285,7 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
         net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), ForwardMethod::Nat);
         net.serve(at(family, 9, 1, 81), loopback(family, 8081), ForwardMethod::Nat);
     }
-    for harm in [
+    for disruption in [
         "nft flush ruleset",
         "nft flush table ip plinth_lvs; ip rule del pref 19542",
         "ip link set plinth-lvs down",
@@ -293,13 +293,13 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
         // Restore a firewall ruleset that was saved with our tables in it.
         "rules=$(nft list ruleset); printf 'flush ruleset\n%s\n' \"$rules\" | nft -f -",
     ] {
-        net.director.sh(harm);
+        net.director.sh(disruption);
         net.tend();
         for family in FAMILIES {
             connection(&net.client, at(family, 9, 1, 80), &net.server, at(family, 2, 2, 8080));
             connection(&net.client, at(family, 9, 1, 81), &net.director, loopback(family, 8081));
         }
-        assert_eq!(net.view().problems, [""; 0], "{harm}");
+        assert_eq!(net.view().problems, [""; 0], "{disruption}");
     }
     assert_eq!(net.view().repairs, 2);
     let handles = net.director.sh("nft -a list chain ip plinth_lvs incoming");
@@ -488,7 +488,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
     net.client.sh("ip route add 10.9.0.2 via 10.1.0.3; ip route add fd00:9::2 via fd00:1::3");
     for mac in 1..=2 {
         net.director.sh(&format!("ip link set br0 address 02:00:00:00:00:0{mac}"));
-        [&net.client, &net.server].iter().for_each(|machine| drop(machine.sh("ip neigh flush all")));
+        [&net.client, &net.server].iter().for_each(|host| drop(host.sh("ip neigh flush all")));
         net.tend();
         for family in FAMILIES {
             let [ours, theirs] = [1, 2].map(|host| at(family, 9, host, 80 + mac));

@@ -20,27 +20,27 @@ fn v2_and_v3_adverts_match_the_rfc_wire_format() {
 #[test]
 fn each_rejected_advert_reports_its_reason() {
     let ours = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
-    let word = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
+    let refusal_kind = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
     let good = || written(&ours);
-    assert_eq!(word(good()), None);
-    assert_eq!(word(VrrpPacket { ttl: 254, ..good() }), Some("ttl"));
-    assert_eq!(word(VrrpPacket { destination: VIP, ..good() }), Some("destination"));
-    assert_eq!(word(written(&instance(100))), Some("authentication"));
-    assert_eq!(word(written(&Instance { password: Some([1; 8]), ..ours.clone() })), Some("password"));
-    assert_eq!(word(written(&Instance { version: 3, ..ours.clone() })), Some("version"));
-    assert_eq!(word(written(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
+    assert_eq!(refusal_kind(good()), None);
+    assert_eq!(refusal_kind(VrrpPacket { ttl: 254, ..good() }), Some("ttl"));
+    assert_eq!(refusal_kind(VrrpPacket { destination: VIP, ..good() }), Some("destination"));
+    assert_eq!(refusal_kind(written(&instance(100))), Some("authentication"));
+    assert_eq!(refusal_kind(written(&Instance { password: Some([1; 8]), ..ours.clone() })), Some("password"));
+    assert_eq!(refusal_kind(written(&Instance { version: 3, ..ours.clone() })), Some("version"));
+    assert_eq!(refusal_kind(written(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
     for at in 0..good().bytes.len() {
-        assert_eq!(word(VrrpPacket { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
+        assert_eq!(refusal_kind(VrrpPacket { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
         let mut flipped = good();
         flipped.bytes[at] ^= 4;
-        assert!(word(flipped).is_some(), "byte {at}");
+        assert!(refusal_kind(flipped).is_some(), "byte {at}");
     }
     let v3 = Instance { version: 3, ..instance(100) };
     let other = advert::read(&v3, &written(&Instance { checksum_as_v2: true, ..v3.clone() }));
     assert!(other.is_err_and(|refusal| refusal.why.contains("v3_checksum_as_v2")));
     let strict = Instance { peers: vec![[10, 0, 0, 9].into()], checks_source: true, ..instance(100) };
-    let stranger = advert::read(&strict, &VrrpPacket { destination: VIP, ..written(&strict) });
-    assert!(stranger.is_err_and(|refusal| refusal.word == "source"));
+    let unknown_sender = advert::read(&strict, &VrrpPacket { destination: VIP, ..written(&strict) });
+    assert!(unknown_sender.is_err_and(|refusal| refusal.word == "source"));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn address_claims_are_parsed_from_arp_and_neighbour_adverts() {
 fn conflicting_config_files_are_not_merged() {
     let mut setup = alone(instance(100));
     let second = Instance { name: "W".into(), place: "other:7".into(), ..instance(100) };
-    let refused = "other:7: vrrp_instance W: V (file:1) has virtual_router_id 51 on eth0 already";
+    let refused = "other:7: vrrp_instance W: V (file:1) already uses virtual_router_id 51 on eth0";
     assert_eq!(setup.merge(alone(second.clone())).unwrap_err().to_string(), refused);
     assert_eq!(setup, alone(instance(100)));
     assert_eq!(

@@ -39,7 +39,7 @@ fn stopped_master_is_replaced_after_skew_time() {
     lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(630);
     assert_eq!(lan.states(), [Master]);
-    assert_eq!(lan.why(1), "it took the addresses because the master has given up");
+    assert_eq!(lan.why(1), "became master because the previous master stepped down");
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn duplicate_address_is_logged_once_and_defended_with_backoff() {
     let mut lan = pair(150, 100);
     lan.deaf = vec![(0, 1), (1, 0)];
     lan.pass(300_000);
-    assert_eq!(lan.warnings(0, "10.0.0.100 has a second owner, 01:01:01:01:01:01 on eth0"), 1);
+    assert_eq!(lan.warnings(0, "10.0.0.100 is also claimed by 01:01:01:01:01:01 on eth0"), 1);
     assert!((10..50).contains(&lan.view(0).counters.announced), "{:?}", lan.view(0));
     lan.deaf.clear();
     lan.pass(70_000);
@@ -127,7 +127,7 @@ fn announcements_are_repeated_and_follow_the_carrier() {
     assert_eq!(rounds.collect::<Vec<_>>(), [5, 5, 5, 5, 1]);
     lan.link(0, false, 3);
     lan.pass(1000);
-    assert_eq!((lan.states(), lan.why(0)), (vec![Fault, Master], "the interface eth0 is down".into()));
+    assert_eq!((lan.states(), lan.why(0)), (vec![Fault, Master], "interface eth0 is down".into()));
 }
 
 #[test]
@@ -149,11 +149,11 @@ fn preemption_waits_for_delay_and_connection_sync() {
     assert!(lan.why(0).contains("preempt_delay"), "{}", lan.why(0));
     lan.routers[0].set_may_become_master(false);
     lan.pass(20_000);
-    assert!(lan.why(0).contains("fetching"), "{}", lan.why(0));
+    assert!(lan.why(0).contains("still syncing connections"), "{}", lan.why(0));
     lan.routers[0].set_may_become_master(true);
     lan.pass(4000);
     assert_eq!(lan.states(), [Master, Backup]);
-    assert_eq!(lan.warnings(0, ""), 0, "the one that gave way has heard the announcement");
+    assert_eq!(lan.warnings(0, ""), 0, "the previous master received the announcement");
 
     lan.start(1, &alone(instance(255)));
     lan.routers[1].set_may_become_master(false);
@@ -167,7 +167,7 @@ fn rejected_adverts_are_counted_and_logged_once() {
     let with = |password| alone(Instance { password: Some([password; 8]), ..instance(100) });
     let mut lan = Lan::of([with(1), with(2)]);
     lan.pass(13_700);
-    assert_eq!(lan.warnings(0, "an advert of 10.0.0.2 is refused: its auth_pass is another"), 1);
+    assert_eq!(lan.warnings(0, "rejected an advert from 10.0.0.2: its auth_pass does not match"), 1);
     assert_eq!(lan.view(0).counters.refused["password"], 11);
 }
 
@@ -181,7 +181,7 @@ fn a_reload_with_another_name_and_address_keeps_the_master() {
     lan.pass(10_000);
     assert_eq!((lan.states(), lan.announcer), (vec![Master, Backup], Some(0)));
     assert_eq!([0, 1].map(|at| lan.view(at).counters.became_master), [1, 0]);
-    assert_eq!(lan.warnings(1, "has other addresses"), 1);
+    assert_eq!(lan.warnings(1, "advertises different addresses"), 1);
 }
 
 #[test]

@@ -96,14 +96,14 @@ impl Lan {
     }
 
     pub fn warnings(&self, of: usize, with: &str) -> usize {
-        let is_it = |action: &VrrpAction| matches!(action, VrrpAction::Warn(words) if words.contains(with));
-        self.done.iter().filter(|(at, action)| *at == of && is_it(action)).count()
+        let is_match = |action: &VrrpAction| matches!(action, VrrpAction::Warn(text) if text.contains(with));
+        self.done.iter().filter(|(at, action)| *at == of && is_match(action)).count()
     }
 
     pub fn scripts(&self, of: usize) -> Vec<String> {
-        let words = |action: &VrrpAction| {
+        let text = |action: &VrrpAction| {
             if let VrrpAction::Run(one) = action { Some(one.words.join(" ")) } else { None }
         };
-        self.done.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| words(action)).collect()
+        self.done.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| text(action)).collect()
     }
 }

@@ -21,8 +21,8 @@ fn plain() -> TrackedScript {
 }
 
 /// Reports a result of the first router's script, and advances time.
-fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
-    let reading = TrackerReading::Exited(i32::from(!is_well));
+fn ran(lan: &mut Lan, is_healthy: bool, ms: u64) {
+    let reading = TrackerReading::Exited(i32::from(!is_healthy));
     lan.routers[0].read(&Tracked::Script("api".into()), reading, lan.now);
     lan.pass(ms);
 }
@@ -31,10 +31,10 @@ fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
 fn track_script_uses_first_result_then_fall_and_rise() {
     let mut lan = Lan::of([tracking(instance(150), 0, TrackedScript { fall: 2, rise: 3, ..plain() })]);
     lan.pass(10_000);
-    assert_eq!(lan.why(0), "it waits for the first verdict of the script api");
+    assert_eq!(lan.why(0), "waiting for the first result from script api");
     let mut states = lan.states();
-    for is_well in [true, false, true, false, false, true, true, true] {
-        ran(&mut lan, is_well, 4000);
+    for is_healthy in [true, false, true, false, false, true, true, true] {
+        ran(&mut lan, is_healthy, 4000);
         states.extend(lan.states());
     }
     assert_eq!(states, [Init, Master, Master, Master, Master, Fault, Fault, Fault, Master]);
@@ -42,18 +42,18 @@ fn track_script_uses_first_result_then_fall_and_rise() {
 
 #[test]
 fn weight_causes_failover_unless_nopreempt_and_fault_always_does() {
-    for (weight, preempts, states, why) in [
-        (-60, true, [Backup, Master], "the script api fails (status 1): -60"),
-        (-60, false, [Master, Backup], "with nopreempt no lower priority moves"),
-        (0, false, [Fault, Master], "the script api fails (status 1)"),
-        (20, true, [Master, Backup], "it lacks +20"),
+    for (weight, preempts, states, reason) in [
+        (-60, true, [Backup, Master], "script api is failing (exit status 1): -60"),
+        (-60, false, [Master, Backup], "with nopreempt, a lower priority never causes a failover"),
+        (0, false, [Fault, Master], "script api is failing (exit status 1)"),
+        (20, true, [Master, Backup], "+20 not applied"),
     ] {
         let first = tracking(Instance { preempts, ..instance(150) }, weight, plain());
         let mut lan = Lan::of([first, alone(Instance { preempts, ..instance(100) })]);
         ran(&mut lan, true, 10_000);
         ran(&mut lan, false, 10_000);
         assert_eq!(lan.states(), states);
-        assert!(lan.why(0).contains(why), "{}", lan.why(0));
+        assert!(lan.why(0).contains(reason), "{}", lan.why(0));
     }
 }
 
@@ -66,7 +66,7 @@ fn flapping_script_causes_only_one_failover() {
         (0..300_000 / interval_ms).for_each(|run| ran(&mut lan, run % 3 > 0, interval_ms.into()));
         assert_eq!([0, 1].map(|at| lan.view(at).counters.became_master), [1, 1], "{interval_ms}");
         ran(&mut lan, true, 2000);
-        assert!(lan.why(0).contains("has failed lately"), "{}", lan.why(0));
+        assert!(lan.why(0).contains("failed recently"), "{}", lan.why(0));
         ran(&mut lan, true, 185_000);
         assert_eq!(lan.states(), [Master, Backup]);
     }
@@ -130,12 +130,15 @@ fn sync_group_fails_over_together_and_runs_notify_scripts() {
     assert_eq!(lan.states(), [Master, Master, Backup, Backup]);
     ran(&mut lan, false, 700);
     assert_eq!(lan.states(), [Fault, Fault, Master, Master]);
-    assert_eq!(lan.routers[0].views(lan.now)[1].why, ["V: the script api fails (status 1)"]);
+    assert_eq!(lan.routers[0].views(lan.now)[1].why, ["V: script api is failing (exit status 1)"]);
     lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(10);
-    let told = |state| [format!("any INSTANCE W {state} 150"), format!("any GROUP G {state} 0")];
-    let master = told("MASTER").map(|any| ["up".to_owned(), any]).concat();
-    assert_eq!(lan.scripts(0), [&told("BACKUP")[..], &master, &told("FAULT"), &told("STOP")].concat());
+    let notifications = |state| [format!("any INSTANCE W {state} 150"), format!("any GROUP G {state} 0")];
+    let master = notifications("MASTER").map(|any| ["up".to_owned(), any]).concat();
+    assert_eq!(
+        lan.scripts(0),
+        [&notifications("BACKUP")[..], &master, &notifications("FAULT"), &notifications("STOP")].concat()
+    );
 
     // A router with the higher priority in only one instance takes over neither.
     let mut mixed = group(alone(instance(150)));
@@ -143,5 +146,5 @@ fn sync_group_fails_over_together_and_runs_notify_scripts() {
     lan.start(0, &mixed);
     lan.pass(20_000);
     assert_eq!(lan.states(), [Backup, Backup, Master, Master]);
-    assert!(lan.why(0).contains("waits for the rest of its sync group"), "{}", lan.why(0));
+    assert!(lan.why(0).contains("is waiting for the rest of its sync group"), "{}", lan.why(0));
 }

@@ -58,7 +58,7 @@ fn invalid_agent_metadata_is_rejected() {
     assert!(describe(&node.root, AGENT).unwrap_err().to_string().ends_with("broken"));
     for level in ["<a>", "<a b='/>'>", "<a><!-- </a> -->", "<a><![CDATA[</a>]]>", "<a><?p </a> ?>"] {
         assert!(
-            OcfMetadata::parse(&level.repeat(50_000)).unwrap_err().to_string().contains("in each other"),
+            OcfMetadata::parse(&level.repeat(50_000)).unwrap_err().to_string().contains("levels deep"),
             "{level}"
         );
     }

@@ -36,10 +36,11 @@ fn every_parameter_is_read_or_documented_as_ignored() {
         assert!(!names.is_empty(), "{agent}");
         let rows: String = table.lines().filter(|row| row.contains(&format!("`{agent}`"))).collect();
         // The target's agent composes the names of both CHAP directions.
-        let source = ["incoming", "outgoing"].map(|way| source.replace("{way}", way)).concat();
-        let is_stdout_closed =
+        let source =
+            ["incoming", "outgoing"].map(|direction| source.replace("{direction}", direction)).concat();
+        let is_unread =
             |name: &&String| !source.contains(&format!("\"{name}\"")) && !rows.contains(&format!("`{name}`"));
-        unread.extend(names.iter().filter(is_stdout_closed).map(|name| format!("{agent} {name}")));
+        unread.extend(names.iter().filter(is_unread).map(|name| format!("{agent} {name}")));
     }
     assert_eq!(unread, [""; 0]);
 }

@@ -19,10 +19,10 @@ fn timed_out_agent_gets_sigterm_then_is_killed_with_children() {
     let mut timeout_ms = 100;
     while node.read("term").is_empty() || node.read("child").is_empty() {
         timeout_ms *= 2;
-        assert!(timeout_ms < 60_000, "it never gets SIGTERM");
+        assert!(timeout_ms < 60_000, "the agent never received SIGTERM");
         assert_eq!(node.agents.run(&AgentCall { timeout_ms, ..call(Stop, AGENT, &[]) }).code, OcfCode::Late);
     }
-    wait_for("its child ends", || !node.runs("child"));
+    wait_for("the agent's child exits", || !node.runs("child"));
 }
 
 #[test]
@@ -65,14 +65,14 @@ fn started_service_outlives_daemon_but_pending_start_does_not() {
     let beats = || node.read("beats").len();
     wait_for("the second start", || !node.read("agent").is_empty());
     let before = beats();
-    wait_for("the service is heard", || beats() > before + 20);
+    wait_for("the service writes output", || beats() > before + 20);
     daemon.kill().and_then(|()| daemon.wait()).unwrap();
-    wait_for("the start ends", || !node.runs("agent") && !node.runs("work"));
+    wait_for("the pending start exits", || !node.runs("agent") && !node.runs("work"));
     let before = beats();
-    wait_for("the service goes on", || beats() > before + 20);
+    wait_for("the service keeps running", || beats() > before + 20);
     assert!(!node.read("told").contains("NOTIFY_SOCKET"));
     node.write("enough", "");
-    wait_for("the service ends", || !node.runs("daemon"));
+    wait_for("the service exits", || !node.runs("daemon"));
 }
 
 /// An agent whose start operations block until they receive a message.
@@ -84,7 +84,7 @@ impl BuiltInAgent for BlockingAgent {
     }
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
-        assert!(call.operation != Monitor, "a fault of this agent");
+        assert!(call.operation != Monitor, "deliberate panic in the agent");
         if call.operation == Start {
             self.0.lock().unwrap().recv().unwrap();
         }
@@ -94,7 +94,7 @@ impl BuiltInAgent for BlockingAgent {
 
 #[test]
 fn stop_does_not_overtake_timed_out_start() {
-    let (node, (word, waiting)) = (Node::new(), channel());
+    let (node, (sender, waiting)) = (Node::new(), channel());
     let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
     let soon = |operation| agents.run(&AgentCall { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
     assert_eq!([soon(Start), soon(Stop)], [OcfCode::Late, OcfCode::Late]);
@@ -102,22 +102,22 @@ fn stop_does_not_overtake_timed_out_start() {
         agents.run(&AgentCall { resource: "other".into(), ..call(Stop, "service", &[]) }).reason,
         "built in"
     );
-    word.send(()).unwrap();
+    sender.send(()).unwrap();
     let codes = [Stop, Monitor, Stop].map(|operation| agents.run(&call(operation, "service", &[])).code);
     assert_eq!(codes, [OcfCode::Ok, OcfCode::Error, OcfCode::Ok]);
 }
 
 #[test]
 fn only_start_waits_for_pending_dependency() {
-    let (node, looks) = (Node::new(), Arc::new(Mutex::new(0)));
-    let counted = looks.clone();
+    let (node, polls) = (Node::new(), Arc::new(Mutex::new(0)));
+    let counted = polls.clone();
     let agents = Agents::new(&node.root, Vec::new()).with_start_delay(move |_| {
-        let mut looks = counted.lock().unwrap();
-        *looks += 1;
-        *looks < 3
+        let mut polls = counted.lock().unwrap();
+        *polls += 1;
+        *polls < 3
     });
     for (operation, so_far) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
         let code = agents.run(&call(operation, "service", &[])).code;
-        assert_eq!((code == OcfCode::Ok, *looks.lock().unwrap()), (operation != Monitor, so_far));
+        assert_eq!((code == OcfCode::Ok, *polls.lock().unwrap()), (operation != Monitor, so_far));
     }
 }

@@ -17,7 +17,7 @@ fn ocf_agent_gets_pacemaker_environment() {
     let meta = pairs(&[("clone", "2"), ("globally_unique", "true"), ("clone-max", "3")]);
     let monitor = call(Monitor, AGENT, &[("text", "a 'b' $c"), ("OCF_CHECK_LEVEL", "10")]);
     assert_eq!(node.agents.run(&AgentCall { meta, interval_ms: 5000, ..monitor }).code, OcfCode::Ok);
-    let (told, ocf_root) =
+    let (environment, ocf_root) =
         (node.read("told"), format!("OCF_ROOT={}", node.root.join("/usr/lib/ocf").display()));
     for line in [
         "OCF_RESKEY_text=a 'b' $c",
@@ -31,9 +31,9 @@ fn ocf_agent_gets_pacemaker_environment() {
         "OCF_RESKEY_crm_feature_set=3.16.2",
         &ocf_root,
     ] {
-        assert!(told.lines().any(|found| found == line), "no {line} in\n{told}");
+        assert!(environment.lines().any(|found| found == line), "no {line} in\n{environment}");
     }
-    assert!(told.contains("\nOCF_RESKEY_CRM_meta_timeout="));
+    assert!(environment.contains("\nOCF_RESKEY_CRM_meta_timeout="));
     assert!(node.read("found").ends_with("/run/plinth/agents/bin/crm_node\n"));
 }
 
@@ -146,16 +146,16 @@ fn started_services_are_remembered_across_daemon_restart() {
 fn invalid_parameters_are_reported_and_do_not_fail_stop() {
     let node = Node::new();
     let volumes = "ocf:plinth:LVM-activate";
-    for (agent, parameters, words) in [
-        ("ip", &[][..], "address is not given"),
-        ("ip", &[("address", "192.0.2.300")], "address is '192.0.2.300'"),
-        ("ocf:plinth:IPaddr2", &[("ip", "224.0.0.1")], "address of a host"),
-        (volumes, &[], "vgname is not given"),
-        ("lvm", &[("vg_name", "--all")], "vg_name is '--all'"),
+    for (agent, parameters, expected) in [
+        ("ip", &[][..], "missing required parameter address"),
+        ("ip", &[("address", "192.0.2.300")], "invalid address '192.0.2.300'"),
+        ("ocf:plinth:IPaddr2", &[("ip", "224.0.0.1")], "expected an IPv4 or IPv6 host address"),
+        (volumes, &[], "missing required parameter vgname"),
+        ("lvm", &[("vg_name", "--all")], "invalid vg_name '--all'"),
     ] {
         let (code, reason) = node.ask(Start, agent, parameters);
         assert!(
-            code == OcfCode::NotConfigured && reason.contains(words),
+            code == OcfCode::NotConfigured && reason.contains(expected),
             "{parameters:?}: {code:?} {reason}"
         );
         assert_eq!(node.code(Stop, agent, parameters), OcfCode::Ok);

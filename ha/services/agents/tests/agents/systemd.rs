@@ -58,7 +58,7 @@ fn probe_warns_about_enabled_unit() {
     let node = node();
     is(&node, &["loaded active running enabled"]);
     let (code, reason) = node.ask(Monitor, "service:web", &[]);
-    assert!(code == OcfCode::Ok && reason.ends_with("systemctl disable web.service"), "{reason}");
+    assert!(code == OcfCode::Ok && reason.ends_with("run `systemctl disable web.service`"), "{reason}");
     assert_eq!(describe(&node.root, UNIT).unwrap().long, "A server");
     assert_eq!(list(&node.root, "systemd", None), ["web"]);
 }
@@ -69,6 +69,6 @@ fn stop_fails_if_systemd_is_unreachable() {
     node.write("deaf", "");
     assert_eq!(
         node.ask(Stop, UNIT, &[]),
-        (OcfCode::Error, "systemctl show web.service: Failed to connect to bus".into())
+        (OcfCode::Error, "systemctl show web.service failed: Failed to connect to bus".into())
     );
 }

@@ -54,7 +54,7 @@ impl World {
                 });
             }
             if let Some(real) = all.get_mut(&name) {
-                assert_eq!(real.doing.replace(operation), None, "two agents at once for {name:?}");
+                assert_eq!(real.doing.replace(operation), None, "two concurrent agents for {name:?}");
                 real.role = if operation == Operation::Promote { Role::Promoted } else { real.role };
             }
         }

@@ -36,8 +36,8 @@ impl World {
             .collect()
     }
 
-    fn count(&self, words: &str) -> usize {
-        self.log.iter().filter(|line| line.contains(words)).count()
+    fn count(&self, text: &str) -> usize {
+        self.log.iter().filter(|line| line.contains(text)).count()
     }
 
     fn answers(&mut self, resource: &str, operation: &'static str, code: OcfCode, took_ms: u64) {
@@ -107,7 +107,7 @@ fn monitor_timeout_is_a_failure_only_if_it_persists() {
     world.pass(ms(35_000));
     world.script.clear();
     world.pass(MINUTE);
-    assert_eq!((world.count("is late"), world.count("stop")), (1, 0));
+    assert_eq!((world.count("timed out; retrying"), world.count("stop")), (1, 0));
     world.answers("p", "monitor", OcfCode::Late, 20_000);
     world.pass(ms(75_000));
     assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (OcfCode::Late, 1));
@@ -115,8 +115,9 @@ fn monitor_timeout_is_a_failure_only_if_it_persists() {
 
 #[test]
 fn failure_expires_after_failure_timeout() {
-    let home = r#"<location rsc="p" node="n1" score="100"/>"#;
-    let mut world = start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + home));
+    let preference = r#"<location rsc="p" node="n1" score="100"/>"#;
+    let mut world =
+        start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + preference));
     world.machines[0].real.values_mut().for_each(|real| real.is_broken = true);
     world.pass(ms(25_000));
     assert_eq!(world.places("p"), [2]);
@@ -179,10 +180,10 @@ fn config_change_restarts_only_changed_resources_and_none_if_invalid() {
     assert_eq!((world.count("stop (\""), world.count(&format!("start (\"{SCRIPT}"))), (1, 2));
     world.configure(&text(2, "<primitive/>"));
     world.come_to_rest(MINUTE);
-    assert!(world.status(0).notices[0].contains("has a mistake") && world.places(SCRIPT) == [1]);
+    assert!(world.status(0).notices[0].contains("has an error") && world.places(SCRIPT) == [1]);
     world.configure(&text(2, ""));
     world.come_to_rest(MINUTE);
-    assert!(world.machines.iter().all(|machine| machine.real.is_empty()));
+    assert!(world.machines.iter().all(|host| host.real.is_empty()));
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn shared_resource_runs_until_its_last_service_stops() {
     // The host has a single mount, not one per service.
     world.machines[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
     world.grant(0, &AdminRequest::Disable { service: "a".into() }).unwrap();
-    assert_eq!((world.count("another service still has it"), world.count("stop (\"service:a/")), (1, 0));
+    assert_eq!((world.count("still in use by another service"), world.count("stop (\"service:a/")), (1, 0));
     world.grant(0, &AdminRequest::Disable { service: "b".into() }).unwrap();
     assert_eq!(world.count("stop (\"service:b/"), 1);
 }
@@ -234,7 +235,10 @@ fn only_the_services_of_a_node_that_leaves_move() {
 fn move_that_would_immediately_revert_is_rejected() {
     let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
     let refused = world.grant(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
-    assert!(refused.words.contains("would come back at once") && world.count("stop") == 0, "{refused:?}");
+    assert!(
+        refused.words.contains("would move it back immediately") && world.count("stop") == 0,
+        "{refused:?}"
+    );
 }
 
 #[test]

@@ -44,23 +44,23 @@ impl World {
     /// Ends the faults, boots all hosts, and cleans up as an administrator would.
     fn calm(&mut self) {
         self.is_storm = false;
-        self.note(0, "the storm is over");
+        self.note(0, "fault injection ends");
         for _ in 0..20 {
             self.pass(Duration::from_secs(20));
             (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
         }
         self.come_to_rest(SETTLE_TIMEOUT);
         let names: Vec<String> = self.rm().services.iter().map(|service| service.name.clone()).collect();
-        let mut wishes = vec![AdminRequest::Unlock, AdminRequest::Resume];
-        wishes.extend(names.iter().map(|name| AdminRequest::Unfreeze { service: name.clone() }));
-        wishes.push(AdminRequest::Cleanup { resource: None, node: None });
-        wishes.extend(names.into_iter().map(|service| AdminRequest::Enable { service, node: None }));
+        let mut requests = vec![AdminRequest::Unlock, AdminRequest::Resume];
+        requests.extend(names.iter().map(|name| AdminRequest::Unfreeze { service: name.clone() }));
+        requests.push(AdminRequest::Cleanup { resource: None, node: None });
+        requests.extend(names.into_iter().map(|service| AdminRequest::Enable { service, node: None }));
         // The cleanup detects failures that went unnoticed, which may get a node fenced.
-        for wish in wishes.iter().chain([&AdminRequest::Cleanup { resource: None, node: None }]) {
-            let told = self.grant(0, wish);
+        for request in requests.iter().chain([&AdminRequest::Cleanup { resource: None, node: None }]) {
+            let result = self.grant(0, request);
             assert!(
-                told.as_ref().err().is_none_or(|no| no.refusal == AdminRefusal::Running),
-                "I14: {wish:?}: {told:?}"
+                result.as_ref().err().is_none_or(|refusal| refusal.refusal == AdminRefusal::Running),
+                "I14: {request:?}: {result:?}"
             );
             self.all_come_back();
             self.come_to_rest(SETTLE_TIMEOUT);
@@ -74,13 +74,10 @@ impl World {
     /// Boots all hosts and waits until they have joined. Returns whether any was absent.
     fn all_come_back(&mut self) -> bool {
         let began = self.time.now();
-        while self.machines.iter().any(|machine| machine.standing != MemberState::In) {
+        while self.machines.iter().any(|host| host.standing != MemberState::In) {
             self.pass(Duration::from_secs(2));
             (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
-            assert!(
-                self.time.now() < base::Mono::ZERO + 10 * SETTLE_TIMEOUT,
-                "I14: a node does not come back"
-            );
+            assert!(self.time.now() < base::Mono::ZERO + 10 * SETTLE_TIMEOUT, "I14: a node did not rejoin");
         }
         self.time.now() > began
     }
@@ -88,18 +85,18 @@ impl World {
     pub fn wish(
         &mut self,
         node: usize,
-        wish: &AdminRequest,
+        request: &AdminRequest,
     ) -> Option<Result<plinth_ha_manager::Ticket, RefusedRequest>> {
         let now = self.now(node);
-        let told = self.manager(node)?.wish(now, wish);
-        self.note(node, format_args!("{wish:?}: {told:?}"));
+        let result = self.manager(node)?.wish(now, request);
+        self.note(node, format_args!("{request:?}: {result:?}"));
         self.turn(node);
-        Some(told)
+        Some(result)
     }
 
     /// Submits a request, and waits until it completes or the node's manager stops.
-    pub fn grant(&mut self, node: usize, wish: &AdminRequest) -> Result<(), RefusedRequest> {
-        let (ticket, until) = (self.wish(node, wish).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
+    pub fn grant(&mut self, node: usize, request: &AdminRequest) -> Result<(), RefusedRequest> {
+        let (ticket, until) = (self.wish(node, request).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
         loop {
             self.pass(ms(100));
             let now = self.now(node);
@@ -107,7 +104,7 @@ impl World {
             {
                 return Ok(());
             }
-            assert!(now.mono < until, "I14: {wish:?} has no end");
+            assert!(now.mono < until, "I14: {request:?} did not complete");
         }
     }
 
@@ -124,7 +121,7 @@ impl World {
     }
 
     pub fn leave(&mut self, node: usize, detach: bool) {
-        self.note(node, if detach { "detaches" } else { "is to end" });
+        self.note(node, if detach { "detaches" } else { "shuts down" });
         let now = self.now(node);
         self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_ending = true);
         self.manager(node).into_iter().for_each(|manager| manager.leave(now, detach));
@@ -132,26 +129,26 @@ impl World {
     }
 
     fn accident(&mut self, changes: bool) {
-        let (node, sort) = (self.below(self.mix.nodes as u64) as usize, self.below(16));
+        let (node, kind) = (self.below(self.mix.nodes as u64) as usize, self.below(16));
         if self.machines[node].daemon.is_none() || self.machines[node].cut.is_some() {
             return;
         }
-        match sort {
+        match kind {
             0 => self.crash(node),
             1 | 2 => {
                 self.kill(node);
                 self.soon(node, (1, 1500), SimEvent::Boots);
             }
             3..=5 => {
-                self.note(node, if sort == 3 { "is paused" } else { "is cut off" });
+                self.note(node, if kind == 3 { "is paused" } else { "is isolated" });
                 self.silence(node);
-                self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = sort == 3);
+                self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = kind == 3);
                 let bound = [600, 2000, 20_000][self.below(3) as usize];
                 self.soon(node, (1, bound), SimEvent::Heals);
             }
-            6 | 7 => self.leave(node, sort == 7),
+            6 | 7 => self.leave(node, kind == 7),
             8 if changes => {
-                self.note(node, "another configuration");
+                self.note(node, "new configuration");
                 let text = random(self.random.next_u64(), self.mix);
                 self.configure(&text);
             }
@@ -164,8 +161,8 @@ impl World {
                 }
             }
             _ => {
-                let wish = self.any_wish();
-                self.wish(node, &wish);
+                let request = self.any_wish();
+                self.wish(node, &request);
             }
         }
     }

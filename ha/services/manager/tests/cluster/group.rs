@@ -32,17 +32,17 @@ pub struct Group {
     fenced_at_start: BTreeSet<usize>,
 }
 
-fn life(node: usize) -> NodeIncarnation {
+fn incarnation_of(node: usize) -> NodeIncarnation {
     NodeIncarnation { cluster: "c".into(), node: id(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
 impl World {
-    pub fn those(&self, standing: MemberState) -> Vec<usize> {
-        (0..self.machines.len()).filter(|&node| self.machines[node].standing == standing).collect()
+    pub fn those(&self, state: MemberState) -> Vec<usize> {
+        (0..self.machines.len()).filter(|&node| self.machines[node].standing == state).collect()
     }
 
     pub fn signs(&self) -> BTreeMap<NodeId, NodeCondition> {
-        let sign = |standing| match standing {
+        let sign = |state| match state {
             MemberState::Away => None,
             MemberState::Outside if self.lie == Some(Mutation::RestartIsNotSeen) => None,
             MemberState::Victim if self.lie == Some(Mutation::FencedBeforeItIs) => None,
@@ -52,22 +52,22 @@ impl World {
         self.machines
             .iter()
             .enumerate()
-            .filter_map(|(node, machine)| {
+            .filter_map(|(node, host)| {
                 let off = self.group.fenced_at_start.contains(&node).then_some(NodeCondition::PoweredOff);
-                Some((id(node), sign(machine.standing).or(off)?))
+                Some((id(node), sign(host.standing).or(off)?))
             })
             .collect()
     }
 
-    fn tell(&mut self, node: usize, news: GroupEvent) {
+    fn notify(&mut self, node: usize, event: GroupEvent) {
         if let Some(daemon) = &mut self.machines[node].daemon {
-            daemon.inbox.push_back(news);
+            daemon.inbox.push_back(event);
             self.soon(node, (0, 3), SimEvent::News);
         }
     }
 
-    fn notify_each(&mut self, news: &GroupEvent) {
-        self.those(MemberState::In).into_iter().for_each(|node| self.tell(node, news.clone()));
+    fn notify_each(&mut self, event: &GroupEvent) {
+        self.those(MemberState::In).into_iter().for_each(|node| self.notify(node, event.clone()));
     }
 
     fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
@@ -75,14 +75,14 @@ impl World {
         let members = GroupMembers {
             place: self.group.place,
             all: self.those(MemberState::In).into_iter().map(id).collect(),
-            joined: joined.map(life).into_iter().collect(),
+            joined: joined.map(incarnation_of).into_iter().collect(),
             left: left.map(id).into_iter().collect(),
-            feared: self.those(MemberState::Victim).into_iter().map(life).collect(),
+            feared: self.those(MemberState::Victim).into_iter().map(incarnation_of).collect(),
         };
         // Quorum is suspended during the view change.
         self.notify_each(&GroupEvent::Suspended);
         self.notify_each(&GroupEvent::Members(members));
-        self.notify_each(&GroupEvent::Active { life: life(0), epoch: Epoch(1) });
+        self.notify_each(&GroupEvent::Active { life: incarnation_of(0), epoch: Epoch(1) });
     }
 
     /// Wakes all daemons after a change in node status.
@@ -91,28 +91,28 @@ impl World {
     }
 
     pub fn deliver(&mut self, node: usize) {
-        let (now, machine) = (self.now(node), &mut self.machines[node]);
-        let Some(daemon) = machine.daemon.as_mut().filter(|_| machine.cut.is_none()) else { return };
-        let Some(news) = daemon.inbox.pop_front() else { return };
-        match news {
-            GroupEvent::Active { .. } if machine.standing == MemberState::In => {
+        let (now, host) = (self.now(node), &mut self.machines[node]);
+        let Some(daemon) = host.daemon.as_mut().filter(|_| host.cut.is_none()) else { return };
+        let Some(event) = daemon.inbox.pop_front() else { return };
+        match event {
+            GroupEvent::Active { .. } if host.standing == MemberState::In => {
                 (daemon.lease, daemon.healed) = (Mono::NEVER, now.mono);
             }
             GroupEvent::Suspended | GroupEvent::Evicted { .. } => daemon.lease = Mono::ZERO,
             _ => {}
         }
-        daemon.manager.hear(now, &news);
+        daemon.manager.hear(now, &event);
     }
 
     pub fn order(&mut self, node: usize) {
-        let machine = &mut self.machines[node];
-        let daemon = machine.daemon.as_mut().filter(|_| machine.cut.is_none());
-        match (daemon.and_then(|daemon| daemon.outbox.pop_front()), machine.standing) {
+        let host = &mut self.machines[node];
+        let daemon = host.daemon.as_mut().filter(|_| host.cut.is_none());
+        match (daemon.and_then(|daemon| daemon.outbox.pop_front()), host.standing) {
             (Some(Some(bytes)), MemberState::In) => {
                 self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
             (Some(None), _) => {
-                self.note(node, "has given up what it had");
+                self.note(node, "has released its resources");
                 self.comes_back(node);
             }
             _ => {}
@@ -136,7 +136,7 @@ impl World {
         }
         self.group.fenced_at_start.remove(&node);
         if std::mem::replace(&mut self.machines[node].standing, MemberState::Outside) == MemberState::Victim {
-            self.notify_each(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
         }
         self.wake_all();
         self.soon(node, (0, 1), SimEvent::Configured);
@@ -144,30 +144,30 @@ impl World {
     }
 
     pub fn join(&mut self, node: usize) {
-        let machine = &mut self.machines[node];
-        if machine.standing == MemberState::Outside && machine.cut.is_none() && machine.daemon.is_some() {
-            machine.standing = MemberState::In;
+        let host = &mut self.machines[node];
+        if host.standing == MemberState::Outside && host.cut.is_none() && host.daemon.is_some() {
+            host.standing = MemberState::In;
             self.regroup(Some(node), None);
         }
     }
 
     fn lose(&mut self, node: usize) {
-        self.note(node, "is lost");
+        self.note(node, "is declared dead");
         self.upset = Some(self.time.now());
         if std::mem::replace(&mut self.machines[node].standing, MemberState::Victim) == MemberState::In {
             self.regroup(None, Some(node));
         }
         if self.lie == Some(Mutation::FencedBeforeItIs) {
-            self.notify_each(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
         }
         self.wake_all();
     }
 
     /// Makes the node unreachable.
     pub fn silence(&mut self, node: usize) {
-        let (now, machine) = (self.time.now(), &mut self.machines[node]);
-        machine.cut = Some(now);
-        machine.daemon.iter_mut().for_each(|daemon| daemon.lease = daemon.lease.min(now + ms(LEASE_MS)));
+        let (now, host) = (self.time.now(), &mut self.machines[node]);
+        host.cut = Some(now);
+        host.daemon.iter_mut().for_each(|daemon| daemon.lease = daemon.lease.min(now + ms(LEASE_MS)));
         self.soon(node, (LEASE_MS, LEASE_MS + 1), SimEvent::Suspended);
         self.soon(node, (DECLARED_DEAD_MS, DECLARED_DEAD_MS + 1), SimEvent::Missed);
     }
@@ -191,11 +191,11 @@ impl World {
             && self.machines[node].cut.is_none()
             && self.below(2) == 0
         {
-            self.note(node, "is switched off before it is missed");
+            self.note(node, "is powered off before it is declared dead");
             self.power_off(node);
             self.machines[node].standing = MemberState::Away;
             self.regroup(None, Some(node));
-            self.notify_each(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
             if self.is_storm {
                 self.soon(node, (1000, 30_000), SimEvent::Boots);
             }
@@ -217,15 +217,15 @@ impl World {
         if let Some(daemon) = &mut self.machines[node].daemon {
             daemon.lease = Mono::ZERO;
         }
-        self.tell(node, GroupEvent::Evicted { why: "others went on".into() });
+        self.notify(node, GroupEvent::Evicted { why: "declared dead by the other nodes".into() });
     }
 
     pub fn fenced(&mut self, node: usize) {
         if self.machines[node].standing == MemberState::Victim {
-            self.note(node, "is switched off");
+            self.note(node, "is powered off");
             self.power_off(node);
             self.machines[node].standing = MemberState::Away;
-            self.notify_each(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
             self.wake_all();
             if self.is_storm {
                 self.soon(node, (1000, 30_000), SimEvent::Boots);
@@ -234,36 +234,39 @@ impl World {
     }
 
     pub fn heal(&mut self, node: usize) {
-        self.note(node, "is heard again");
+        self.note(node, "is reachable again");
         self.upset = Some(self.time.now());
-        let machine = &mut self.machines[node];
-        let Some(daemon) = &mut machine.daemon else { return };
-        (machine.cut, daemon.is_paused) = (None, false);
-        let (held, news, said) = (std::mem::take(&mut daemon.held), daemon.inbox.len(), daemon.outbox.len());
-        match machine.standing {
-            MemberState::In => self.tell(node, GroupEvent::Active { life: life(node), epoch: Epoch(1) }),
+        let host = &mut self.machines[node];
+        let Some(daemon) = &mut host.daemon else { return };
+        (host.cut, daemon.is_paused) = (None, false);
+        let (held, event, outgoing) =
+            (std::mem::take(&mut daemon.held), daemon.inbox.len(), daemon.outbox.len());
+        match host.standing {
+            MemberState::In => {
+                self.notify(node, GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
+            }
             MemberState::Outside => self.soon(node, (1, 300), SimEvent::Joins),
             MemberState::Victim | MemberState::Away => self.evict(node),
         }
-        (0..news).for_each(|_| self.soon(node, (0, 3), SimEvent::News));
-        (0..said).for_each(|_| self.soon(node, (0, 3), SimEvent::Said));
+        (0..event).for_each(|_| self.soon(node, (0, 3), SimEvent::News));
+        (0..outgoing).for_each(|_| self.soon(node, (0, 3), SimEvent::Said));
         self.soon(node, (0, 1), SimEvent::Configured);
         held.into_iter().for_each(|what| self.soon(node, (0, 3), what));
     }
 
     /// Stops the daemon after its manager has left the group.
     pub fn part(&mut self, node: usize) {
-        self.note(node, "ends");
-        let (standing, is_heard) = (self.machines[node].standing, self.machines[node].cut.is_none());
-        let said = self.machines[node].daemon.as_mut().map(|daemon| std::mem::take(&mut daemon.outbox));
+        self.note(node, "exits");
+        let (state, is_reachable) = (self.machines[node].standing, self.machines[node].cut.is_none());
+        let outgoing = self.machines[node].daemon.as_mut().map(|daemon| std::mem::take(&mut daemon.outbox));
         self.end_daemon(node);
-        if standing == MemberState::In && is_heard {
-            for bytes in said.into_iter().flatten().flatten() {
+        if state == MemberState::In && is_reachable {
+            for bytes in outgoing.into_iter().flatten().flatten() {
                 self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
             self.machines[node].standing = MemberState::Away;
             self.regroup(None, Some(node));
-            self.notify_each(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
         } else {
             self.silence(node);
         }

@@ -29,7 +29,7 @@ fn services_survive_crashes_partitions_pauses_and_bad_agents() {
 
 #[test]
 fn each_mutation_violates_its_invariant() {
-    let lies = [
+    let mutations = [
         (Mutation::RestartIsNotSeen, "I2"),
         (Mutation::FencedBeforeItIs, "I3"),
         (Mutation::LateStopIsAStop, "I4"),
@@ -38,11 +38,11 @@ fn each_mutation_violates_its_invariant() {
         (Mutation::NoLedger, "I14"),
         (Mutation::NobodyFences, "I14"),
     ];
-    for (lie, invariant) in lies {
+    for (mutation, invariant) in mutations {
         let is_found = |seed| {
-            let told = catch_panic(|| World::random(seed, Some(lie)).story());
-            told.is_err_and(|words| words.starts_with(&format!("{invariant}:")))
+            let result = catch_panic(|| World::random(seed, Some(mutation)).story());
+            result.is_err_and(|message| message.starts_with(&format!("{invariant}:")))
         };
-        assert!((0..500).any(is_found), "{lie:?} is not found");
+        assert!((0..500).any(is_found), "{mutation:?} was not detected");
     }
 }

@@ -23,9 +23,8 @@ impl World {
         &'a self,
         resource: &'a str,
     ) -> impl Iterator<Item = (usize, usize, &'a ActualResource)> {
-        self.machines.iter().enumerate().flat_map(move |(node, machine)| {
-            machine
-                .real
+        self.machines.iter().enumerate().flat_map(move |(node, host)| {
+            host.real
                 .iter()
                 .filter(move |((name, _), _)| name == resource)
                 .map(move |((_, number), real)| (node, *number, real))
@@ -52,7 +51,7 @@ impl World {
 
     fn is_not_too_many(&self, rm: &Rm, (node, resource, role): (usize, usize, Role), name: &InstanceName) {
         let clone = rm.service_of(resource).clone;
-        let most = if role == Role::Started {
+        let max = if role == Role::Started {
             clone.map_or(1, |clone| clone.max)
         } else {
             clone.unwrap().promoted_max.unwrap()
@@ -64,7 +63,7 @@ impl World {
         let is_twice = role == Role::Started
             && clone.is_some_and(|clone| clone.unique)
             && others.iter().any(|other| other.1 == name.1);
-        if others.len() < most && !is_twice {
+        if others.len() < max && !is_twice {
             return;
         }
         let invariant = match () {
@@ -74,7 +73,10 @@ impl World {
             () if others.iter().any(|(on, ..)| self.machines[*on].standing == MemberState::Victim) => "I3",
             () => "I2",
         };
-        panic!("{invariant}: {name:?} becomes {role:?} on n{}, and is so at {others:?}", node + 1);
+        panic!(
+            "{invariant}: {name:?} becomes {role:?} on n{}, but already has that role at {others:?}",
+            node + 1
+        );
     }
 
     fn keeps_constraints(
@@ -95,7 +97,7 @@ impl World {
             // A failed probe makes the manager treat a stopped resource as running.
             return assert!(
                 left.is_none() || here(resource).is_none(),
-                "I11: {name} stops on n{} under {left:?}",
+                "I11: {name} stops on n{} before its dependent {left:?}",
                 node + 1
             );
         }
@@ -106,14 +108,18 @@ impl World {
         if let Some(needs) =
             rm.resources[resource].needs.filter(|&needs| !can_run_in_parallel(rm, needs, resource))
         {
-            assert!(here(needs).is_none_or(is_up), "I11: {name} rises on n{} before its parent", node + 1);
+            assert!(
+                here(needs).is_none_or(is_up),
+                "I11: {name} is started or promoted on n{} before its parent",
+                node + 1
+            );
         }
         let is_banned = |l: &ha_conf::rm::Location| {
             (l.resource, l.host, l.score) == (resource, host, Score::NEVER) && l.role <= role
         };
         assert!(
             !rm.locations.iter().filter(|l| l.expires_unix.is_none()).any(is_banned),
-            "I11: {name} rises on n{} against a ban",
+            "I11: {name} is started or promoted on n{} against a ban",
             node + 1
         );
         let domain =
@@ -121,7 +127,7 @@ impl World {
         let is_member = |domain: &ha_conf::rm::FailoverDomain| {
             !domain.restricted || domain.members.iter().any(|(member, _)| *member == host)
         };
-        assert!(domain.is_none_or(is_member), "I11: {name} rises outside of its domain");
+        assert!(domain.is_none_or(is_member), "I11: {name} is started or promoted outside its domain");
         let is_steady_state =
             self.upset.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now()) && !self.is_storm;
         let orders = rm.orders.iter().filter(|order| {
@@ -131,7 +137,7 @@ impl World {
             let mut first = self.everywhere(&rm.resources[order.needed].name);
             assert!(
                 first.any(|(_, _, real)| real.role >= order.first_role && is_up(real)),
-                "I11: {name}, the order of line {}",
+                "I11: {name} violates the order on line {}",
                 order.line
             );
         }
@@ -139,7 +145,11 @@ impl World {
             .needs
             .filter(|&needs| is_steady_state && !can_run_in_parallel(rm, needs, resource))
         {
-            assert!(here(needs).is_some(), "I11: {name} rises on n{} without its parent", node + 1);
+            assert!(
+                here(needs).is_some(),
+                "I11: {name} is started or promoted on n{} without its parent",
+                node + 1
+            );
         }
     }
 
@@ -165,7 +175,7 @@ impl World {
             }
             assert!(
                 self.time.now() < until,
-                "I14: no rest: {:#?}",
+                "I14: the cluster did not settle: {:#?}",
                 self.those(MemberState::In).first().map(|&node| {
                     let manager = self.machines[node].daemon.as_ref().map(|daemon| &daemon.manager);
                     (manager.map(|manager| manager.preview(self.now(node), None, None)), self.status(node))
@@ -179,11 +189,11 @@ impl World {
     /// monitored.
     pub fn all_are_right(&self) {
         let mut truth = BTreeSet::new();
-        for (node, machine) in self.machines.iter().enumerate() {
-            truth.extend(machine.real.iter().map(|((name, number), real)| {
+        for (node, host) in self.machines.iter().enumerate() {
+            truth.extend(host.real.iter().map(|((name, number), real)| {
                 (name.clone(), *number, format!("n{}", node + 1), Some(real.role))
             }));
-            let daemon = machine.daemon.as_ref();
+            let daemon = host.daemon.as_ref();
             assert!(
                 daemon.is_none_or(|daemon| daemon.announced >= daemon.healed),
                 "I12: n{} has not announced",
@@ -191,14 +201,14 @@ impl World {
             );
         }
         for node in self.those(MemberState::In) {
-            let told: BTreeSet<_> = self
+            let reported: BTreeSet<_> = self
                 .status(node)
                 .instances
                 .into_iter()
                 .map(|one| (one.resource, one.number, one.node, one.role))
                 .collect();
-            let wrong: Vec<_> = told.symmetric_difference(&truth).collect();
-            assert!(wrong.is_empty(), "I14: n{} is wrong about {wrong:?}", node + 1);
+            let wrong: Vec<_> = reported.symmetric_difference(&truth).collect();
+            assert!(wrong.is_empty(), "I14: n{} reports the wrong state for {wrong:?}", node + 1);
         }
     }
 

@@ -113,24 +113,24 @@ pub fn id(node: usize) -> NodeId {
 }
 
 impl World {
-    pub fn random(seed: u64, lie: Option<Mutation>) -> World {
-        let mut dice = SeededRandom::new(!seed);
-        let nodes = if dice.below(12) == 0 { 16 } else { 2 + dice.below(4) as usize };
+    pub fn random(seed: u64, mutation: Option<Mutation>) -> World {
+        let mut rng = SeededRandom::new(!seed);
+        let nodes = if rng.below(12) == 0 { 16 } else { 2 + rng.below(4) as usize };
         let mix = ServiceMix {
             nodes,
-            services: 1 + dice.below(6) as usize,
+            services: 1 + rng.below(6) as usize,
             trees: true,
             holds: seed.is_multiple_of(3),
         };
-        World::new(dice, mix, &random(seed, mix), lie)
+        World::new(rng, mix, &random(seed, mix), mutation)
     }
 
-    pub fn new(random: SeededRandom, mix: ServiceMix, text: &str, lie: Option<Mutation>) -> World {
+    pub fn new(random: SeededRandom, mix: ServiceMix, text: &str, mutation: Option<Mutation>) -> World {
         let mut world = World {
             random,
             time: Timeline::default(),
             mix,
-            lie,
+            lie: mutation,
             confs: Vec::new(),
             machines: (0..mix.nodes).map(|_| SimHost::default()).collect(),
             group: Group::default(),
@@ -157,8 +157,8 @@ impl World {
     }
 
     /// Schedules an event after a random delay of `least..bound` milliseconds.
-    pub fn soon(&mut self, node: usize, (least, bound): (u64, u64), what: SimEvent) {
-        let delay = ms(least + self.below(bound - least));
+    pub fn soon(&mut self, node: usize, (min, bound): (u64, u64), what: SimEvent) {
+        let delay = ms(min + self.below(bound - min));
         self.time.after(delay, (node, self.machines[node].life, what));
     }
 
@@ -176,12 +176,12 @@ impl World {
     }
 
     pub fn now(&self, node: usize) -> TimeAndLease {
-        let (mono, machine) = (self.time.now(), &self.machines[node]);
-        let unix_ms = 1_800_000_000_000 + mono.as_nanos() / 1_000_000 + machine.skew_ms;
+        let (mono, host) = (self.time.now(), &self.machines[node]);
+        let unix_ms = 1_800_000_000_000 + mono.as_nanos() / 1_000_000 + host.skew_ms;
         TimeAndLease {
             mono,
             unix_ms,
-            may_act: machine.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease),
+            may_act: host.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease),
         }
     }
 
@@ -204,12 +204,11 @@ impl World {
     /// Starts a daemon on a host that has none.
     pub fn boot(&mut self, node: usize) {
         self.note(node, "starts");
-        let (now, version, machine) = (self.now(node), self.confs.len() - 1, &mut self.machines[node]);
-        let (catalog, kept, ledger) =
-            (self.confs[version].1.clone(), machine.kept.clone(), machine.ledger.clone());
-        machine.life += 1;
-        machine.cut = None;
-        machine.daemon = Some(Daemon {
+        let (now, version, host) = (self.now(node), self.confs.len() - 1, &mut self.machines[node]);
+        let (catalog, kept, ledger) = (self.confs[version].1.clone(), host.kept.clone(), host.ledger.clone());
+        host.life += 1;
+        host.cut = None;
+        host.daemon = Some(Daemon {
             manager: Manager::new(now, ManagerSetup { me: id(node), catalog, kept, ledger }),
             version,
             inbox: VecDeque::new(),
@@ -227,17 +226,17 @@ impl World {
 
     /// Terminates the daemon and its running agents.
     pub fn end_daemon(&mut self, node: usize) {
-        let machine = &mut self.machines[node];
-        machine.daemon = None;
-        machine.life += 1;
-        machine.real.values_mut().for_each(|real| real.is_broken |= real.doing.take().is_some());
+        let host = &mut self.machines[node];
+        host.daemon = None;
+        host.life += 1;
+        host.real.values_mut().for_each(|real| real.is_broken |= real.doing.take().is_some());
         self.upset = Some(self.time.now());
     }
 
     pub fn power_off(&mut self, node: usize) {
         self.end_daemon(node);
-        let machine = &mut self.machines[node];
-        (machine.real, machine.ledger) = Default::default();
+        let host = &mut self.machines[node];
+        (host.real, host.ledger) = Default::default();
     }
 
     pub fn turn(&mut self, node: usize) {
@@ -250,18 +249,20 @@ impl World {
     }
 
     fn carry_out(&mut self, node: usize, act: ManagerAction) {
-        let (now, lie, machine) = (self.time.now(), self.lie, &mut self.machines[node]);
-        let Some(daemon) = &mut machine.daemon else { return };
+        let (now, mutation, host) = (self.time.now(), self.lie, &mut self.machines[node]);
+        let Some(daemon) = &mut host.daemon else { return };
         match act {
             ManagerAction::Say(_) | ManagerAction::Release => {
                 daemon.outbox.push_back(if let ManagerAction::Say(bytes) = act { Some(bytes) } else { None });
                 self.soon(node, (0, 4), SimEvent::Said);
             }
             ManagerAction::Run(ticket, call) => self.begin(node, ticket, call),
-            ManagerAction::Note(ledger) if lie != Some(Mutation::NoLedger) => machine.ledger = ledger,
-            ManagerAction::Keep(kept) => machine.kept = kept,
-            ManagerAction::Announce if lie != Some(Mutation::NothingIsAnnounced) => daemon.announced = now,
-            ManagerAction::Fence(victim) if lie != Some(Mutation::NobodyFences) => {
+            ManagerAction::Note(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
+            ManagerAction::Keep(kept) => host.kept = kept,
+            ManagerAction::Announce if mutation != Some(Mutation::NothingIsAnnounced) => {
+                daemon.announced = now;
+            }
+            ManagerAction::Fence(victim) if mutation != Some(Mutation::NobodyFences) => {
                 self.expel(victim.0 as usize - 1);
             }
             ManagerAction::LogEvent(event) => self.note(node, event),
@@ -290,9 +291,9 @@ impl World {
             SimEvent::Heals => self.heal(node),
             SimEvent::Suspended => self.suspend(node),
             SimEvent::Configured => {
-                let (version, machine) = (self.confs.len() - 1, &mut self.machines[node]);
+                let (version, host) = (self.confs.len() - 1, &mut self.machines[node]);
                 if let Some(daemon) =
-                    machine.daemon.as_mut().filter(|daemon| machine.cut.is_none() && daemon.version < version)
+                    host.daemon.as_mut().filter(|daemon| host.cut.is_none() && daemon.version < version)
                 {
                     daemon.version = version;
                     daemon.manager.configure(self.confs[version].1.clone());
@@ -305,20 +306,20 @@ impl World {
     pub fn pass(&mut self, time: Duration) {
         let until = self.time.now() + time;
         loop {
-            let due = |machine: &SimHost| {
-                let daemon = machine.daemon.as_ref().filter(|daemon| !daemon.is_paused);
+            let due = |host: &SimHost| {
+                let daemon = host.daemon.as_ref().filter(|daemon| !daemon.is_paused);
                 daemon.map_or(Mono::NEVER, |daemon| daemon.manager.deadline())
             };
             let (deadline, first) = self.machines.iter().map(due).zip(0..).min().unwrap();
             match self.time.next(deadline, until) {
                 TimelineStep::Deadline => self.turn(first),
-                TimelineStep::Event((node, life, what)) if life == self.machines[node].life => {
+                TimelineStep::Event((node, incarnation, what)) if incarnation == self.machines[node].life => {
                     self.happen(node, what);
                 }
                 TimelineStep::Event(_) => {}
                 TimelineStep::Over => return,
             }
-            assert!(self.time.turns() < 100_000, "I14: time stands still");
+            assert!(self.time.turns() < 100_000, "I14: simulated time does not advance");
         }
     }
 }

@@ -54,7 +54,7 @@ impl Cluster {
         self.go()
     }
 
-    fn told(&self, service: usize) -> String {
+    fn explanation(&self, service: usize) -> String {
         explain(&self.rm, &self.state, service).to_string()
     }
 }
@@ -115,7 +115,7 @@ fn an_independent_subtree_restarts_alone() {
                  <smb name='c' __independent_subtree='2'/>";
     let mut c = Cluster::running(2, &in_domain("", "", inner));
     assert_eq!(c.fail("smb:c", Operation::Monitor), "stop smb:c on n1");
-    assert!(c.told(0).contains("smb:c does not run on n1, nor does what needs it: it is not critical"));
+    assert!(c.explanation(0).contains("smb:c and its dependents do not run on n1: it is non-critical"));
     let alone = "stop smb:a/smb:b on n1 | stop smb:a on n1 | start smb:a on n1 | start smb:a/smb:b on n1";
     assert_eq!(c.fail("smb:b", Operation::Monitor), alone);
     assert!(c.fail("smb:b", Operation::Monitor).contains("stop service:s on n1 | start service:s on n1"));
@@ -175,7 +175,7 @@ fn a_failed_stop_fences_or_blocks() {
 fn on_fail_selects_the_recovery_action() {
     let moved = "stop p on n1 | start p on n2";
     let restarted = "stop p on n1 | start p on n1";
-    for (answer, steps) in [
+    for (on_fail, steps) in [
         ("restart", restarted),
         ("ignore", ""),
         ("block", ""),
@@ -184,9 +184,9 @@ fn on_fail_selects_the_recovery_action() {
         ("fence", "fence n1 | start p on n2"),
     ] {
         let rm = format!(
-            "<rm><primitive id='p' agent='lsb:p'><op name='monitor' on-fail='{answer}'/></primitive></rm>"
+            "<rm><primitive id='p' agent='lsb:p'><op name='monitor' on-fail='{on_fail}'/></primitive></rm>"
         );
-        assert_eq!(Cluster::running(2, &rm).fail("p", Operation::Monitor), steps, "{answer}");
+        assert_eq!(Cluster::running(2, &rm).fail("p", Operation::Monitor), steps, "{on_fail}");
     }
     let rm = "<rm><master id='m'><primitive id='p' agent='lsb:p'><op name='monitor' role='Master' on-fail='demote'/></primitive></master></rm>";
     assert_eq!(Cluster::running(2, rm).fail("p", Operation::Monitor), "demote p on n1 | promote p on n1");
@@ -210,7 +210,7 @@ fn multiply_active_resource_is_stopped_everywhere_first() {
     let mut c = Cluster::running(2, "<rm><primitive id='p' agent='systemd:p'/></rm>");
     c.state.joined(NodeId(2));
     c.state.probed(NodeId(2), &[("p".into(), 0, Role::Started)]);
-    assert!(c.told(0).contains("p stops on n2: it was found running on more than one node"));
+    assert!(c.explanation(0).contains("p stops on n2: it was found running on more than one node"));
     assert_eq!(c.go(), "stop p on n1, stop p on n2 | start p on n1");
 }
 
@@ -229,8 +229,8 @@ fn a_new_instance_restarts_dependent_clones_unless_they_interleave() {
     };
     assert_eq!(of(1).go(), "probe n2 | start p on n2 | start q on n2");
     assert_eq!(of(0).go(), "probe n2 | start p on n2, stop q on n1 | start q on n1, start q on n2");
-    assert!(of(0).told(1).contains(
-        "q restarts on n1: it comes after a, of which an instance comes or goes, and lacks interleave"
+    assert!(of(0).explanation(1).contains(
+        "q restarts on n1: it is ordered after a, which starts or stops an instance, and it lacks interleave"
     ));
 }
 
@@ -244,7 +244,7 @@ fn unmanaged_resource_pins_dependencies_and_frozen_one_stays_put() {
     let mut c = Cluster { rm: Cluster::new(2, &rm(0)).rm, ..Cluster::running(2, &rm(1)) };
     c.state.nodes.insert(NodeId(1), NodePresence::Leaving);
     assert_eq!(c.go(), "");
-    assert!(c.told(0).contains("left as it is: b needs it, and must not be touched"));
+    assert!(c.explanation(0).contains("left unchanged: b depends on it and must be left unchanged"));
     let mut c = Cluster::running(2, &in_domain("", "", ""));
     c.state.frozen.insert("service:s".into());
     assert_eq!(c.lose(1), "fence n1");

@@ -41,51 +41,57 @@ impl Oracle<'_> {
         let presence = self.state.nodes.get(&instance.node);
         assert!(
             matches!(presence, Some(NodePresence::Online | NodePresence::Leaving)),
-            "its node is {presence:?}"
+            "the instance's node is {presence:?}"
         );
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == instance.resource)
         else {
-            return assert!(matches!(operation, Operation::Demote | Operation::Stop), "it is not configured");
+            return assert!(
+                matches!(operation, Operation::Demote | Operation::Stop),
+                "the resource is not configured"
+            );
         };
         let host = rm.hosts.iter().find(|host| host.id == instance.node).unwrap();
         let is_frozen = self.state.frozen.contains(&rm.service_of(resource).name);
         let is_held =
             rm.policy.maintenance || host.maintenance || rm.resources[resource].meta.unmanaged || is_frozen;
-        assert!(!is_held, "it must not be touched");
+        assert!(!is_held, "the resource is unmanaged, frozen or in maintenance");
         match operation {
-            Operation::Start => self.may_rise(resource, Role::Started, instance),
-            Operation::Promote => self.may_rise(resource, Role::Promoted, instance),
-            Operation::Demote => self.may_fall(resource, Role::Promoted, instance),
-            Operation::Stop => self.may_fall(resource, Role::Started, instance),
+            Operation::Start => self.check_start_or_promote(resource, Role::Started, instance),
+            Operation::Promote => self.check_start_or_promote(resource, Role::Promoted, instance),
+            Operation::Demote => self.check_stop_or_demote(resource, Role::Promoted, instance),
+            Operation::Stop => self.check_stop_or_demote(resource, Role::Started, instance),
             Operation::Monitor => panic!("monitors are not planned"),
         }
     }
 
-    fn may_rise(&self, resource: usize, role: Role, instance: &Instance) {
+    fn check_start_or_promote(&self, resource: usize, role: Role, instance: &Instance) {
         let (rm, node, service) = (self.rm, instance.node, self.rm.service_of(resource));
         let is_known =
             |presence: &NodePresence| matches!(presence, NodePresence::Online | NodePresence::Leaving);
         assert!(self.state.nodes.values().all(is_known), "a node is not fenced or not probed");
-        assert!(!self.has(resource, role, instance), "it is so already");
+        assert!(!self.has(resource, role, instance), "the instance already has this role");
         let others = self.on(resource, role);
         if role == Role::Started {
             let is_same =
                 |other: &Instance| (&other.resource, other.number) == (&instance.resource, instance.number);
             let is_anonymous = service.clone.is_some_and(|clone| !clone.unique);
-            assert!(is_anonymous || !self.state.running.keys().any(is_same), "it would run twice");
-            assert!(others.len() < service.clone.map_or(1, |clone| clone.max), "one instance too many");
+            assert!(is_anonymous || !self.state.running.keys().any(is_same), "the instance would run twice");
+            assert!(others.len() < service.clone.map_or(1, |clone| clone.max), "too many instances");
         } else {
-            assert!(self.has(resource, Role::Started, instance), "it does not run");
-            assert!(others.len() < service.clone.unwrap().promoted_max.unwrap(), "one promoted too many");
+            assert!(self.has(resource, Role::Started, instance), "the instance is not running");
+            assert!(
+                others.len() < service.clone.unwrap().promoted_max.unwrap(),
+                "too many promoted instances"
+            );
         }
         assert!(
             rm.resources[resource]
                 .needs
-                .is_none_or(|needs| self.is_on_its_way(needs, resource, role, instance))
+                .is_none_or(|needs| self.is_prerequisite_met(needs, resource, role, instance))
         );
         for order in self.mandatory().filter(|order| (order.then.start, order.then_role) == (resource, role))
         {
-            assert!(self.serves(order, node), "the order of line {}", order.line);
+            assert!(self.serves(order, node), "violates the order on line {}", order.line);
         }
         for c in &rm.colocations {
             let sides = [
@@ -94,14 +100,18 @@ impl Oracle<'_> {
             ];
             for (_, (other, other_role)) in sides.into_iter().filter(|(own, _)| *own == (resource, role)) {
                 let meets = self.on(other, other_role).contains(&node);
-                assert!(c.score != Score::NEVER || !meets, "the colocation of line {}", c.line);
+                assert!(c.score != Score::NEVER || !meets, "violates the colocation on line {}", c.line);
             }
             if c.score == Score::ALWAYS
                 && (c.resource, c.role) == (resource, role)
                 && rm.service_of(c.with).clone.is_none()
             {
                 let with = self.on(c.with, c.with_role);
-                assert!(with.is_empty() || with.contains(&node), "apart, against line {}", c.line);
+                assert!(
+                    with.is_empty() || with.contains(&node),
+                    "not colocated as required on line {}",
+                    c.line
+                );
             }
         }
         if resource == service.resources.start {
@@ -110,7 +120,7 @@ impl Oracle<'_> {
     }
 
     /// Returns whether the prerequisite is met. Addresses and file systems in a group start concurrently with the preceding one.
-    fn is_on_its_way(&self, needs: usize, resource: usize, role: Role, instance: &Instance) -> bool {
+    fn is_prerequisite_met(&self, needs: usize, resource: usize, role: Role, instance: &Instance) -> bool {
         let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
         self.has(needs, role, instance) || is_address(needs) && is_address(resource)
     }
@@ -122,14 +132,14 @@ impl Oracle<'_> {
             let meets = other.resources.clone().any(|member| self.on(member, Role::Started).contains(&node));
             assert!(
                 !(excludes && meets && own.clone.is_none() && other.clone.is_none()),
-                "it meets {}",
+                "an exclusive service would share a node with {}",
                 other.name
             );
         }
     }
 
-    fn may_fall(&self, resource: usize, role: Role, instance: &Instance) {
-        assert!(self.has(resource, role, instance), "it is not so");
+    fn check_stop_or_demote(&self, resource: usize, role: Role, instance: &Instance) {
+        assert!(self.has(resource, role, instance), "the instance does not have this role");
         for (follower, _) in
             self.rm.resources.iter().enumerate().filter(|(_, other)| other.needs == Some(resource))
         {
@@ -137,7 +147,7 @@ impl Oracle<'_> {
             let is_left = self.has(follower, role, instance) && !self.is_stuck(follower, role);
             assert!(
                 !is_left || is_address(follower) && is_address(resource),
-                "{} needs it",
+                "{} depends on the instance",
                 self.rm.resources[follower].name
             );
         }
@@ -157,7 +167,7 @@ impl Oracle<'_> {
             };
             assert!(
                 !is_needed || self.is_stuck(order.then.start, order.then_role),
-                "the order of line {}",
+                "violates the order on line {}",
                 order.line
             );
         }
@@ -222,11 +232,11 @@ impl Oracle<'_> {
             }
             self.keeps_exclusive(index, node);
         }
-        self.nothing_is_forgotten();
+        self.check_all_runnable_services_run();
     }
 
     /// Checks that every service runs unless something prevents it.
-    fn nothing_is_forgotten(&self) {
+    fn check_all_runnable_services_run(&self) {
         let (rm, state) = (self.rm, self.state);
         let is_exclusive = rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
         for service in rm.services.iter().filter(|_| !rm.policy.opt_in && !is_exclusive) {

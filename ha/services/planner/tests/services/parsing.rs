@@ -9,7 +9,7 @@ fn read(inner: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     rm::read(&cluster(2, &format!("<rm>{inner}</rm>")))
 }
 
-fn told(problems: &[Diagnostic]) -> Vec<String> {
+fn messages(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|problem| format!("{}: {}", problem.line, problem.message)).collect()
 }
 
@@ -39,63 +39,63 @@ fn config_errors_suggest_a_correction() {
     let cases = [
         (
             r#"<service name="s" recovery="move"/>"#,
-            r#"recovery is "move"; restart, restart-disable, relocate or disable is right"#,
+            r#"recovery is "move"; expected restart, restart-disable, relocate or disable"#,
         ),
         (
             r#"<resources><ip address="10.1"/></resources><service name="s"><ip ref="10.2"/></service>"#,
-            r#"there is no ip "10.2" in resources; is it 10.1?"#,
+            r#"ip "10.2" is not defined in resources; did you mean 10.1?"#,
         ),
         (
             r#"<resources><ip address="1"/></resources><service name="s"><ip ref="1"/></service><service name="t"><ip ref="1"/></service>"#,
-            r#"the ip "1" is used already, and must not run twice"#,
+            r#"ip "1" is already in use, and must not run twice"#,
         ),
-        (r#"<service name="s"><fs name="f" device="/d"/></service>"#, r#"fs needs mountpoint="...""#),
+        (r#"<service name="s"><fs name="f" device="/d"/></service>"#, r#"fs requires mountpoint="...""#),
         (
             r#"<service name="s" depend="service:zzzzzzzz"/>"#,
-            r#"there is no service or resource "service:zzzzzzzz""#,
+            r#"unknown service or resource "service:zzzzzzzz""#,
         ),
         (
             r#"<primitive id="c" agent="ocf:../x:y"/>"#,
-            r#"agent is "ocf:../x:y"; ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME is right"#,
+            r#"agent is "ocf:../x:y"; expected ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME"#,
         ),
-        (r#"<primitive id="a" agent="lsb:c"/>"#, r#"a second "a": each name is used once"#),
+        (r#"<primitive id="a" agent="lsb:c"/>"#, r#"duplicate name "a": names must be unique"#),
         (
             r#"<primitive id="c" agent="lsb:c" target-roll="Stopped"/>"#,
-            r#"primitive has no "target-roll"; is it target-role?"#,
+            r#"primitive has no attribute "target-roll"; did you mean target-role?"#,
         ),
         (
             r#"<primitive id="c" agent="lsb:c"><op name="stop" on-fail="ignore"/></primitive>"#,
-            r#"on-fail is "ignore"; what did not stop may still run: fence or block is right"#,
+            r#"on-fail is "ignore"; expected fence or block, because a resource that failed to stop may still be running"#,
         ),
-        (r#"<group id="g"/>"#, "group needs a primitive"),
-        (r#"<location rsc="a" node="n3" score="1"/>"#, r#"there is no clusternode "n3"; is it n1?"#),
+        (r#"<group id="g"/>"#, "group requires a primitive"),
+        (r#"<location rsc="a" node="n3" score="1"/>"#, r#"unknown clusternode "n3"; did you mean n1?"#),
         (
             r#"<location rsc="a" node="n1" score="much"/>"#,
-            r#"score is "much"; a whole number, INFINITY or -INFINITY is right"#,
+            r#"score is "much"; expected an integer, INFINITY or -INFINITY"#,
         ),
         (
             r#"<order first="a" first-action="promote" then="b"/>"#,
-            r#""a" is never promoted: it is no clone with promotable="1""#,
+            r#""a" is never promoted: it is not a clone with promotable="1""#,
         ),
         (
             r#"<clone id="c"><primitive id="p" agent="lsb:p"/></clone><order first="p" then="a"/>"#,
-            r#""p" is in a clone; the clone's id, c, is right"#,
+            r#""p" is part of a clone; use the clone's id, c"#,
         ),
     ];
-    for (wrong, said) in cases {
-        assert_eq!(told(&read(&format!("{A}\n{wrong}")).unwrap_err()), [format!("3: {said}")]);
+    for (wrong, expected) in cases {
+        assert_eq!(messages(&read(&format!("{A}\n{wrong}")).unwrap_err()), [format!("3: {expected}")]);
         assert!(
             ha_conf::parse(&cluster(2, &format!("<rm>{A}{wrong}</rm>"))).is_ok(),
-            "the cluster does not mind"
+            "an error in rm must not invalidate the cluster configuration"
         );
     }
-    let circle = format!("{A}\n<order first=\"a\" then=\"b\"/>\n<order first=\"b\" then=\"a\"/>");
-    let said = "4: a circle of orders (line 3, 4): nothing of it can start first; take one of them out";
-    assert_eq!(told(&read(&circle).unwrap_err()), [said]);
-    let circle = format!(
+    let cycle = format!("{A}\n<order first=\"a\" then=\"b\"/>\n<order first=\"b\" then=\"a\"/>");
+    let expected = "4: cycle of orders (line 3, 4): none of its resources can start first; remove one of these constraints";
+    assert_eq!(messages(&read(&cycle).unwrap_err()), [expected]);
+    let cycle = format!(
         "{A}<colocation rsc='a' with-rsc='b' score='1'/><colocation rsc='b' with-rsc='a' score='1'/>"
     );
-    assert!(told(&read(&circle).unwrap_err())[0].starts_with("2: a circle of colocations (line 2)"));
+    assert!(messages(&read(&cycle).unwrap_err())[0].starts_with("2: cycle of colocations (line 2)"));
 }
 
 #[test]
@@ -107,18 +107,18 @@ fn settings_that_rgmanager_ignores_are_accepted_and_reported() {
     )
     .unwrap();
     assert_eq!(
-        told(&notes),
+        messages(&notes),
         [
-            r#"3: "n2" has no priority from 1 (the best) to 100: it comes after all that have one"#,
-            "4: __max_failures has no effect: each failed check counts",
+            r#"3: "n2" has no priority from 1 (most preferred) to 100, so it ranks after all nodes that have one"#,
+            "4: __max_failures has no effect: every failed check counts as a failure",
         ]
     );
     assert_eq!(
-        told(&warnings),
+        messages(&warnings),
         [
-            r#"3: "gone" is left out: it is no clusternode"#,
-            r#"4: there is no failoverdomain "d2", so the service may run on any node; is it d1?"#,
-            r#"4: "monitorlink" has no effect: ip has no such attribute; is it monitor_link?"#,
+            r#"3: "gone" is ignored: it is not a clusternode"#,
+            r#"4: failoverdomain "d2" does not exist, so the service may run on any node; did you mean d1?"#,
+            r#"4: "monitorlink" has no effect: ip has no such attribute; did you mean monitor_link?"#,
         ]
     );
 }
@@ -128,12 +128,12 @@ fn config_size_and_depth_limits_are_enforced() {
     let first = |inner: String| read(&inner).unwrap_err().remove(0).message;
     let nested: String = (0..5000).map(|n| format!("<smb name='{n}'>")).collect();
     let deep = format!("<service name='s'>{nested}{}</service>", "</smb>".repeat(5000));
-    assert_eq!(first(deep), format!("more than {DEPTH_MAX} resources in each other"));
+    assert_eq!(first(deep), format!("more than {DEPTH_MAX} levels of nested resources"));
     let primitives =
         |count| (0..=count).map(|n| format!("<primitive id='p{n}' agent='lsb:p'/>")).collect::<String>();
     assert_eq!(first(primitives(RESOURCES_MAX)), format!("more than {RESOURCES_MAX} resources"));
     let long = format!("<vm name='v' path='{}'/>", "x".repeat(9000));
-    assert_eq!(first(long), "attributes of 9009 bytes; 8192 is the most");
+    assert_eq!(first(long), "the attributes total 9009 bytes; the maximum is 8192");
     let wide = format!("<group id='g'>{}</group>", primitives(SERVICE_RESOURCES_MAX));
     assert_eq!(first(wide), format!("more than {SERVICE_RESOURCES_MAX} resources in one service"));
 }
@@ -151,7 +151,10 @@ fn negative_infinity_outweighs_positive_infinity() {
 fn unreachable_migration_threshold_counts_as_infinity() {
     let of = |value: &str| read(&format!("<primitive id='p' agent='lsb:p' migration-threshold='{value}'/>"));
     let ParsedRm { rm, notes, .. } = of("5000").unwrap();
-    assert!(rm == of("INFINITY").unwrap().rm && told(&notes)[0].contains("counts as INFINITY"), "{notes:?}");
+    assert!(
+        rm == of("INFINITY").unwrap().rm && messages(&notes)[0].contains("is treated as INFINITY"),
+        "{notes:?}"
+    );
     assert!(of("-1").is_err() && of("often").is_err());
 }
 

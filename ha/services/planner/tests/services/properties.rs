@@ -32,18 +32,18 @@ impl Drop for World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let mut dice = SeededRandom::new(!seed);
-        let nodes = if dice.below(8) == 0 { 16 } else { 2 + dice.below(4) as usize };
+        let mut rng = SeededRandom::new(!seed);
+        let nodes = if rng.below(8) == 0 { 16 } else { 2 + rng.below(4) as usize };
         let mix = ServiceMix {
             nodes,
-            services: 1 + dice.below(8) as usize,
+            services: 1 + rng.below(8) as usize,
             trees: true,
             holds: seed.is_multiple_of(3),
         };
         let text = random(seed, mix);
         let rm = ha_conf::rm::read(&text).unwrap().rm;
         World {
-            random: dice,
+            random: rng,
             mix,
             text,
             state: PlannerState { stays_put: seed.is_multiple_of(2), ..PlannerState::empty(&rm) },
@@ -56,15 +56,16 @@ impl World {
         self.random.below(bound as u64) as usize
     }
 
-    fn accident(&mut self) {
+    fn inject_fault(&mut self) {
         let (node, service) =
             (NodeId(1 + self.below(self.mix.nodes) as u32), self.below(self.rm.services.len()));
-        let (name, is_there) = (self.rm.services[service].name.clone(), self.state.nodes.contains_key(&node));
-        let sort = self.below(13);
-        self.log.push(format!("accident {sort}: n{node}, {name}"));
+        let (name, is_member) =
+            (self.rm.services[service].name.clone(), self.state.nodes.contains_key(&node));
+        let kind = self.below(13);
+        self.log.push(format!("fault {kind}: n{node}, {name}"));
         self.state.now_ms += self.below(6000) as u64;
-        match sort {
-            0..=3 if !is_there => self.join(node),
+        match kind {
+            0..=3 if !is_member => self.join(node),
             0 | 1 => self.state.lost(node),
             2 if self.state.nodes[&node] == NodePresence::Online => {
                 self.state.nodes.insert(node, NodePresence::Leaving);
@@ -96,7 +97,7 @@ impl World {
         self.state.promotion = PlannerState::empty(&self.rm).promotion;
         if self.below(2) == 0 {
             let resource = self.below(self.rm.resources.len());
-            self.log.push(format!("it runs {}", self.rm.resources[resource].name));
+            self.log.push(format!("the probe finds {}", self.rm.resources[resource].name));
             self.state.probed(node, &[(self.rm.resources[resource].name.clone(), 0, Role::Started)]);
         }
     }
@@ -109,7 +110,7 @@ impl World {
                 !is_done[step] && plan.steps[step].after.iter().all(|&before| is_done[before])
             };
             let ready: Vec<usize> = (0..plan.steps.len()).filter(is_ready).collect();
-            assert!(!ready.is_empty(), "steps wait for each other");
+            assert!(!ready.is_empty(), "the steps form a dependency cycle");
             let step = ready[self.below(ready.len())];
             let action = &plan.steps[step].action;
             self.log.push(format!("  {}", action.text(&self.rm)));
@@ -136,7 +137,7 @@ impl World {
         }
         let again: Vec<String> =
             plan(&self.rm, &self.state).steps.iter().map(|step| step.action.text(&self.rm)).collect();
-        assert!(again.is_empty(), "a second plan: {again:?}");
+        assert!(again.is_empty(), "the second plan is not empty: {again:?}");
         if self.state.quorate && !self.mix.holds {
             Oracle { rm: &self.rm, state: &self.state }.at_rest();
         }
@@ -149,7 +150,7 @@ fn plans_satisfy_constraints_at_every_step_and_converge() {
         let mut world = World::new(seed);
         world.come_to_rest();
         for _ in 0..FAULT_ROUNDS {
-            (0..=world.below(2)).for_each(|_| world.accident());
+            (0..=world.below(2)).for_each(|_| world.inject_fault());
             world.come_to_rest();
         }
     });
@@ -160,14 +161,14 @@ fn explanation_matches_the_plan_and_its_scores_add_up() {
     world::each_seed(100, |seed| {
         let mut world = World::new(seed);
         world.come_to_rest();
-        (0..3).for_each(|_| world.accident());
+        (0..3).for_each(|_| world.inject_fault());
         let (rm, mut after) = (&world.rm, world.state.clone());
         after.carry_out(&plan(rm, &world.state));
         after.running.retain(|instance, _| after.nodes[&instance.node] != NodePresence::Lost);
         for (index, service) in rm.services.iter().enumerate() {
-            let told = explain(rm, &world.state, index);
+            let explanation = explain(rm, &world.state, index);
             for role in [Role::Started, Role::Promoted] {
-                let mut told: Vec<&str> = told
+                let mut explanation: Vec<&str> = explanation
                     .planned
                     .iter()
                     .filter(|spot| spot.promoted || role == Role::Started)
@@ -175,16 +176,16 @@ fn explanation_matches_the_plan_and_its_scores_add_up() {
                     .collect();
                 let nodes = Oracle { rm, state: &after }.on(service.resources.start, role);
                 let mut nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-                told.sort_unstable();
+                explanation.sort_unstable();
                 nodes.sort_unstable();
-                assert_eq!(told, nodes, "{}", service.name);
+                assert_eq!(explanation, nodes, "{}", service.name);
             }
-            for candidate in told.nodes.iter().chain(&told.promotion) {
+            for candidate in explanation.nodes.iter().chain(&explanation.promotion) {
                 let counted = candidate.terms.iter().filter(|term| term.counted).map(|term| term.score);
                 assert_eq!(
                     counted.fold(ha_conf::rm::Score::ZERO, |sum, term| sum + term),
                     candidate.score,
-                    "{told}"
+                    "{explanation}"
                 );
             }
         }

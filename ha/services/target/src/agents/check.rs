@@ -64,7 +64,10 @@ mod tests {
         let open = r#"additional_parameters="AuthMethod=None""#;
         assert_eq!(check("", &with(1, open)), Ok(()));
         assert!(
-            check(&with(1, ""), &with(0, "")).unwrap_err().to_string().starts_with("u could not start: ")
+            check(&with(1, ""), &with(0, ""))
+                .unwrap_err()
+                .to_string()
+                .starts_with("u could not start with these parameters: ")
         );
         assert_eq!(check(&with(0, ""), &with(0, open)), Ok(()));
         let guarded = format!(r#"{open} incoming_username="a" incoming_password="b""#);

@@ -117,7 +117,7 @@ mod tests {
             ("10.0.0.1 10.0.0.2,1", "group 1"),
             ("10.0.0.1 10.0.0.1:3260", "twice"),
             ("10.0.0.1,0 10.0.0.2", "1 to 255"),
-            ("10.0.0.1,10.0.0.2", "would be right"),
+            ("10.0.0.1,10.0.0.2", "expected a form such as"),
         ] {
             let message = clone_portal_tags(text).unwrap_err().to_string();
             assert!(message.contains(expected), "{text}: {message}");

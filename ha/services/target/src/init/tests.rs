@@ -139,14 +139,14 @@ fn init_resumes_after_interruption_at_any_step() {
 fn existing_data_is_overwritten_only_with_an_explicit_option() {
     let small = DiskFacts { bytes: 1 << 20, ..EMPTY };
     for (disks, more, words) in [
-        ([USED, EMPTY], "", "10.0.0.1: /dev/sdb has data"),
-        ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb has data"),
-        ([EMPTY, REPLICATED], "", "10.0.0.2: /dev/sdb has data"),
-        ([DiskFacts { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "make it larger"),
-        ([USED, small], "--keep-data", "the data need"),
+        ([USED, EMPTY], "", "10.0.0.1: /dev/sdb contains data"),
+        ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb contains data"),
+        ([EMPTY, REPLICATED], "", "10.0.0.2: /dev/sdb contains data"),
+        ([DiskFacts { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "grow the disk"),
+        ([USED, small], "--keep-data", "the data needs"),
     ] {
-        let why = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
-        assert!(why.contains(words), "{more}: {why}");
+        let message = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
+        assert!(message.contains(words), "{more}: {message}");
     }
 }
 
@@ -156,7 +156,7 @@ fn reinstalled_host_gets_config_and_data_from_its_peer() {
     hosts.0[1].disk = REPLICATED;
     hosts.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
     hosts.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
-    assert!(hosts.plan("--keep-data").unwrap_err().to_string().contains("leave --keep-data out"));
+    assert!(hosts.plan("--keep-data").unwrap_err().to_string().contains("omit --keep-data"));
     let plan = hosts.plan("--overwrite").unwrap();
     assert!(plan.steps.iter().all(|step| step.at == HostRole::Here));
     assert!(!hosts.lines("--overwrite").iter().any(|line| line.contains("primary")));
@@ -183,7 +183,7 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
     for facts in &mut hosts.0[..2] {
         (facts.resources, facts.disk) = (facts.files["/etc/drbd.d/san.res"].clone(), EMPTY);
     }
-    assert!(hosts.plan("--name two").unwrap_err().to_string().contains("another resource"));
+    assert!(hosts.plan("--name two").unwrap_err().to_string().contains("already used by another resource"));
     let mut options = options("--name two");
     (options.disk, options.address) = ("/dev/sdc".into(), vec!["10.0.0.6".parse().unwrap()]);
     let plan = plan(&options, &hosts.0[0], &hosts.0[1], None, [1; 32]).unwrap();
@@ -196,18 +196,21 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
 
 #[test]
 fn repeated_init_reports_the_existing_initiator_acl() {
-    let says = |hosts: &SimulatedHosts, more| {
-        hosts.plan(more).map(|plan| plan.remarks[0].contains("Everybody")).map_err(|e| e.to_string())
+    let is_open = |hosts: &SimulatedHosts, more| {
+        hosts.plan(more).map(|plan| plan.remarks[0].contains("Any initiator")).map_err(|e| e.to_string())
     };
     let (open, guarded) =
         (SimulatedHosts::after([EMPTY; 2], ""), SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a"));
     assert_eq!(
-        [says(&open, ""), says(&guarded, ""), says(&guarded, "--initiator iqn.a")],
+        [is_open(&open, ""), is_open(&guarded, ""), is_open(&guarded, "--initiator iqn.a")],
         [true, false, false].map(Ok)
     );
     for hosts in [open, guarded] {
         assert!(
-            says(&hosts, "--initiator iqn.b").unwrap_err().to_string().contains("allowed_initiators='iqn.b'")
+            is_open(&hosts, "--initiator iqn.b")
+                .unwrap_err()
+                .to_string()
+                .contains("allowed_initiators='iqn.b'")
         );
     }
 }
@@ -220,27 +223,27 @@ fn names_and_addresses_are_validated_on_each_host() {
         change(&mut hosts.0[at]);
         hosts.plan("--witness san3").unwrap_err().to_string()
     };
-    for (why, words) in [
+    for (message, words) in [
         (
             error_after(1, &|f| f.resolved = [("san3".into(), Vec::new())].into()),
-            "10.0.0.2 does not know the name san3",
+            "10.0.0.2 cannot resolve san3",
         ),
         (
             error_after(1, &|f| f.resolved = [("10.0.0.2".into(), ip("10.0.0.9"))].into()),
-            "does not have this address",
+            "is not one of the peer's addresses",
         ),
         (
             error_after(1, &|f| f.own_names = ["san3".into()].into()),
-            "san3 is 10.0.0.2: the witness has to be a third",
+            "the witness san3 is the node 10.0.0.2; it must be a third",
         ),
-        (error_after(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this machine"),
-        (error_after(2, &|f| f.assigned_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
+        (error_after(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this host"),
+        (error_after(2, &|f| f.assigned_addresses = ip("10.0.0.5")), "san3 already has the address 10.0.0.5"),
         (
             error_after(1, &|f| f.off_subnet_addresses = ip("10.0.0.5")),
             "no interface of 10.0.0.2 is in the subnet",
         ),
     ] {
-        assert!(why.contains(words), "{why}");
+        assert!(message.contains(words), "{message}");
     }
     let mut hosts = SimulatedHosts::with([EMPTY; 2]);
     (hosts.0[0].host, hosts.0[0].own_names) = ("san1".into(), ["san1".into()].into());
@@ -257,7 +260,13 @@ fn reinstalled_host_needs_enough_capacity_for_the_data() {
         (EMPTY.capacity(), SimulatedHosts::with([EMPTY; 2]).0[1].clone());
     assert!(hosts.plan("").is_ok());
     hosts.0[1].disk.bytes -= 1 << 20;
-    assert!(hosts.plan("").unwrap_err().to_string().contains("/dev/sdb of 10.0.0.2 has 1072693248 bytes"));
+    assert!(
+        hosts
+            .plan("")
+            .unwrap_err()
+            .to_string()
+            .contains("/dev/sdb on 10.0.0.2 is too small: it has 1072693248 bytes")
+    );
 }
 
 #[test]
@@ -283,20 +292,20 @@ fn invalid_setup_is_rejected_before_any_step() {
     let made = SimulatedHosts::after([EMPTY; 2], "");
     for (hosts, more, words) in [
         (&fresh, "--name a/b", "--name"),
-        (&fresh, "--witness 10.0.0.2", "third machine"),
-        (&fresh, "--peer-disk sdb", "whole path"),
-        (&fresh, "--quorum-disk /dev/sdb", "another one"),
+        (&fresh, "--witness 10.0.0.2", "third host"),
+        (&fresh, "--peer-disk sdb", "absolute path"),
+        (&fresh, "--quorum-disk /dev/sdb", "must be different from the replicated disk"),
         (&fresh, "--address 10.0.0.5", "twice"),
         (&fresh, "--initiator host", "--initiator"),
         (&fresh, "--iqn iqn.a\"b", "--iqn"),
-        (&own, "", "10.0.0.2 has the address"),
-        (&foreign, "", "needs the line"),
-        (&made, "--address 10.0.0.6", "other addresses"),
-        (&made, "--peer-disk /dev/sdc", "other machines or disks"),
-        (&made, "--witness san1", "another third vote"),
+        (&own, "", "10.0.0.2 already has the address"),
+        (&foreign, "", "must contain the line"),
+        (&made, "--address 10.0.0.6", "different addresses"),
+        (&made, "--peer-disk /dev/sdc", "other hosts or disks"),
+        (&made, "--witness san1", "does not use this witness or quorum disk"),
     ] {
-        let why = hosts.plan(more).unwrap_err().to_string();
-        assert!(why.contains(words), "{more}: {why}");
+        let message = hosts.plan(more).unwrap_err().to_string();
+        assert!(message.contains(words), "{more}: {message}");
     }
     assert!(
         ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"]
