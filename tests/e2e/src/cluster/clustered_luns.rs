@@ -43,7 +43,7 @@ fn connect(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawIniti
 /// Retries until the node accepts a login, and returns the session.
 fn login(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawInitiator> {
     let client =
-        until(WAIT_TIMEOUT, &format!("web{id} takes a login"), || Ok(connect(cluster, id, initiator).ok()));
+        until(WAIT_TIMEOUT, &format!("web{id} accepts a login"), || Ok(connect(cluster, id, initiator).ok()));
     let mut client = client.with_context(|| tail(cluster.member(id).node.log(), 30))?;
     client.settle(LUN)?;
     Ok(client)
@@ -80,32 +80,36 @@ fn page(client: &mut RawInitiator, code: u8) -> Result<Vec<u8>> {
     client.command(LUN, &[0x12, 1, code, 4, 0, 0], &[], 1024)?.good()
 }
 
-fn six(client: &mut RawInitiator, opcode: u8) -> Result<CommandResult> {
+fn send_cdb6(client: &mut RawInitiator, opcode: u8) -> Result<CommandResult> {
     client.command(LUN, &[opcode, 0, 0, 0, 0, 0], &[], 0)
 }
 
-fn is_told(client: &mut RawInitiator, code: (u8, u8)) -> Result<()> {
-    let answer = six(client, 0)?;
-    ensure!(answer.sense == Some((6, code.0, code.1)), "no unit attention {code:02x?}: {answer:02x?}");
+fn expect_unit_attention(client: &mut RawInitiator, code: (u8, u8)) -> Result<()> {
+    let response = send_cdb6(client, 0)?;
+    ensure!(
+        response.sense == Some((6, code.0, code.1)),
+        "expected unit attention {code:02x?}, got {response:02x?}"
+    );
     Ok(())
 }
 
-fn writes(client: &mut RawInitiator) -> Result<u8> {
+fn write_status(client: &mut RawInitiator) -> Result<u8> {
     Ok(client.write(LUN, LBA, &[0; 512])?.status)
 }
 
-fn says(member: &Member, words: &str) -> Result<()> {
+fn await_unit_output(member: &Member, expected: &str) -> Result<()> {
     let mut last = String::new();
-    let said = until(WAIT_TIMEOUT, &format!("`plinth unit` on {} says {words:?}", member.name()), || {
-        last = member.run("plinth unit")?.text();
-        Ok(last.contains(words).then_some(()))
-    });
-    said.with_context(|| format!("it says {last}\nits log:\n{}", tail(member.node.log(), 30)))
+    let result =
+        until(WAIT_TIMEOUT, &format!("`plinth unit` on {} prints {expected:?}", member.name()), || {
+            last = member.run("plinth unit")?.text();
+            Ok(last.contains(expected).then_some(()))
+        });
+    result.with_context(|| format!("last output: {last}\nlog:\n{}", tail(member.node.log(), 30)))
 }
 
 /// Waits for the witness's vote, which returns in a separate view after `cman_tool expected`.
-fn counts_the_witness(member: &Member) -> Result<()> {
-    until(WAIT_TIMEOUT, "the witness counts again", || {
+fn await_witness_vote(member: &Member) -> Result<()> {
+    until(WAIT_TIMEOUT, "the witness's vote counts again", || {
         Ok(member.status()?.and_then(|status| status.cluster.quorum.device).map(drop))
     })
 }
@@ -128,12 +132,16 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     let serial = format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params scsi_sn=disk1");
     let export = |member: &Member| tgtadm(member, &lun).and_then(|()| tgtadm(member, &serial));
     for member in &cluster.members {
-        says(member, "UNIT")?;
+        await_unit_output(member, "UNIT")?;
         new_target(member)?;
     }
     export(cluster.member(1))?;
     let second = cluster.member(2).run(&format!("tgtadm --lld iscsi -d {lun}"))?;
-    ensure!(!second.ok() && second.text().contains("node 1 serves it"), "a second node: {}", second.text());
+    ensure!(
+        !second.ok() && second.text().contains("node 1 already serves this LUN"),
+        "the second export was not refused: {}",
+        second.text()
+    );
     queued_format_of_a_dead_initiator(&cluster)?;
 
     let (mut one, mut two) = (login(&cluster, 1, 1)?, login(&cluster, 1, 2)?);
@@ -150,11 +158,11 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     cluster.settles(&[2])?;
     export(cluster.member(2))?;
     let mut one = login(&cluster, 2, 1)?;
-    ensure!(full_status(&mut one)? == status, "other reservations after the crash");
-    ensure!([page(&mut one, 0x80)?, page(&mut one, 0x83)?] == identity, "another disk after the crash");
+    ensure!(full_status(&mut one)? == status, "the reservations changed after the crash");
+    ensure!([page(&mut one, 0x80)?, page(&mut one, 0x83)?] == identity, "the crash changed the identity");
     ensure!(
-        (writes(&mut one)?, writes(&mut login(&cluster, 2, 3)?)?) == (0, RESERVATION_CONFLICT),
-        "the reservation does not hold"
+        (write_status(&mut one)?, write_status(&mut login(&cluster, 2, 3)?)?) == (0, RESERVATION_CONFLICT),
+        "the reservation is not enforced"
     );
 
     reserve_out(&mut one, PREEMPT_AND_ABORT, 0xa1, 0xb2)?;
@@ -163,23 +171,23 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     cluster.kill(2)?;
     cluster.launch(1)?;
     // Override quorum, because the cluster would not let web1 continue alone.
-    until(WAIT_TIMEOUT, "web1 takes one vote for enough", || {
+    until(WAIT_TIMEOUT, "web1 accepts one expected vote", || {
         Ok(cluster.member(1).run("cman_tool expected -e 1")?.ok().then_some(()))
     })?;
-    until(WAIT_TIMEOUT, "web2 is not waited for", || {
+    until(WAIT_TIMEOUT, "the fencing of web2 is confirmed manually", || {
         let ack = cluster.member(1).node.command("fence_ack_manual").arg("web2").input("absolutely\n");
         Ok(ack.output()?.ok().then_some(()))
     })?;
     cluster.settles(&[1])?;
-    says(cluster.member(1), "node 2 may have later reservations")?;
-    ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves reservations of before its crash");
+    await_unit_output(cluster.member(1), "waiting for node 2, which may have newer reservations")?;
+    ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves stale reservations from before its crash");
     cluster.launch(2)?;
     let mut one = login(&cluster, 1, 1)?;
-    ensure!(full_status(&mut one)? == status, "other reservations after the power cut");
+    ensure!(full_status(&mut one)? == status, "the reservations changed after the power cut");
 
     cluster.settles(&NODES)?;
-    says(cluster.member(2), "1 (alone)")?;
-    counts_the_witness(cluster.member(2))?;
+    await_unit_output(cluster.member(2), "1 (alone)")?;
+    await_witness_vote(cluster.member(2))?;
     let stopped = PauseGuard::new(cluster.member(1).node.pid()?)?;
     cluster.story.mark("SIGSTOP of web1");
     one.start(LUN, &rw(0x2a, LBA, 1, 0), &[7; 512], 0)?;
@@ -188,24 +196,29 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     let mut again = login(&cluster, 2, 1)?;
     drop(stopped);
     cluster.story.mark("SIGCONT of web1");
-    let heard = one.receive().map(|pdu| pdu.opcode());
+    let received = one.receive().map(|pdu| pdu.opcode());
     let is_cut = |e: &anyhow::Error| {
         e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() != std::io::ErrorKind::WouldBlock)
     };
-    ensure!(
-        heard.as_ref().is_err_and(is_cut),
-        "a node that lost the unit does not end its session: {heard:?}"
-    );
-    ensure!(again.read(LUN, LBA, 1)? == [0; 512], "it has written");
-    says(cluster.member(1), "disk1 is not served here: node 2 serves it")?;
-    ensure!(full_status(&mut again)? == status, "other reservations after the pause");
+    ensure!(received.as_ref().is_err_and(is_cut), "the paused node did not close its session: {received:?}");
+    ensure!(again.read(LUN, LBA, 1)? == [0; 512], "the paused node's write reached the disk");
+    await_unit_output(cluster.member(1), "disk1 is not served on this node: node 2 already serves this LUN")?;
+    ensure!(full_status(&mut again)? == status, "the reservations changed after the pause");
 
+    forget_lun(&cluster)
+}
+
+/// `plinth unit forget` deletes the state of a LUN only after the last node has stopped serving it.
+fn forget_lun(cluster: &TestCluster<'_>) -> Result<()> {
     delete_lun(cluster.member(1))?;
-    ensure!(!cluster.member(1).run("plinth unit forget disk1")?.ok(), "a unit that is served is forgotten");
+    ensure!(
+        !cluster.member(1).run("plinth unit forget disk1")?.ok(),
+        "`plinth unit forget` accepted a LUN that is being served"
+    );
     delete_lun(cluster.member(2))?;
     cluster.member(1).ok("plinth unit forget disk1")?;
     cluster.member(2).ok("plinth unit --json").and_then(|text| {
-        ensure!(!text.contains("0xa1"), "it is not forgotten: {text}");
+        ensure!(!text.contains("0xa1"), "the LUN's state was not deleted: {text}");
         Ok(())
     })
 }
@@ -227,7 +240,7 @@ fn count(client: &mut RawInitiator) -> Result<u64> {
         let cdb = [0x89, 0, 0, 0, 0, 0, a, b, c, d, 0, 0, 0, 1, 0, 0];
         match client.command(LUN, &cdb, &[old, new].concat(), 0)? {
             CommandResult { sense: Some((0xe, ..)), .. } => missed += 1,
-            answer => done += answer.good().map(|_| 1)?,
+            response => done += response.good().map(|_| 1)?,
         }
     }
     Ok(missed)
@@ -238,55 +251,59 @@ fn reset(client: &mut RawInitiator) -> Result<()> {
     let mut pdu = Pdu::new(0x42, 0x85).set(16, 0xabcd).set(20, u32::MAX).set(24, client.cmd_sn());
     pdu.head[9] = LUN;
     client.send(&pdu)?;
-    let answer = client.receive()?;
-    ensure!((answer.opcode(), answer.head[2]) == (0x22, 0), "a reset is answered {:02x?}", &answer.head[..4]);
+    let response = client.receive()?;
+    ensure!(
+        (response.opcode(), response.head[2]) == (0x22, 0),
+        "unexpected response to a reset: {:02x?}",
+        &response.head[..4]
+    );
     Ok(())
 }
 
 /// Checks that what one initiator does through one node applies to another initiator on the other node.
-fn across(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<()> {
+fn check_across_nodes(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<()> {
     ensure!(
         page(one, 0x80)? == page(two, 0x80)? && page(one, 0x83)? != page(two, 0x83)?,
-        "one disk, two ports"
+        "the nodes must report the same serial number and different ports"
     );
     for client in [&mut *one, &mut *two] {
         let groups = groups(client)?;
         ensure!(groups == [(1, 0), (0x8002, 0)], "target port groups: {groups:x?}");
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let missed = std::thread::scope(|scope| {
         let other = scope.spawn(|| count(two));
         anyhow::Ok(count(one)? + other.join().map_err(|_| anyhow!("a thread panicked"))??)
     })?;
-    let each = began.elapsed().as_micros() * 2 / u128::from(2 * SWAPS + missed);
+    let each = started.elapsed().as_micros() * 2 / u128::from(2 * SWAPS + missed);
     println!(
         "    {} COMPARE AND WRITE through two nodes, {missed} more miscompared; {each} us with a read",
         2 * SWAPS
     );
     let sum = one.read(LUN, LBA, 1)?;
     ensure!(sum[..8] == (2 * SWAPS).to_be_bytes(), "COMPARE AND WRITE is not atomic: {:?}", &sum[..8]);
-    six(one, 0x16)?.good()?;
-    ensure!(writes(two)? == RESERVATION_CONFLICT, "RESERVE(6) does not hold on the other node");
+    send_cdb6(one, 0x16)?.good()?;
+    ensure!(write_status(two)? == RESERVATION_CONFLICT, "RESERVE(6) is not enforced on the other node");
     reset(two)?;
-    is_told(one, (0x29, 3))?;
+    expect_unit_attention(one, (0x29, 3))?;
     two.settle(LUN)?;
-    ensure!(writes(two)? == 0, "a reset does not end RESERVE(6) of the other node");
+    ensure!(write_status(two)? == 0, "a reset did not release the other node's RESERVE(6)");
     reserve_out(one, REGISTER, 0, 0xa1)?;
     reserve_out(two, REGISTER, 0, 0xb1)?;
     reserve_out(one, RESERVE, 0xa1, 0)?;
     reserve_out(two, PREEMPT_AND_ABORT, 0xb1, 0xa1)?;
-    is_told(one, (0x2a, 5))?;
+    expect_unit_attention(one, (0x2a, 5))?;
     ensure!(
-        (writes(one)?, writes(two)?) == (RESERVATION_CONFLICT, 0),
+        (write_status(one)?, write_status(two)?) == (RESERVATION_CONFLICT, 0),
         "a preempted initiator writes through the other node"
     );
-    ensure!(full_status(one)? == full_status(two)?, "both nodes tell other reservations");
+    ensure!(full_status(one)? == full_status(two)?, "the nodes report different reservations");
     reserve_out(two, CLEAR, 0xb1, 0)
 }
 
 /// Runs `work`, and restarts it after a LUN reset. Plinth's initiator resets the LUN when it loses a path, and aborted commands
 /// get no response.
-fn in_spite_of_resets(
+fn retry_after_resets(
     cluster: &TestCluster<'_>,
     id: u8,
     client: &mut RawInitiator,
@@ -320,26 +337,29 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
     let writers = Writers::start(&only(disks)?.device, dir.join("load"));
     for (run, victim) in (1..).zip(NODES.into_iter().cycle().take(2 * world.options.runs as usize)) {
         dual_primary::both_paths(&initiator)?;
-        let (mut doomed, mut other) = (login(cluster, victim, 1)?, login(cluster, 3 - victim, 2)?);
-        reserve_out(&mut doomed, REGISTER, 0, run)?;
-        let status = full_status(&mut doomed)?;
+        let (mut victim_session, mut other) = (login(cluster, victim, 1)?, login(cluster, 3 - victim, 2)?);
+        reserve_out(&mut victim_session, REGISTER, 0, run)?;
+        let status = full_status(&mut victim_session)?;
         cluster.kill(victim)?;
         cluster.settles(&[3 - victim])?;
-        in_spite_of_resets(cluster, 3 - victim, &mut other, |other| {
+        retry_after_resets(cluster, 3 - victim, &mut other, |other| {
             let states: Vec<u8> = groups(other)?.into_iter().map(|(_, state)| state).collect();
             ensure!(
                 states == NODES.map(|id| if id == victim { 3 } else { 0 }),
                 "without web{victim}: {states:?}"
             );
-            ensure!(full_status(other)? == status, "other reservations without web{victim}");
-            count(other).map(drop).context("COMPARE AND WRITE on the node that is left")
+            ensure!(full_status(other)? == status, "the reservations changed without web{victim}");
+            count(other).map(drop).context("COMPARE AND WRITE on the surviving node")
         })?;
         cluster.launch(victim)?;
         dual_primary::whole(cluster)?;
         until(WAIT_TIMEOUT, "both ports are active", || {
             Ok(groups(&mut other)?.iter().all(|g| g.1 == 0).then_some(()))
         })?;
-        ensure!(full_status(&mut login(cluster, victim, 1)?)? == status, "other reservations on web{victim}");
+        ensure!(
+            full_status(&mut login(cluster, victim, 1)?)? == status,
+            "web{victim} reports different reservations"
+        );
     }
     dual_primary::both_paths(&initiator)?;
     let written =
@@ -389,7 +409,7 @@ fn queued_format_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     cut_off_initiator(cluster)?;
     await_discarded_write(member)?;
     limit_iops(member, 0)?;
-    until(WAIT_TIMEOUT, "the LUN is ready", || Ok((six(&mut survivor, 0)?.status == 0).then_some(())))?;
+    until(WAIT_TIMEOUT, "the LUN is ready", || Ok((send_cdb6(&mut survivor, 0)?.status == 0).then_some(())))?;
     ensure!(survivor.read(LUN, LBA + 1, 1)? == [0xa5; 512], "the dead initiator erased the LUN");
     drop(dead);
     cluster.star.lose(&[])
@@ -462,7 +482,7 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
     for member in &cluster.members {
         drbdadm(member, "primary r0")?;
-        says(member, "UNIT")?;
+        await_unit_output(member, "UNIT")?;
         for any in ["0.0.0.0", "[::]"] {
             tgtadm(member, &format!("--mode portal --op delete --param portal={any}:3260"))?;
         }
@@ -470,7 +490,7 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
         new_target(member)?;
         tgtadm(member, &new_lun("/dev/drbd0 --bsopts shared=r0"))?;
     }
-    across(&mut login(&cluster, 1, 1)?, &mut login(&cluster, 2, 2)?)?;
+    check_across_nodes(&mut login(&cluster, 1, 1)?, &mut login(&cluster, 2, 2)?)?;
     stalled_write_of_a_dead_initiator(&cluster)?;
     queued_writes_of_a_dead_initiator(&cluster)?;
     kills(world, &mut cluster, &dir)

@@ -44,7 +44,7 @@ pub const NOP_OUT_SETTINGS: [(&str, &str); 2] =
 /// The workload on the initiator. Until stopped, each writer writes its own blocks and reads earlier ones back, bypassing the
 /// page cache. fio writes and verifies concurrently.
 pub struct Writers {
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<WriteHistory>>>,
     fio: JoinHandle<Result<()>>,
 }
@@ -52,29 +52,29 @@ pub struct Writers {
 /// The last value written to each block, and the completion time of each request.
 pub struct WriteHistory {
     last: BTreeMap<u64, u64>,
-    answers: Vec<Instant>,
+    completions: Vec<Instant>,
 }
 
 impl Writers {
     pub fn start(device: &Path, log_dir: PathBuf) -> Self {
-        let ends = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let start = |first: u64| {
-            let (device, ends) = (device.to_owned(), Arc::clone(&ends));
-            std::thread::spawn(move || write(&device, first, &ends))
+            let (device, stop) = (device.to_owned(), Arc::clone(&stop));
+            std::thread::spawn(move || write(&device, first, &stop))
         };
         let threads = (0..WRITERS).map(start).collect();
-        let (device, is_over) = (device.to_owned(), Arc::clone(&ends));
+        let (device, stop_flag) = (device.to_owned(), Arc::clone(&stop));
         let fio = std::thread::spawn(move || {
-            while !is_over.load(Ordering::Acquire) {
+            while !stop_flag.load(Ordering::Acquire) {
                 FioLoad::on_part(&device, FIO_MIB, &log_dir, FIO_SECONDS)?.finish(FIO_SECONDS)?;
             }
             Ok(())
         });
-        Self { ends, threads, fio }
+        Self { stop, threads, fio }
     }
 
     pub fn end(self) -> Result<Vec<WriteHistory>> {
-        self.ends.store(true, Ordering::Release);
+        self.stop.store(true, Ordering::Release);
         let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
         let written: Result<Vec<WriteHistory>> = ended.collect();
         self.fio.join().map_err(|_| anyhow!("fio's thread panicked"))?.and(written)
@@ -82,44 +82,48 @@ impl Writers {
 }
 
 /// Returns a block-aligned slice of the buffer, as direct I/O requires.
-pub fn aligned(room: &mut [u8]) -> &mut [u8] {
-    let start = room.as_ptr().align_offset(BLOCK);
-    &mut room[start..start + BLOCK]
+pub fn aligned(buffer: &mut [u8]) -> &mut [u8] {
+    let start = buffer.as_ptr().align_offset(BLOCK);
+    &mut buffer[start..start + BLOCK]
 }
 
-fn write(device: &Path, first: u64, ends: &AtomicBool) -> Result<WriteHistory> {
+fn write(device: &Path, first: u64, stop: &AtomicBool) -> Result<WriteHistory> {
     let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
     let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(device)?;
-    let mut room = vec![0; 2 * BLOCK];
-    let block_bytes = aligned(&mut room);
-    let mut written = WriteHistory { last: BTreeMap::new(), answers: Vec::new() };
+    let mut buffer = vec![0; 2 * BLOCK];
+    let block_bytes = aligned(&mut buffer);
+    let mut written = WriteHistory { last: BTreeMap::new(), completions: Vec::new() };
     for number in 1_u64.. {
         let block = number * 7 % (BLOCKS / WRITERS) * WRITERS + first;
         block_bytes.copy_from_slice(&number.to_le_bytes().repeat(BLOCK / 8));
         file.write_all_at(block_bytes, block * STRIDE_BYTES).with_context(|| format!("write {number}"))?;
         written.last.insert(block, number);
-        written.answers.push(Instant::now());
+        written.completions.push(Instant::now());
         // Read back an earlier block. Whichever path serves the read must return the last value written.
         let Some((&block, &last)) = written.last.range(number % BLOCKS..).next() else { continue };
         file.read_exact_at(block_bytes, block * STRIDE_BYTES)
             .with_context(|| format!("read after {number}"))?;
-        written.answers.push(Instant::now());
-        is_whole(block, block_bytes, last)?;
-        if ends.load(Ordering::Acquire) {
+        written.completions.push(Instant::now());
+        verify_block(block, block_bytes, last)?;
+        if stop.load(Ordering::Acquire) {
             break;
         }
     }
     Ok(written)
 }
 
-fn is_whole(block: u64, found: &[u8], last: u64) -> Result<()> {
-    ensure!(found == last.to_le_bytes().repeat(BLOCK / 8), "block {block} is {:?}, not {last}", &found[..8]);
+fn verify_block(block: u64, found: &[u8], last: u64) -> Result<()> {
+    ensure!(
+        found == last.to_le_bytes().repeat(BLOCK / 8),
+        "block {block} contains {:?}, expected {last}",
+        &found[..8]
+    );
     Ok(())
 }
 
 /// Returns the longest time that any writer waited for a completion between `from` and `to`.
 pub fn stall(all: &[WriteHistory], from: Instant, to: Instant) -> Duration {
-    let gaps = all.iter().flat_map(|written| written.answers.windows(2));
+    let gaps = all.iter().flat_map(|written| written.completions.windows(2));
     let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
     gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
@@ -137,11 +141,10 @@ fn fill(disk: &Path, device: &Path, run: u32) -> Result<PathBuf> {
         std::fs::File::create(&full).and_then(|mut file| std::io::copy(&mut std::io::repeat(1), &mut file));
     let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
     let file = OpenOptions::new().write(true).custom_flags(flags).open(device)?;
-    let mut room = vec![7; 2 * BLOCK];
+    let mut buffer = vec![7; 2 * BLOCK];
     for block in 0..64 {
         let at = BLOCKS * STRIDE_BYTES + (u64::from(run) * 64 + block) * BLOCK as u64;
-        file.write_all_at(aligned(&mut room), at)
-            .context("a write that one of both disks has no room for")?;
+        file.write_all_at(aligned(&mut buffer), at).context("a write while one of the two disks is full")?;
     }
     Ok(full)
 }
@@ -169,26 +172,26 @@ pub fn prepare(dir: &Path) -> Result<()> {
 
 pub fn drbdadm(member: &Member, line: &str) -> Result<String> {
     let name = member.name();
-    let said = member.node.command("drbdadm").env("__DRBD_NODE__", &name).args(line.split(' ')).output()?;
+    let output = member.node.command("drbdadm").env("__DRBD_NODE__", &name).args(line.split(' ')).output()?;
     ensure!(
-        said.ok(),
-        "{name}: drbdadm {line}: exit code {:?}: {}\nits log:\n{}",
-        said.code,
-        said.text(),
+        output.ok(),
+        "{name}: drbdadm {line}: exit code {:?}: {}\nlog:\n{}",
+        output.code,
+        output.text(),
         tail(member.node.log(), 40)
     );
-    Ok(said.stdout)
+    Ok(output.stdout)
 }
 
-/// Waits until the drbdadm `command` prints `words` on both nodes.
-pub fn both_say(cluster: &TestCluster<'_>, command: &str, words: &str) -> Result<()> {
+/// Waits until the drbdadm `command` prints `expected` on both nodes.
+pub fn both_say(cluster: &TestCluster<'_>, command: &str, expected: &str) -> Result<()> {
     for id in NODES {
         let (member, mut last) = (cluster.member(id), String::new());
-        let said = until(WAIT_TIMEOUT, &format!("web{id}: drbdadm {command} says {words}"), || {
+        let result = until(WAIT_TIMEOUT, &format!("web{id}: drbdadm {command} prints {expected}"), || {
             last = drbdadm(member, &format!("{command} r0"))?;
-            Ok((last.trim() == words).then_some(()))
+            Ok((last.trim() == expected).then_some(()))
         });
-        said.with_context(|| format!("it says {last:?}; its log:\n{}", tail(member.node.log(), 40)))?;
+        result.with_context(|| format!("last output: {last:?}; log:\n{}", tail(member.node.log(), 40)))?;
     }
     Ok(())
 }
@@ -199,7 +202,7 @@ fn is_encrypted(cluster: &TestCluster<'_>) -> Result<()> {
         let status: serde_json::Value =
             serde_json::from_str(&member.run("plinth replica status --json")?.stdout)?;
         let cipher = &status[0]["connection"]["encryption"];
-        ensure!(cipher.is_string(), "{}: its connection is plain: {status}", member.name());
+        ensure!(cipher.is_string(), "{}: the connection is not encrypted: {status}", member.name());
     }
     Ok(())
 }
@@ -226,7 +229,7 @@ fn iqn(id: u8) -> String {
 }
 
 pub fn both_paths(initiator: &Node) -> Result<()> {
-    until(WAIT_TIMEOUT, "both paths are there", || {
+    until(WAIT_TIMEOUT, "both paths are active", || {
         let paths = paths(initiator)?;
         Ok((paths.len() == 2 && paths.iter().all(|path| path.1 == "active")).then_some(()))
     })
@@ -239,18 +242,19 @@ fn attached_again(member: &Member) -> Result<()> {
         let path = status["attachments"][0]["path"].as_str();
         Ok(path.map(|path| readable(Path::new(path), WAIT_TIMEOUT)).transpose()?.filter(|works| *works))
     })?;
-    member.says(Duration::ZERO, &["was detached by force"])?;
+    // The replica and the attachment manager can each detach the device, and their log lines differ.
+    member.says(Duration::ZERO, &["block device ", " detached", "; its users ", "get I/O errors"])?;
     member.ok("plinth detach /dev/drbd0").map(drop)
 }
 
 /// Injects a fault and waits until the fault has ended.
-fn strike(
+fn inject_fault(
     cluster: &mut TestCluster<'_>,
-    accident: &str,
+    fault: &str,
     (run, victim): (u32, u8),
     (dir, device): (&Path, &Path),
 ) -> Result<()> {
-    match accident {
+    match fault {
         "kill -9" => {
             cluster.kill(victim)?;
             cluster.settles(&[3 - victim])?;
@@ -265,25 +269,25 @@ fn strike(
             drop(stopped);
             cluster.story.mark(format!("SIGCONT of web{victim}"));
         }
-        "a disk runs full" => {
+        "a disk fills up" => {
             let member = cluster.member(victim);
-            cluster.story.mark(format!("the disk of web{victim} runs full"));
+            cluster.story.mark(format!("the disk of web{victim} fills up"));
             let full = fill(&disk(dir, victim), device, run)?;
             let state = drbdadm(member, "dstate r0")?;
             ensure!(state.trim() == "Diskless/UpToDate", "{state}\n{}", tail(member.node.log(), 20));
             std::fs::remove_file(full)?;
-            cluster.story.mark(format!("the disk of web{victim} has room again"));
+            cluster.story.mark(format!("the disk of web{victim} has free space again"));
             drbdadm(member, "attach r0")?;
         }
-        "the replicators are cut off" => {
-            cluster.story.mark("port 7789 is closed: both are in the cluster, without a connection");
+        "the replication connection is cut" => {
+            cluster.story.mark("port 7789 is closed: both nodes stay in the cluster, but cannot replicate");
             cluster.star.close(&[REPLICATION_PORT])?;
             std::thread::sleep(OUTAGE_DURATION);
             cluster.star.close(&[])?;
             cluster.story.mark("port 7789 is open");
         }
         _ => {
-            cluster.lose("web1 and web2 lose each other", &between(&[Host(1)], &[Host(2)]))?;
+            cluster.lose("web1 and web2 lose contact", &between(&[Host(1)], &[Host(2)]))?;
             std::thread::sleep(OUTAGE_DURATION);
             cluster.heal()?;
         }
@@ -300,8 +304,8 @@ pub fn lost(world: &ClusterEnv) -> Result<()> {
     prepare(&dir)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
-    let mut cluster = world.cluster("dual", &plan)?;
+    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let mut cluster = world.cluster("dual", &spec)?;
     cluster.settles(&NODES)?;
     // Simulate a web2 that has not been upgraded yet.
     let permission = dir.join("1/root/etc/cluster/web2.plain");
@@ -312,7 +316,9 @@ pub fn lost(world: &ClusterEnv) -> Result<()> {
     }
     both_say(&cluster, "cstate", "Connected")?;
     is_encrypted(&cluster)?;
-    until(WAIT_TIMEOUT, "web2 may not be plain again", || Ok((!permission.exists()).then_some(())))?;
+    until(WAIT_TIMEOUT, "web2's permission to connect unencrypted is revoked", || {
+        Ok((!permission.exists()).then_some(()))
+    })?;
     drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
     both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
     for member in &cluster.members {
@@ -334,35 +340,39 @@ pub fn lost(world: &ClusterEnv) -> Result<()> {
     let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
     for run in 0..world.options.runs {
-        let moment = Duration::from_millis(u64::from(run) * 137 % 1000);
+        let delay = Duration::from_millis(u64::from(run) * 137 % 1000);
         let victim = NODES[run as usize % 2];
-        for accident in
-            ["the link is cut", "the replicators are cut off", "kill -9", "SIGSTOP", "a disk runs full"]
+        for fault in
+            ["the link is cut", "the replication connection is cut", "kill -9", "SIGSTOP", "a disk fills up"]
         {
-            std::thread::sleep(moment);
-            let began = Instant::now();
-            strike(&mut cluster, accident, (run, victim), (&dir, &device))?;
-            whole(&cluster).with_context(|| format!("after: {accident}"))?;
-            is_encrypted(&cluster).with_context(|| format!("after: {accident}"))?;
-            both_paths(&initiator).with_context(|| format!("after: {accident}"))?;
-            if accident == "SIGSTOP" {
+            std::thread::sleep(delay);
+            let started = Instant::now();
+            inject_fault(&mut cluster, fault, (run, victim), (&dir, &device))?;
+            whole(&cluster).with_context(|| format!("after: {fault}"))?;
+            is_encrypted(&cluster).with_context(|| format!("after: {fault}"))?;
+            both_paths(&initiator).with_context(|| format!("after: {fault}"))?;
+            if fault == "SIGSTOP" {
                 attached_again(cluster.member(victim))?;
             }
-            marks.push((accident, began, Instant::now()));
+            marks.push((fault, started, Instant::now()));
         }
     }
     let written = writers.end().with_context(|| {
-        format!("an initiator with two paths has an error; its log:\n{}", tail(initiator.log(), 200))
+        format!("the initiator saw an error despite having two paths; log:\n{}", tail(initiator.log(), 200))
     })?;
-    for (accident, from, to) in marks {
-        println!("    {accident}: requests stood still for {} ms", stall(&written, from, to).as_millis());
+    for (fault, from, to) in marks {
+        println!("    {fault}: requests stalled for {} ms", stall(&written, from, to).as_millis());
     }
     for id in NODES {
         initiator.logout(&iqn(id), &format!("{}:3260", Host(id).address()))?;
     }
     for member in &cluster.members {
         let held = member.node.command("drbdadm").env("__DRBD_NODE__", member.name()).args(["down", "r0"]);
-        ensure!(held.output()?.code == Some(11), "{}: a device was taken from its unit", member.name());
+        ensure!(
+            held.output()?.code == Some(11),
+            "{}: `drbdadm down` did not refuse a device that a LUN uses",
+            member.name()
+        );
         member.ok("tgtadm --lld iscsi --mode target --op delete --force --tid 1")?;
         drbdadm(member, "down r0")?;
     }
@@ -381,7 +391,7 @@ pub fn same(dir: &Path, written: &[WriteHistory]) -> Result<()> {
     ensure!(one == other, "the disks of both nodes differ");
     for (&block, &last) in written.iter().flat_map(|written| &written.last) {
         let at = (block * STRIDE_BYTES) as usize;
-        is_whole(block, &one[at..at + BLOCK], last)?;
+        verify_block(block, &one[at..at + BLOCK], last)?;
     }
     Ok(())
 }

@@ -9,10 +9,10 @@ use super::membership::has_lines;
 use super::quorum_disk::KILL_ORDER;
 use super::storage_server::StorageServer;
 
-/// Asserts that `text` contains all of `words`.
-pub fn has(text: &str, words: &[&str]) -> Result<()> {
-    words.iter().try_for_each(|w| {
-        ensure!(text.contains(w), "no {w:?} in:\n{text}");
+/// Asserts that `text` contains all of `expected`.
+pub fn has(text: &str, expected: &[&str]) -> Result<()> {
+    expected.iter().try_for_each(|w| {
+        ensure!(text.contains(w), "{w:?} not found in:\n{text}");
         Ok(())
     })
 }
@@ -24,27 +24,27 @@ pub fn stuck(world: &ClusterEnv) -> Result<()> {
     let since = cluster.kill(3)?;
     cluster.go_on(&[1, 2], &since)?;
     // The cluster keeps retrying.
-    until(WAIT_TIMEOUT, "the device was asked three times", || {
+    until(WAIT_TIMEOUT, "the fence device was called three times", || {
         Ok((cluster.asked()?.len() > 2).then_some(()))
     })?;
     let domain = cluster.show(1, "fence_tool ls")?;
     has_lines(&domain, &["member count  2", "victim count  1", "victim now    3", "wait state    fencing"])?;
     has(
         &cluster.show(1, "plinth cluster explain web3")?,
-        &["not proven harmless yet", "the last failure", "fence_switch"],
+        &["It is not fenced yet", "; last failure: ", "fence_switch"],
     )?;
     let one = cluster.member(1);
     let status = one.run("plinth cluster status")?;
     ensure!(status.code == Some(3), "exit code {:?}: {}", status.code, status.text());
-    has(&status.stdout, &["To be fenced", "web3"])?;
+    has(&status.stdout, &["Pending fencing", "web3"])?;
     // The other survivor reports the same.
-    has(&cluster.show(2, "plinth cluster explain")?, &["web3 is to be fenced"])?;
+    has(&cluster.show(2, "plinth cluster explain")?, &["web3 must be fenced"])?;
 
-    let not_sure = one.node.command("fence_ack_manual").arg("web3").input("yes\n").output()?;
-    ensure!(not_sure.code == Some(1) && not_sure.stdout.ends_with("Aborted.\n"), "{not_sure:?}");
+    let declined = one.node.command("fence_ack_manual").arg("web3").input("yes\n").output()?;
+    ensure!(declined.code == Some(1) && declined.stdout.ends_with("Aborted.\n"), "{declined:?}");
     cluster.mark("web1# echo absolutely | fence_ack_manual web3");
-    let sure = one.node.command("fence_ack_manual").arg("web3").input("absolutely\n").output()?;
-    ensure!(sure.ok() && sure.stdout.ends_with("Done\n"), "{sure:?}");
+    let confirmed = one.node.command("fence_ack_manual").arg("web3").input("absolutely\n").output()?;
+    ensure!(confirmed.ok() && confirmed.stdout.ends_with("Done\n"), "{confirmed:?}");
     cluster.settles(&[1, 2])?;
     for id in [1, 2] {
         has(&cluster.show(id, "fence_tool ls -n")?, &["nodeid 3 member 0 victim 0", "how override"])?;
@@ -56,52 +56,52 @@ pub fn stuck(world: &ClusterEnv) -> Result<()> {
 /// Kills the same nodes as the quorum disk test, but without a quorum disk.
 pub fn too_few(world: &ClusterEnv) -> Result<()> {
     let _storage = world.storage("san")?;
-    let plan = ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(4) };
+    let spec = ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(4) };
     // The votes of fenced nodes are no longer expected, so the cluster survives one more failure.
-    dies_out(&mut world.cluster("few", &plan)?, 2)?;
+    kill_one_by_one(&mut world.cluster("few", &spec)?, 2)?;
     let mut unfenced = world.cluster("unfenced", &ClusterSpec::nodes(4))?;
     unfenced.answer(false)?;
-    dies_out(&mut unfenced, 1).context("nobody can be fenced")
+    kill_one_by_one(&mut unfenced, 1).context("fencing fails for all nodes")
 }
 
-/// Kills nodes one by one. After more than `enough` failures, quorum is lost until the nodes return.
-fn dies_out(cluster: &mut TestCluster<'_>, enough: usize) -> Result<()> {
+/// Kills nodes one by one. After more than `tolerated` failures, quorum is lost until the nodes return.
+fn kill_one_by_one(cluster: &mut TestCluster<'_>, tolerated: usize) -> Result<()> {
     cluster.settles(&cluster.ids())?;
     let watch = cluster.watch();
     let mut left = cluster.ids();
     for (n, victim) in KILL_ORDER.into_iter().enumerate() {
         left.retain(|&id| id != victim);
         let since = cluster.kill(victim)?;
-        if n >= enough {
-            copy_error(cluster, &left)?;
+        if n >= tolerated {
+            await_quorum_loss(cluster, &left)?;
             continue;
         }
         cluster.go_on(&left, &since)?;
-        if enough > 1 {
+        if tolerated > 1 {
             cluster.settles(&left)?;
         }
     }
-    let since = cluster.mark("all start again").at;
+    let since = cluster.mark("all nodes restart").at;
     cluster.answer(true)?;
     for id in KILL_ORDER {
         cluster.launch(id)?;
     }
-    cluster.member(left[0]).says(since, &["quorum regained"]).context("all are back")?;
+    cluster.member(left[0]).says(since, &["quorum regained"]).context("all nodes have returned")?;
     cluster.settles(&cluster.ids())?;
     cluster.one_side(watch)
 }
 
 /// Waits until the survivors have lost quorum and report why.
-fn copy_error(cluster: &TestCluster<'_>, survivors: &[u8]) -> Result<()> {
-    let count = format!("There is no quorum: {} of ", survivors.len());
+fn await_quorum_loss(cluster: &TestCluster<'_>, survivors: &[u8]) -> Result<()> {
+    let count = format!("This node has no quorum: {} of ", survivors.len());
     for member in survivors.iter().map(|&id| cluster.member(id)) {
-        let what = format!("{} says {count:?}", member.name());
+        let what = format!("{} reports {count:?}", member.name());
         until(WAIT_TIMEOUT, &what, || {
             Ok(member.ok("plinth cluster explain")?.starts_with(&count).then_some(()))
         })?;
         let explained = cluster.show(member.id, "plinth cluster explain")?;
-        has(&explained, &[&count, "votes are here", "missing: node "])?;
-        ensure!(member.run("clustat -Q")?.code == Some(1), "{} says that it is quorate", member.name());
+        has(&explained, &[&count, "votes present", "missing: node "])?;
+        ensure!(member.run("clustat -Q")?.code == Some(1), "{} reports that it is quorate", member.name());
         has(&member.ok("cman_tool status")?, &["Activity blocked"])?;
         has(&member.ok("fence_tool ls")?, &["wait state    quorum"])?;
     }

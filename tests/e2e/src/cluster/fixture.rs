@@ -134,7 +134,7 @@ impl Member {
             "plinth" => self.node.plinth(&words.collect::<Vec<_>>())?.output()?,
             _ => self.node.command(program).args(words).output()?,
         };
-        ensure!(!output.timed_out, "`{command}` on {} has no end", self.name());
+        ensure!(!output.timed_out, "`{command}` on {} timed out", self.name());
         Ok(output)
     }
 
@@ -143,7 +143,7 @@ impl Member {
         let output = self.run(command)?;
         ensure!(
             output.ok(),
-            "`{command}` on {}: exit code {:?}: {}\nits log:\n{}",
+            "`{command}` on {}: exit code {:?}: {}\nlog:\n{}",
             self.name(),
             output.code,
             output.text(),
@@ -179,7 +179,9 @@ impl Member {
         let text = self.metrics(star)?;
         let value =
             |l: &str| l.strip_prefix("plinth_cluster_")?.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-        text.lines().find_map(value).with_context(|| format!("no metric {name} of {}:\n{text}", self.name()))
+        text.lines()
+            .find_map(value)
+            .with_context(|| format!("metric {name} not found on {}:\n{text}", self.name()))
     }
 
     /// Reads the daemon's log.
@@ -194,7 +196,7 @@ impl Member {
             let wanted = |l: &LogLine| l.at >= since && words.iter().all(|w| l.text.contains(w));
             Ok(self.log()?.into_iter().find(wanted))
         });
-        found.with_context(|| format!("its log:\n{}", tail(self.node.log(), 40)))
+        found.with_context(|| format!("log:\n{}", tail(self.node.log(), 40)))
     }
 
     /// Waits for a quorate view of exactly `nodes` that was current at `since` or later, and returns when it was installed.
@@ -206,7 +208,7 @@ impl Member {
             let mut now_and_later = views[later.saturating_sub(1)..].iter();
             Ok(now_and_later.find(|(_, v)| v.quorate && v.nodes == *nodes).map(|(at, _)| *at))
         });
-        found.with_context(|| format!("its log:\n{}", tail(self.node.log(), 40)))
+        found.with_context(|| format!("log:\n{}", tail(self.node.log(), 40)))
     }
 }
 
@@ -233,39 +235,39 @@ impl<'a> TestCluster<'a> {
         (star, story): (&'a StarNetwork, &'a Timeline),
         programs: &Programs,
         dir: &Path,
-        plan: &ClusterSpec,
+        spec: &ClusterSpec,
     ) -> Result<Self> {
         star.lose(&[])?;
-        (1..=plan.nodes).try_for_each(|id| star.cable(Host(id), true))?;
-        story.mark(format!("{} nodes start", plan.nodes));
+        (1..=spec.nodes).try_for_each(|id| star.cable(Host(id), true))?;
+        story.mark(format!("{} nodes start", spec.nodes));
         std::fs::create_dir_all(dir.join("agents"))?;
-        write_hosts(dir, &(1..=plan.nodes).collect::<Vec<_>>())?;
+        write_hosts(dir, &(1..=spec.nodes).collect::<Vec<_>>())?;
         let agent = dir.join("agents").join(FENCE_AGENT);
         std::fs::write(&agent, FENCE_AGENT_SCRIPT)?;
         std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755))?;
         let start = |id: u8| -> Result<Member> {
-            let home = dir.join(id.to_string());
-            let etc = home.join("root/etc");
+            let node_dir = dir.join(id.to_string());
+            let etc = node_dir.join("root/etc");
             std::fs::create_dir_all(etc.join("cluster"))?;
             std::fs::create_dir_all(etc.join("iscsi"))?;
-            std::fs::write(etc.join("cluster/cluster.conf"), plan.configuration())?;
+            std::fs::write(etc.join("cluster/cluster.conf"), spec.configuration())?;
             std::fs::write(etc.join("cluster/key"), CLUSTER_KEY)?;
             std::fs::write(etc.join("cluster/nodename"), name(id))?;
             let initiator = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:{}\n", name(id));
             std::fs::write(etc.join("iscsi/initiatorname.iscsi"), initiator)?;
             // The daemon runs the drbd.conf handlers, which need to know their host name.
-            let machine = format!("__DRBD_NODE__={}", name(id));
+            let node_variable = format!("__DRBD_NODE__={}", name(id));
             let around =
-                ["env", &machine, "unshare", "--mount", "sh", "-c", DAEMON_WRAPPER].map(str::to_owned);
-            let folder = dir.to_str().context("the folder's name must be UTF-8")?.to_owned();
+                ["env", &node_variable, "unshare", "--mount", "sh", "-c", DAEMON_WRAPPER].map(str::to_owned);
+            let dir_argument = dir.to_str().context("the directory's path must be UTF-8")?.to_owned();
             let namespace = Some(star.namespace(Host(id)));
-            let place = DaemonEnv { namespace, around: around.into_iter().chain([folder]).collect() };
-            Ok(Member { id, node: Node::start_in(programs, &home, place)? })
+            let env = DaemonEnv { namespace, around: around.into_iter().chain([dir_argument]).collect() };
+            Ok(Member { id, node: Node::start_in(programs, &node_dir, env)? })
         };
         let mut cluster = Self { star, story, members: Vec::new(), dir: dir.to_owned() };
         cluster.answer(true)?;
         let members = std::thread::scope(|scope| {
-            let threads: Vec<_> = (1..=plan.nodes).map(|id| scope.spawn(move || start(id))).collect();
+            let threads: Vec<_> = (1..=spec.nodes).map(|id| scope.spawn(move || start(id))).collect();
             let all = threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a thread panicked"))?);
             // Join all threads before reporting an error.
             all.collect::<Vec<Result<Member>>>()
@@ -275,23 +277,23 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Rewrites /etc/hosts so that only the names of these nodes resolve.
-    pub fn register_resource(&self, ids: &[u8]) -> Result<()> {
-        self.story.mark(format!("/etc/hosts has the nodes {ids:?}"));
+    pub fn set_resolvable_nodes(&self, ids: &[u8]) -> Result<()> {
+        self.story.mark(format!("/etc/hosts lists the nodes {ids:?}"));
         write_hosts(&self.dir, ids)
     }
 
     /// Sets whether the fence device succeeds from now on.
-    pub fn answer(&self, works: bool) -> Result<()> {
+    pub fn answer(&self, succeeds: bool) -> Result<()> {
         // Replace the file atomically, because an agent may be reading it.
         let (new, code) =
             (self.dir.join("code.new"), self.dir.join("agents").join(format!("{FENCE_AGENT}.code")));
-        std::fs::write(&new, if works { "0" } else { "1" })?;
+        std::fs::write(&new, if succeeds { "0" } else { "1" })?;
         Ok(std::fs::rename(new, code)?)
     }
 
     /// Makes the fence device kill the daemons of the nodes that it turns off.
     pub fn power(&self) -> Result<()> {
-        let at = self.dir.to_str().context("the folder's name must be UTF-8")?;
+        let at = self.dir.to_str().context("the directory's path must be UTF-8")?;
         Ok(std::fs::write(self.dir.join("agents").join(format!("{FENCE_AGENT}.power")), at)?)
     }
 
@@ -330,14 +332,14 @@ impl<'a> TestCluster<'a> {
         for &id in ids {
             let member = self.member(id);
             let mut last = None;
-            let what = format!("{} is in a quorate view of {ids:?}, all in use", member.name());
+            let what = format!("{} is in a quorate view of {ids:?} with all members usable", member.name());
             let settled = until(WAIT_TIMEOUT, &what, || {
                 last = member.status()?;
                 Ok(last.as_ref().filter(|s| is_settled(s, &wanted)).map(drop))
             });
-            settled.with_context(|| format!("{last:?}\nits log:\n{}", tail(member.node.log(), 40)))?;
+            settled.with_context(|| format!("{last:?}\nlog:\n{}", tail(member.node.log(), 40)))?;
         }
-        self.story.mark(format!("{ids:?} are in one quorate view, and nobody is to be fenced"));
+        self.story.mark(format!("{ids:?} are in one quorate view, and no fencing is pending"));
         Ok(())
     }
 
@@ -348,11 +350,13 @@ impl<'a> TestCluster<'a> {
 
     /// Stops a watch, and asserts from the nodes' replies and logs that there were never two quorate partitions.
     pub fn one_side(&self, watch: QuorumMonitor) -> Result<()> {
-        let words = watch.judge(self.budget()?)?;
-        ensure!(words > 0, "no node answered");
+        let replies = watch.judge(self.budget()?)?;
+        ensure!(replies > 0, "no node replied");
         let logs = self.members.iter().map(Member::log).collect::<Result<Vec<_>>>()?;
         let views = log::one_side(logs.iter().map(Vec::as_slice))?;
-        self.story.mark(format!("never two quorate sides: {views} quorate views, {words} answers of nodes"));
+        self.story.mark(format!(
+            "never two quorate partitions: {views} quorate views, {replies} replies from nodes"
+        ));
         Ok(())
     }
 
@@ -388,32 +392,32 @@ impl<'a> TestCluster<'a> {
 
     /// Runs a command that must succeed on a node, and records its output in the timeline.
     pub fn show(&self, id: u8, command: &str) -> Result<String> {
-        let began = log::now();
+        let started = log::now();
         let text = self.member(id).ok(command)?;
         let lines: String = text.lines().map(|l| format!("\n      | {}", l.trim_end())).collect();
-        self.story.mark_at(began, format!("{}# {command}{lines}", name(id)));
+        self.story.mark_at(started, format!("{}# {command}{lines}", name(id)));
         Ok(text)
     }
 
     /// Parses the daemon's logged failover budget: the time to detect a dead node, and the time to install a view without it.
-    fn promises(&self) -> Result<(Duration, Duration)> {
+    fn failover_timing(&self) -> Result<(Duration, Duration)> {
         let line = self.member(1).says(Duration::ZERO, &["failover budget: "])?.text;
         let number = |text: &str| Some(Duration::from_millis(text.split(' ').next()?.parse().ok()?));
         let read = || {
             let (view, rest) = line.split_once("failover budget: ")?.1.split_once('(')?;
             Some((number(rest)?, number(view)?))
         };
-        read().with_context(|| format!("no numbers in {line:?}"))
+        read().with_context(|| format!("cannot parse the failover budget in {line:?}"))
     }
 
     /// Returns the maximum time to detect a silent node, as logged by the daemon.
     pub fn detection(&self) -> Result<Duration> {
-        Ok(self.promises()?.0)
+        Ok(self.failover_timing()?.0)
     }
 
     /// Returns the time to install a view without a dead node, as logged by the daemon.
     pub fn budget(&self) -> Result<Duration> {
-        Ok(self.promises()?.1)
+        Ok(self.failover_timing()?.1)
     }
 
     /// Checks that every view of `ids` since then was quorate, and records their longest pause.
@@ -449,8 +453,8 @@ fn write_hosts(dir: &Path, ids: &[u8]) -> Result<()> {
 }
 
 fn is_settled(status: &ClusterStatusJson, wanted: &BTreeSet<u32>) -> bool {
-    let here = |n: &&ha_node::api::NodeStatus| n.standing != NodeStanding::Away;
-    let members: Vec<_> = status.cluster.nodes.iter().filter(here).collect();
+    let is_present = |n: &&ha_node::api::NodeStatus| n.standing != NodeStanding::Away;
+    let members: Vec<_> = status.cluster.nodes.iter().filter(is_present).collect();
     status.cluster.quorum.quorate
         && status.fencing.victims.is_empty()
         && members.iter().map(|n| n.id.0).collect::<BTreeSet<_>>() == *wanted
@@ -464,7 +468,7 @@ impl Drop for TestCluster<'_> {
             if member.node.runs()
                 && let Err(error) = member.node.kill()
             {
-                eprintln!("cannot end {}: {error:#}", member.name());
+                eprintln!("cannot kill {}: {error:#}", member.name());
             }
         }
     }

@@ -33,7 +33,8 @@ fn connect(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
 }
 
 fn session(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
-    let mut client = until(EVENT_TIMEOUT, "the target takes a login", || Ok(connect(world, initiator).ok()))?;
+    let mut client =
+        until(EVENT_TIMEOUT, "the target accepts a login", || Ok(connect(world, initiator).ok()))?;
     client.settle(LUN)?;
     Ok(client)
 }
@@ -45,12 +46,15 @@ fn register(client: &mut RawInitiator, key: u8) -> Result<()> {
 
 fn fill(disk: &Tmpfs) -> Result<()> {
     let end = std::fs::write(disk.at().join("filler"), vec![0; 1 << 20]).err();
-    ensure!(end.as_ref().is_some_and(|e| e.kind() == ErrorKind::StorageFull), "it is not full: {end:?}");
+    ensure!(
+        end.as_ref().is_some_and(|e| e.kind() == ErrorKind::StorageFull),
+        "the disk is not full: {end:?}"
+    );
     Ok(())
 }
 
 /// Checks registration, fencing of the owner and failover while no host has free space for a file.
-fn without_room(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
+fn without_free_space(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
     let owner = pair.well()?;
     for initiator in [1, 2] {
         disks.iter().try_for_each(fill)?;
@@ -60,42 +64,46 @@ fn without_room(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> R
     pair.node_mut(owner).kill()?;
     pair.takes_over(3 - owner)?;
     let keys = session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.good()?;
-    ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "other keys: {keys:02x?}");
-    ensure!(connect(world, 3).is_err(), "an initiator that has no rule logs in to the next node");
+    ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "unexpected keys: {keys:02x?}");
+    ensure!(connect(world, 3).is_err(), "an initiator without an access rule logged in after the failover");
     pair.node_mut(owner).launch()?;
     pair.well().context("a node starts on a full disk")?;
     disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
 }
 
 /// Whether libiscsi can log in as `initiator` with the given CHAP secrets of the host and the target.
-fn gets_in(world: &ClusterEnv, initiator: u32, [own, theirs]: [&str; 2]) -> Result<bool> {
+fn can_log_in(world: &ClusterEnv, initiator: u32, [host_secret, target_secret]: [&str; 2]) -> Result<bool> {
     let url = format!("iscsi://{}/{IQN}/{LUN}", ADDRESSES[0]);
-    let asked = TestCommand::new("ip")
+    let inquiry = TestCommand::new("ip")
         .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", "-i"])
         .args([format!("{INITIATOR_PREFIX}:{initiator}"), url])
         .env("LIBISCSI_CHAP_USERNAME", "host")
-        .env("LIBISCSI_CHAP_PASSWORD", format!("secret-of-{own}"))
+        .env("LIBISCSI_CHAP_PASSWORD", format!("secret-of-{host_secret}"))
         .env("LIBISCSI_CHAP_TARGET_USERNAME", "san")
-        .env("LIBISCSI_CHAP_TARGET_PASSWORD", format!("secret-of-{theirs}"));
-    Ok(asked.output()?.ok())
+        .env("LIBISCSI_CHAP_TARGET_PASSWORD", format!("secret-of-{target_secret}"));
+    Ok(inquiry.output()?.ok())
 }
 
 fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
     const RIGHT: [&str; 2] = ["the-host", "the-san"];
-    let pcs = |words: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], words].concat())?.success();
+    let pcs =
+        |arguments: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], arguments].concat())?.success();
     pcs(&[&["update", "san-target"], &ACCOUNTS[..]].concat())?;
     for moves in [false, true] {
         if moves {
             let other = Host(3 - pair.well()?).address().to_string();
             pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
         }
-        until(EVENT_TIMEOUT, "both secrets are asked for", || {
-            Ok((connect(world, 1).is_err() && gets_in(world, 1, RIGHT)?).then_some(()))
+        until(EVENT_TIMEOUT, "mutual CHAP is required", || {
+            Ok((connect(world, 1).is_err() && can_log_in(world, 1, RIGHT)?).then_some(()))
         })?;
         pair.well()?;
-        ensure!(connect(world, 1).is_err(), "a login without CHAP");
+        ensure!(connect(world, 1).is_err(), "a login without CHAP succeeded");
         for (initiator, secrets) in [(3, RIGHT), (1, ["another", RIGHT[1]]), (1, [RIGHT[0], "another"])] {
-            ensure!(!gets_in(world, initiator, secrets)?, "initiator {initiator} gets in with {secrets:?}");
+            ensure!(
+                !can_log_in(world, initiator, secrets)?,
+                "initiator {initiator} logged in with {secrets:?}"
+            );
         }
     }
     Ok(())
@@ -104,10 +112,11 @@ fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
 /// Checks that a change that cannot start is refused, DRBD's by-res device name is accepted, and a resize is not a failure.
 fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<()> {
     let owner = pair.node(pair.well()?);
-    let update =
-        |words| owner.plinth(&["pcs", "resource", "update", "san-lun1", words, "--wait=60"])?.output();
-    let wrong = update("lun=0")?;
-    ensure!(!wrong.ok() && wrong.text().contains("san-lun1 could not start"), "{}", wrong.text());
+    let update = |arguments| {
+        owner.plinth(&["pcs", "resource", "update", "san-lun1", arguments, "--wait=60"])?.output()
+    };
+    let invalid = update("lun=0")?;
+    ensure!(!invalid.ok() && invalid.text().contains("san-lun1 could not start"), "{}", invalid.text());
     let named = update("path=/dev/drbd/by-res/san/0")?;
     ensure!(named.ok(), "{}", named.text());
     let owner = pair.node(pair.well()?);
@@ -119,7 +128,7 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
         let before = last_block()?;
         disks.iter().try_for_each(|disk| File::options().write(true).open(disk)?.set_len(mib << 20))?;
         owner.plinth(&["drbdadm", "resize", "san"])?.success()?;
-        until(EVENT_TIMEOUT, "the unit has grown", || Ok(last_block().ok().filter(|now| *now > before)))?;
+        until(EVENT_TIMEOUT, "the LUN has grown", || Ok(last_block().ok().filter(|now| *now > before)))?;
         pair.well()?;
     }
     let status = owner.plinth(&["crm_mon", "-1"])?.success()?.stdout;
@@ -132,7 +141,7 @@ fn replaced(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
     let owner = pair.well()?;
     let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);
     let pcs = |what| pair.node(owner).plinth(&["pcs", "node", what, &other, "--wait=60"])?.output();
-    ensure!(pcs("standby")?.ok(), "no standby");
+    ensure!(pcs("standby")?.ok(), "`pcs node standby` failed");
     let bytes = disk.metadata()?.len();
     File::create(disk)?.set_len(bytes)?;
     pcs("unstandby")?;
@@ -156,8 +165,8 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
     pair.made(1, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))?;
     let fewer = pair.init(1, &options)?;
-    ensure!(!fewer.ok() && fewer.stderr.contains("other access rules"), "{}", fewer.text());
-    without_room(world, &mut pair, &states).with_context(|| pair.logs())?;
+    ensure!(!fewer.ok() && fewer.stderr.contains("different access rules"), "{}", fewer.text());
+    without_free_space(world, &mut pair, &states).with_context(|| pair.logs())?;
     changed(world, &pair, &disks).with_context(|| pair.logs())?;
     replaced(&pair, &disks, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))
         .with_context(|| pair.logs())?;

@@ -68,7 +68,7 @@ fn register(world: &ClusterEnv) -> Result<()> {
 }
 
 /// Checks that `plinth ha init` refuses to destroy data, and that a dry run changes nothing.
-fn is_careful(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
+fn init_protects_data(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
     for id in [1, 2] {
         std::fs::OpenOptions::new().write(true).open(disk(dir, id))?.write_all_at(EXISTING_DATA.0, 4096)?;
     }
@@ -77,26 +77,26 @@ fn is_careful(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
         .open(disk(dir, 1))?
         .write_all_at(EXISTING_DATA.0, EXISTING_DATA.1)?;
     let before = [1, 2].map(|id| std::fs::read(disk(dir, id)).ok());
-    for (more, words) in [
-        ("", "--keep-data serves them"),
+    for (more, expected) in [
+        ("", "use --keep-data to serve it"),
         ("--keep-data", "10.79.0.2: "),
         ("--keep-data --overwrite --dry-run", "create-md"),
     ] {
-        let said = pair.init(1, &format!("{options} {more}"))?;
+        let output = pair.init(1, &format!("{options} {more}"))?;
         ensure!(
-            said.ok() == more.contains("dry") && said.text().contains(words),
+            output.ok() == more.contains("dry") && output.text().contains(expected),
             "init {more}: {}",
-            said.text()
+            output.text()
         );
     }
     ensure!(before == [1, 2].map(|id| std::fs::read(disk(dir, id)).ok()), "a disk was changed");
     let roots = [pair.node(1), pair.node(2), &pair.third].map(|node| node.root().join("etc/cluster"));
-    ensure!(!roots.iter().any(|folder| folder.exists()), "files were written");
+    ensure!(!roots.iter().any(|directory| directory.exists()), "files were written");
     Ok(())
 }
 
 /// A node that was paused during a takeover must not answer its pending commands with an error or with data.
-fn stands_still(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
+fn pause_owner(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
     let mut client = session(world)?;
     let stopped = PauseGuard::new(pair.node(owner).pid()?)?;
     for _ in 0..4 {
@@ -108,10 +108,10 @@ fn stands_still(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> 
         match client.receive() {
             Ok(pdu) => ensure!(
                 pdu.head[3] != CHECK_CONDITION && pdu.opcode() != 0x25,
-                "an answer of before: {:02x?}",
+                "the paused node answered a stale command: {:02x?}",
                 pdu.head
             ),
-            Err(e) if is_timeout(&e) => bail!("the old connection was not ended"),
+            Err(e) if is_timeout(&e) => bail!("the old connection was not closed"),
             Err(_) => return Ok(()),
         }
     }
@@ -122,13 +122,13 @@ fn is_timeout(error: &anyhow::Error) -> bool {
     matches!(kind, Some(std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut))
 }
 
-fn strike(world: &ClusterEnv, pair: &mut HaPair<'_>, accident: &str, owner: u8) -> Result<()> {
+fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u8) -> Result<()> {
     let other = 3 - owner;
-    match accident {
+    match fault {
         "a move" | "a move back" => pair.move_to(other),
         "kill -9" | "SIGTERM" | "kill -9 of the other node" => {
-            let victim = if accident.contains("other") { other } else { owner };
-            if accident == "SIGTERM" {
+            let victim = if fault.contains("other") { other } else { owner };
+            if fault == "SIGTERM" {
                 pair.node_mut(victim).stop()?;
             } else {
                 pair.node_mut(victim).kill()?;
@@ -142,11 +142,11 @@ fn strike(world: &ClusterEnv, pair: &mut HaPair<'_>, accident: &str, owner: u8) 
             std::thread::sleep(Duration::from_millis(300));
             pair.power_off(owner)?;
             pair.takes_over(other)?;
-            let end = idle.receive().err().context("an idle session got something")?;
+            let end = idle.receive().err().context("an idle session received a PDU")?;
             ensure!(!is_timeout(&end), "an idle connection was not reset");
             pair.power_on(owner)
         }
-        "SIGSTOP" => stands_still(world, pair, owner),
+        "SIGSTOP" => pause_owner(world, pair, owner),
         _ => {
             world.star.lose(&between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
             pair.takes_over(other)?;
@@ -156,7 +156,7 @@ fn strike(world: &ClusterEnv, pair: &mut HaPair<'_>, accident: &str, owner: u8) 
 }
 
 /// Injects the faults under load, and prints a table of the stalls.
-fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, accidents: &[&str]) -> Result<()> {
+fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]) -> Result<()> {
     let (_, device) = pair.log_in()?;
     register(world)?;
     let before = identity(world)?;
@@ -167,31 +167,28 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, accidents: &[&s
     let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
     for run in 0..world.options.runs {
-        for &accident in accidents {
+        for &fault in faults {
             let owner = pair.well()?;
             std::thread::sleep(FAULT_DELAY + Duration::from_millis(u64::from(run) * 137 % 500));
-            world.story.mark(format!("{accident}, with the service on node {owner}"));
-            let began = Instant::now();
-            strike(world, pair, accident, owner)
+            world.story.mark(format!("{fault}, with the service on node {owner}"));
+            let started = Instant::now();
+            inject_fault(world, pair, fault, owner)
                 .and_then(|()| pair.well())
-                .with_context(|| accident.to_owned())?;
-            ensure!(
-                identity(world)? == before,
-                "after {accident} the disk is another one, or its registration"
-            );
-            marks.push((accident, began, Instant::now()));
+                .with_context(|| fault.to_owned())?;
+            ensure!(identity(world)? == before, "the disk's identity or registration changed after {fault}");
+            marks.push((fault, started, Instant::now()));
         }
     }
     let written =
         writers.end().with_context(|| format!("the initiator's log:\n{}", tail(pair.initiator.log(), 60)))?;
-    println!("    | accident | times | longest stall, median ms | worst ms |\n    |---|---:|---:|---:|");
-    for accident in accidents {
-        let own = marks.iter().filter(|mark| mark.0 == *accident);
+    println!("    | fault | runs | longest stall, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for fault in faults {
+        let own = marks.iter().filter(|mark| mark.0 == *fault);
         let mut stalls: Vec<u128> =
             own.map(|(_, from, to)| stall(&written, *from, *to).as_millis()).collect();
         stalls.sort_unstable();
         println!(
-            "    | {accident} | {} | {} | {} |",
+            "    | {fault} | {} | {} | {} |",
             stalls.len(),
             stalls[stalls.len() / 2],
             stalls[stalls.len() - 1]
@@ -203,34 +200,38 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, accidents: &[&s
 }
 
 /// Tests the HA target with a witness and two addresses.
-pub fn with_witness(world: &ClusterEnv, accidents: &[&str]) -> Result<()> {
+pub fn with_witness(world: &ClusterEnv, faults: &[&str]) -> Result<()> {
     let (mut pair, dir) = start(world, "survives")?;
     let options =
         format!("--address {}/24 --witness {} {TOKEN_OPTION}", ADDRESSES[1], WITNESS_HOST.address());
-    is_careful(&pair, &dir, &options)?;
-    let said = pair.made(1, &format!("{options} --keep-data --overwrite"))?;
+    init_protects_data(&pair, &dir, &options)?;
+    let output = pair.made(1, &format!("{options} --keep-data --overwrite"))?;
     ensure!(
-        said.contains("10.79.0.2# drbdadm -- --force create-md san"),
-        "it does not say what it did:\n{said}"
+        output.contains("10.79.0.2# drbdadm -- --force create-md san"),
+        "init does not list the commands that it ran:\n{output}"
     );
     let owner = pair.well()?;
     let again = pair.made(2, &format!("{options} --overwrite"))?;
     ensure!(
-        again.contains("All of it was there") && pair.well()? == owner,
-        "a second init did something:\n{again}"
+        again.contains("Everything was already set up") && pair.well()? == owner,
+        "a second init made changes:\n{again}"
     );
     let at = format!("iscsi://{}", Host(3 - owner).address());
-    let asked = TestCommand::new("ip")
+    let inquiry = TestCommand::new("ip")
         .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", &format!("{at}/{IQN}/1")])
         .output()?;
-    ensure!(asked.text().contains("Service unavailable"), "the node that waits says: {}", asked.text());
+    ensure!(
+        inquiry.text().contains("Service unavailable"),
+        "unexpected response from the standby node: {}",
+        inquiry.text()
+    );
     pair.node(owner).command("tgt-admin").args(["--delete", "ALL", "--force"]).success()?;
-    ensure!(pair.log_in()?.0 == 2, "a discovery does not name both addresses");
+    ensure!(pair.log_in()?.0 == 2, "discovery does not list both addresses");
     pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
-    endure(world, &mut pair, &dir, accidents)?;
-    let mut kept = vec![0; EXISTING_DATA.0.len()];
-    std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut kept, EXISTING_DATA.1)?;
-    ensure!(kept == EXISTING_DATA.0, "the data of before are lost");
+    endure(world, &mut pair, &dir, faults)?;
+    let mut preserved = vec![0; EXISTING_DATA.0.len()];
+    std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut preserved, EXISTING_DATA.1)?;
+    ensure!(preserved == EXISTING_DATA.0, "the existing data was lost");
     Ok(())
 }
 
@@ -259,7 +260,7 @@ pub fn with_quorum_disk(world: &ClusterEnv) -> Result<()> {
         pair.node(id).login(QUORUM_IQN, &portal)?;
         let devices = pair.node(id).plinth(&["devices"])?.success()?.stdout;
         let by_id = devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/"));
-        by_id.context("the disk has no name")?.clone_into(&mut name);
+        by_id.context("the disk has no by-id name")?.clone_into(&mut name);
     }
     pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN_OPTION}"))?;
     pair.well()?;

@@ -24,7 +24,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         cluster.member(1).ok("dlm_tool leave again")?;
     }
     orphaned(&cluster, &dir)?;
-    crosswise(&cluster, &dir)?;
+    deadlock(&cluster, &dir)?;
     left(&cluster, &dir)?;
     cut_off(&cluster, &dir)
 }
@@ -36,14 +36,14 @@ fn holder(cluster: &TestCluster<'_>, node: u8, name: &str, script: &str, dir: &P
 }
 
 /// Waits for a script to write its PID to a file, and returns the PID.
-fn process(file: &PathBuf) -> Result<Pid> {
-    until(WAIT_TIMEOUT, &format!("{} has a process", file.display()), || {
+fn await_pid(file: &PathBuf) -> Result<Pid> {
+    until(WAIT_TIMEOUT, &format!("{} contains a PID", file.display()), || {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         Ok(text.strip_suffix('\n').and_then(|pid| Pid::from_raw(pid.parse().ok()?)))
     })
 }
 
-fn runs(pid: Pid) -> bool {
+fn is_running(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
@@ -54,29 +54,32 @@ fn orphaned(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("orphan");
     let mut killed =
         holder(cluster, 1, "kept", &format!("echo $$ > {}; exec sleep 600", file.display()), dir)?;
-    let uses = process(&file)?;
+    let holder_pid = await_pid(&file)?;
     killed.0.kill()?;
     killed.0.wait()?;
     let waits = |_| {
         cluster.member(1).node.plinth(&["lock", "kept", "--", "true"])?.background(&dir.join("waits.log"))
     };
     let mut waiting = (0..WAITING_COMMANDS).map(waits).collect::<Result<Vec<ChildGuard>>>()?;
-    until(WAIT_TIMEOUT, "all of them wait", || {
+    until(WAIT_TIMEOUT, "all commands are waiting", || {
         let all = cluster.member(1).ok("plinth dlm status")?;
-        Ok(all.contains(&format!("{} of them this node's", WAITING_COMMANDS + 1)).then_some(()))
+        Ok(all.contains(&format!("{} of them its own", WAITING_COMMANDS + 1)).then_some(()))
     })?;
     let early = cluster.member(2).run("plinth lock -n kept -- true")?;
-    ensure!(early.code == Some(75) && runs(uses), "the lock was taken from a command that runs: {early:?}");
-    kill_process(uses, Signal::KILL)?;
+    ensure!(
+        early.code == Some(75) && is_running(holder_pid),
+        "the lock was taken from a running command: {early:?}"
+    );
+    kill_process(holder_pid, Signal::KILL)?;
     for one in &mut waiting {
-        let (status, is_late) = one.wait(WAIT_TIMEOUT)?;
-        ensure!(status.success() && !is_late, "one that waited ended with {status}");
+        let (status, timed_out) = one.wait(WAIT_TIMEOUT)?;
+        ensure!(status.success() && !timed_out, "a waiting command exited with {status}");
     }
     Ok(())
 }
 
 /// Two commands each hold a lock and request the other's. One of them must be chosen as the deadlock victim.
-fn crosswise(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+fn deadlock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let plinth = our_binary()?;
     let both = |node: u8, own: &'static str, other: &'static str| {
         let (at, plinth) = (dir.display(), plinth.display());
@@ -91,33 +94,41 @@ fn crosswise(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
         codes.push(one.wait(WAIT_TIMEOUT)?.0.code());
     }
     codes.sort_unstable();
-    ensure!(codes == [Some(0), Some(75)], "one of two gives way: {codes:?}");
+    ensure!(codes == [Some(0), Some(75)], "exactly one command must be the deadlock victim: {codes:?}");
     // Node 3 has not joined any lockspace.
-    let said = cluster.member(3).ok("plinth dlm explain")?;
-    let names = ["a deadlock: process", "wants left as EX", "wants right as EX", "gives way"];
-    ensure!(names.iter().all(|part| said.contains(part)), "a third node does not name the circle: {said}");
+    let output = cluster.member(3).ok("plinth dlm explain")?;
+    let expected = [
+        " ago: deadlock: process",
+        "requests left in mode EX",
+        "requests right in mode EX",
+        "was chosen as the victim",
+    ];
+    ensure!(
+        expected.iter().all(|part| output.contains(part)),
+        "a third node does not report the deadlock: {output}"
+    );
     Ok(())
 }
 
 /// A node leaves gracefully and is not fenced. Its lock holders must exit before other nodes get their locks, and holders on
 /// other nodes must be unaffected by the membership change.
 fn left(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
-    let mut calm = holder(cluster, 1, "calm", "sleep 600", dir)?;
+    let mut unaffected = holder(cluster, 1, "calm", "sleep 600", dir)?;
     for name in ["watched", "unwatched"] {
         let file = dir.join(name);
         let script = format!("trap '' TERM; echo $$ > {}; while :; do sleep 0.1; done", file.display());
         let mut stubborn = holder(cluster, 2, name, &script, dir)?;
-        let uses = process(&file)?;
+        let holder_pid = await_pid(&file)?;
         if name == "unwatched" {
             stubborn.0.kill()?;
         }
         cluster.member(2).ok("cman_tool leave")?;
         cluster.member(1).ok(&format!("plinth lock -t 50 {name} -- true"))?;
-        ensure!(!runs(uses), "two had the lock {name}");
+        ensure!(!is_running(holder_pid), "two commands held the lock {name} concurrently");
         cluster.member(2).ok("cman_tool join -w -q")?;
         cluster.settles(&[1, 2, 3])?;
     }
-    ensure!(calm.runs(), "a command was ended since another node came and went");
+    ensure!(unaffected.runs(), "a command was terminated because another node left and rejoined");
     Ok(())
 }
 
@@ -126,12 +137,12 @@ fn cut_off(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("child");
     let mut lost =
         holder(cluster, 3, "lost", &format!("sleep 600 & echo $! > {}; wait", file.display()), dir)?;
-    let child = process(&file)?;
+    let child = await_pid(&file)?;
     let pairs = [1, 2].into_iter().flat_map(|id| [(Host(id), Host(3)), (Host(3), Host(id))]);
     cluster.lose("web3 is cut off", &pairs.collect::<Vec<_>>())?;
     let (status, _) = lost.wait(WAIT_TIMEOUT)?;
-    ensure!(status.code() == Some(75), "a command without quorum ended with {status}");
-    ensure!(!runs(child), "what it had started still runs");
+    ensure!(status.code() == Some(75), "a command without quorum exited with {status}");
+    ensure!(!is_running(child), "the command's child process is still running");
     let fresh = cluster.member(3).run("plinth lock -n -l fresh a -- true")?;
     ensure!(fresh.code == Some(75) && fresh.stderr.contains("no quorum"), "{fresh:?}");
     cluster.heal()

@@ -16,19 +16,19 @@ const ROUNDS: u32 = 10;
 pub fn taken(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("locks", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
-    counted(world, &cluster)?;
+    concurrent_increments(world, &cluster)?;
     has_lines(
         &cluster.show(1, "dlm_tool ls")?,
         &["dlm lockspaces", "name          plinth", "flags         0x00000000", "members       1 2 3"],
     )?;
     cluster.member(1).ok("plinth lock --set-value seven level -- true")?;
     let read = cluster.member(2).ok("plinth lock -m PR level -- printenv PLINTH_LOCK_VALUE")?;
-    ensure!(read == "seven\n", "the value block says {read:?}");
-    outlived(&mut cluster)
+    ensure!(read == "seven\n", "unexpected value block: {read:?}");
+    holder_node_dies(&mut cluster)
 }
 
 /// All nodes increment a counter concurrently. Without the lock, some increments would be lost.
-fn counted(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
+fn concurrent_increments(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
     let count = world.scratch.at().join("locks/count");
     std::fs::write(&count, "0")?;
     let script = world.scratch.at().join("locks/count.sh");
@@ -43,42 +43,45 @@ fn counted(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Result<()> {
         all.into_iter().try_for_each(|one| one.join().ok().context("a thread panicked")?)
     })?;
     let found = std::fs::read_to_string(&count)?;
-    ensure!(found.trim() == (3 * ROUNDS).to_string(), "{found} of {} were counted", 3 * ROUNDS);
+    ensure!(found.trim() == (3 * ROUNDS).to_string(), "the counter is {found}, expected {}", 3 * ROUNDS);
     Ok(())
 }
 
 /// The node that holds a lock dies. The lock is granted again only after that node has been fenced.
-fn outlived(cluster: &mut TestCluster<'_>) -> Result<()> {
+fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
     cluster.answer(false)?;
     let holder = &cluster.member(3).node;
     let held = holder.plinth(&["lock", "vg", "--", "sleep", "600"])?;
     thread::scope(|scope| {
         let holds = scope.spawn(move || held.output());
         let one = cluster.member(1);
-        until(WAIT_TIMEOUT, "node 3 has the lock", || {
+        until(WAIT_TIMEOUT, "node 3 holds the lock", || {
             Ok(one.ok("plinth dlm why vg")?.contains("vg is held").then_some(()))
         })?;
         let busy = one.run("plinth lock -t 0 vg -- true")?;
-        ensure!(busy.code == Some(75), "the lock was taken from a command that runs: {busy:?}");
+        ensure!(busy.code == Some(75), "the lock was taken from a running command: {busy:?}");
         has(&cluster.show(1, "plinth dlm why vg")?, &["vg is held as EX by process", "(sleep) on node 3"])?;
         let since = cluster.mark("kill -9 of web3, which holds the lock");
         kill(cluster.member(3).node.pid()?)?;
-        let ended = holds.join().ok().context("a thread panicked")??;
-        ensure!(ended.code == Some(75), "its command goes on without the lock: {ended:?}");
+        let output = holds.join().ok().context("a thread panicked")??;
+        ensure!(output.code == Some(75), "the command continued without the lock: {output:?}");
         one.says(since.at, &["fencing node \"web3\""])?;
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
-        has(&early.stderr, &["vg is not granted before the fencing of node 3"])?;
+        has(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
         has(&cluster.show(1, "plinth dlm why vg")?, &["the fencing of node 3"])?;
-        has(&cluster.show(2, "plinth dlm explain")?, &["Recovery waits for the fencing of node 3"])?;
+        has(&cluster.show(2, "plinth dlm explain")?, &["Recovery is waiting for the fencing of node 3"])?;
         cluster.answer(true)?;
         one.ok("plinth lock -t 50 vg -- true")?;
-        has(&cluster.show(1, "dlm_tool dump")?, &["left 3; to be fenced 3", "plinth node 3 is harmless"])?;
+        has(
+            &cluster.show(1, "dlm_tool dump")?,
+            &["left 3; to be fenced 3", "plinth node 3 was fenced or has left"],
+        )?;
         Ok(())
     })
 }
 
 fn kill(pid: u32) -> Result<()> {
-    let pid = rustix::process::Pid::from_raw(i32::try_from(pid)?).context("no process")?;
+    let pid = rustix::process::Pid::from_raw(i32::try_from(pid)?).context("invalid PID")?;
     Ok(rustix::process::kill_process(pid, rustix::process::Signal::KILL)?)
 }

@@ -45,13 +45,13 @@ pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [LogLine]>) -> Result<usi
     let mut all: BTreeMap<(u64, u32), View> = BTreeMap::new();
     for found in logs.into_iter().flatten().filter_map(view) {
         let known = all.entry(found.id).or_insert_with(|| found.clone());
-        ensure!(*known == found, "one view, two contents: {known:?} and {found:?}");
+        ensure!(*known == found, "nodes disagree about a view: {known:?} and {found:?}");
     }
     let quorate: Vec<&View> = all.values().filter(|v| v.quorate).collect();
     for pair in quorate.windows(2) {
         let (before, after) = (pair[0], pair[1]);
         ensure!(before.id.0 < after.id.0, "two quorate views in one epoch: {before:?} and {after:?}");
-        ensure!(!before.nodes.is_disjoint(&after.nodes), "two quorate sides: {before:?} and {after:?}");
+        ensure!(!before.nodes.is_disjoint(&after.nodes), "two quorate partitions: {before:?} and {after:?}");
     }
     Ok(quorate.len())
 }

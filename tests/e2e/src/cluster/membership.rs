@@ -11,7 +11,7 @@ use super::log::LogLine;
 /// Asserts that `text` contains these lines, ignoring trailing whitespace.
 pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
     for wanted in lines {
-        ensure!(text.lines().any(|l| l.trim_end() == *wanted), "no line {wanted:?} in:\n{text}");
+        ensure!(text.lines().any(|l| l.trim_end() == *wanted), "line {wanted:?} not found in:\n{text}");
     }
     Ok(())
 }
@@ -29,27 +29,27 @@ pub fn together(world: &ClusterEnv) -> Result<()> {
         member.ok("cman_tool wait -q -t 60")?;
     }
     cluster.settles(&[1, 2, 3, 4, 5])?;
-    shown(&cluster)?;
+    check_tool_output(&cluster)?;
     let (leaver, others) = (cluster.member(3), [1, 2, 4, 5]);
     cluster.show(3, "cman_tool leave")?;
     cluster.settles(&others)?;
     ensure!(letters(&cluster, 1)? == "MMXMM", "{}", cluster.member(1).ok("cman_tool nodes")?);
-    let gone = leaver.run("cman_tool status")?;
-    ensure!(gone.code == Some(1) && gone.stderr.contains("is it running ?"), "{gone:?}");
+    let after_leave = leaver.run("cman_tool status")?;
+    ensure!(after_leave.code == Some(1) && after_leave.stderr.contains("is it running ?"), "{after_leave:?}");
     cluster.show(3, "cman_tool join -w -q -t 60")?;
     cluster.settles(&cluster.ids())?;
     ensure!(letters(&cluster, 5)? == "MMMMM", "{}", cluster.member(5).ok("cman_tool nodes")?);
     for id in [5, 4, 3, 2] {
         cluster.show(id, "cman_tool leave remove")?;
-        cluster.settles(&(1..id).collect::<Vec<_>>()).context("the others left for good")?;
+        cluster.settles(&(1..id).collect::<Vec<_>>()).context("after the other nodes left permanently")?;
     }
     has_lines(&cluster.show(1, "cman_tool status")?, &["Expected votes: 1", "Total votes: 1", "Quorum: 1"])?;
-    ensure!(cluster.asked()?.is_empty(), "somebody who left was fenced: {:?}", cluster.asked()?);
+    ensure!(cluster.asked()?.is_empty(), "a node that left gracefully was fenced: {:?}", cluster.asked()?);
     Ok(())
 }
 
 /// Checks that the tools' output has the format that cman users know.
-fn shown(cluster: &TestCluster<'_>) -> Result<()> {
+fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
     let one = cluster.member(1);
     let status = cluster.show(1, "cman_tool status")?;
     has_lines(
@@ -112,17 +112,20 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
         let since = since.at;
         cluster.member(1).says(since, &[EXPECTED_LOG_LINES[EXPECTED_LOG_LINES.len() - 1]])?;
         steps(&cluster.member(1).log()?, since, &EXPECTED_LOG_LINES)?;
-        cluster.member(1).says(since, &["[TOTEM] the link to web5 is lost"])?;
+        cluster.member(1).says(since, &["[TOTEM] lost the link to web5"])?;
         cluster.settles(&survivors)?;
         cluster.launch(5)?;
         cluster.settles(&all)?;
     }
     cluster.one_side(watch)?;
-    let asked = cluster.asked()?;
-    ensure!(asked.iter().all(|a| a.ends_with("web5")), "others were fenced: {asked:?}");
+    let fence_requests = cluster.asked()?;
+    ensure!(
+        fence_requests.iter().all(|a| a.ends_with("web5")),
+        "other nodes were fenced: {fence_requests:?}"
+    );
     times.sort();
     cluster.story.mark(format!(
-        "a view without it after {} ms (median of {}; at most {}), the budget is {}",
+        "new view after {} ms (median of {} runs; maximum {} ms); the budget is {} ms",
         times[times.len() / 2].as_millis(),
         times.len(),
         times[times.len() - 1].as_millis(),
@@ -131,14 +134,14 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
     Ok(())
 }
 
-/// Returns the first lines after `since` that start with `words`, in that order. Does not wait.
-pub fn steps(lines: &[LogLine], since: Duration, words: &[&str]) -> Result<Vec<LogLine>> {
+/// Returns the first lines after `since` that start with `prefixes`, in that order. Does not wait.
+pub fn steps(lines: &[LogLine], since: Duration, prefixes: &[&str]) -> Result<Vec<LogLine>> {
     let mut rest = lines.iter().filter(|l| l.at >= since);
-    let step = |word: &&str| {
-        rest.find(|l| l.text.starts_with(*word)).cloned().with_context(|| {
+    let step = |prefix: &&str| {
+        rest.find(|l| l.text.starts_with(*prefix)).cloned().with_context(|| {
             let all: Vec<&str> = lines.iter().filter(|l| l.at >= since).map(|l| l.text.as_str()).collect();
-            format!("no {word:?} where it belongs in:\n{}", all.join("\n"))
+            format!("{prefix:?} is missing or out of order in:\n{}", all.join("\n"))
         })
     };
-    words.iter().map(step).collect()
+    prefixes.iter().map(step).collect()
 }

@@ -47,28 +47,28 @@ use fixture::{ClusterSpec, TestCluster};
 use storage_server::StorageServer;
 use timeline::Timeline;
 
-/// How the cases of clusters are run.
+/// Options of the cluster tests.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterOptions {
-    /// How often a node of a cluster is killed, how often each partition happens, and how long the loads of GFS2 are
+    /// Number of times that each node kill and each partition is repeated; also scales the GFS2 workloads
     #[arg(long, default_value_t = 1)]
     pub runs: u32,
-    /// The seed of the first round of overlapping failures; `--runs` is the number of rounds
+    /// Seed of the first round of overlapping failures; `--runs` sets the number of rounds
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// The POSIX suite, the random loads and the locks of GFS2 run on a clustered volume of a shared LUN, not on a file
+    /// Run the GFS2 POSIX suite, random workloads and lock tests on a clustered volume on a shared LUN instead of a file
     #[arg(long)]
     pub on_volume: bool,
-    /// The HA target's endurance is also shown to a stock kernel's initiator, in qemu
+    /// Also run the HA target's endurance tests with a stock kernel's initiator, in QEMU
     #[arg(long)]
     pub kernel: bool,
-    /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
+    /// Token timeout of the endurance clusters in milliseconds; increase it on a busy host
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
-    /// The faults that the four nodes of docs/start/cluster-tutorials.md meet under load: `all`, or beginnings of their names with commas between them
+    /// Faults to inject under load into the four nodes of docs/start/cluster-tutorials.md: `all`, or comma-separated name prefixes
     #[arg(long, value_delimiter = ',', default_value = tutorials::DEFAULT_FAULTS)]
     pub faults: Vec<String>,
-    /// Also upgrades a cluster of this commit or tag, which is built for that
+    /// Also test upgrades from this commit or tag, which is built first
     #[arg(long, value_name = "REVISION")]
     pub release: Option<String>,
 }
@@ -100,8 +100,8 @@ impl ClusterEnv {
     }
 
     /// Starts a cluster with its files in the directory `name`.
-    fn cluster(&self, name: &str, plan: &ClusterSpec) -> Result<TestCluster<'_>> {
-        TestCluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), plan)
+    fn cluster(&self, name: &str, spec: &ClusterSpec) -> Result<TestCluster<'_>> {
+        TestCluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), spec)
     }
 }
 
@@ -194,7 +194,7 @@ fn run(
     let result = body(&world);
     let saved = logs(&world).and_then(|logs| {
         world.story.tell(&logs)?;
-        keep(&logs, &testkit::suite::logs()?)
+        save_logs(&logs, &testkit::suite::logs()?)
     });
     result.and(saved)
 }
@@ -222,7 +222,7 @@ fn logs(world: &ClusterEnv) -> Result<Vec<DaemonLog>> {
 }
 
 /// Saves the logs as `CLUSTER-NODE.log` in the directory `to`.
-fn keep(logs: &[DaemonLog], to: &Path) -> Result<()> {
+fn save_logs(logs: &[DaemonLog], to: &Path) -> Result<()> {
     for log in logs {
         std::fs::copy(&log.path, to.join(format!("{}-{}.log", log.cluster, log.by)))?;
     }

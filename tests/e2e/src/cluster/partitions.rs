@@ -16,20 +16,16 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let watch = cluster.watch();
     for _ in 0..world.options.runs.max(1) {
         let halves = between(&[2, 4].map(Host), &[1, 3, 5].map(Host));
-        without(&cluster, "the network falls into halves", &[2, 4], &halves)?;
-        two_and_two_and_one(&cluster).context("three parts")?;
-        one_of_two(&cluster, "web5 does not hear web2", &one_way(&[Host(2)], &[Host(5)]))?;
-        one_of_two(
-            &cluster,
-            "web2 and web5 lose each other, and nobody else",
-            &between(&[Host(2)], &[Host(5)]),
-        )?;
+        without(&cluster, "the network splits in two", &[2, 4], &halves)?;
+        two_and_two_and_one(&cluster).context("three partitions")?;
+        one_of_two(&cluster, "web5 does not receive from web2", &one_way(&[Host(2)], &[Host(5)]))?;
+        one_of_two(&cluster, "only web2 and web5 lose contact", &between(&[Host(2)], &[Host(5)]))?;
         let four = [1, 2, 3, 5].map(Host);
-        without(&cluster, "web4 is deaf: it hears nobody", &[4], &one_way(&four, &[Host(4)]))?;
-        without(&cluster, "web4 is mute: nobody hears it", &[4], &one_way(&[Host(4)], &four))?;
+        without(&cluster, "web4 receives from no node", &[4], &one_way(&four, &[Host(4)]))?;
+        without(&cluster, "no node receives from web4", &[4], &one_way(&[Host(4)], &four))?;
         let alone = between(&[Host(1)], &[2, 3, 4, 5].map(Host));
         without(&cluster, "web1 is cut off", &[1], &alone)?;
-        flapping(&cluster).context("a cable that comes and goes")?;
+        flapping(&cluster).context("a flapping link")?;
     }
     cluster.one_side(watch)
 }
@@ -37,12 +33,12 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
 /// Heals the network and waits for all nodes. Only nodes in `lost` may appear in the fence requests after the first `since`.
 fn heal(cluster: &TestCluster<'_>, lost: &[u8], since: usize) -> Result<()> {
     cluster.heal()?;
-    cluster.settles(&cluster.ids()).context("after it was healed")?;
-    let asked = cluster.asked()?.split_off(since);
+    cluster.settles(&cluster.ids()).context("after the network was healed")?;
+    let fence_requests = cluster.asked()?.split_off(since);
     let spared = |a: &&String| !lost.iter().any(|&id| a.ends_with(&cluster.member(id).name()));
     ensure!(
-        !asked.iter().any(|a| spared(&a)),
-        "of {lost:?} some were to be fenced, and these were: {asked:?}"
+        !fence_requests.iter().any(|a| spared(&a)),
+        "only {lost:?} may be fenced, but the fence requests were {fence_requests:?}"
     );
     Ok(())
 }
@@ -55,66 +51,66 @@ fn blocked(cluster: &TestCluster<'_>, ids: &[u8]) -> Result<()> {
         let status = member.ok("cman_tool status")?;
         ensure!(status.contains("Activity blocked"), "{status}");
     }
-    cluster.story.mark(format!("{ids:?} say that they are not quorate"));
+    cluster.story.mark(format!("{ids:?} report that they are not quorate"));
     Ok(())
 }
 
 /// Cuts the links in `pairs`, and asserts that the nodes in `lost` are excluded while the others continue.
 fn without(cluster: &TestCluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)]) -> Result<()> {
     let others: Vec<u8> = cluster.ids().into_iter().filter(|id| !lost.contains(id)).collect();
-    let asked = cluster.asked()?.len();
+    let fence_requests = cluster.asked()?.len();
     let since = cluster.lose(what, pairs)?;
-    let gone = cluster.go_on(&others, &since).and_then(|_| {
+    let result = cluster.go_on(&others, &since).and_then(|_| {
         blocked(cluster, lost)?;
         cluster.settles(&others)?;
-        heal(cluster, lost, asked)
+        heal(cluster, lost, fence_requests)
     });
-    gone.with_context(|| what.to_owned())
+    result.with_context(|| what.to_owned())
 }
 
 /// No partition has a majority.
 fn two_and_two_and_one(cluster: &TestCluster<'_>) -> Result<()> {
-    let asked = cluster.asked()?.len();
+    let fence_requests = cluster.asked()?.len();
     let (some, others, last) = ([1, 2].map(Host), [3, 4].map(Host), [Host(5)]);
     let lost = [between(&some, &others), between(&some, &last), between(&others, &last)].concat();
-    cluster.lose("the network falls into three parts", &lost)?;
+    cluster.lose("the network splits in three", &lost)?;
     blocked(cluster, &cluster.ids())?;
-    heal(cluster, &[], asked)
+    heal(cluster, &[], fence_requests)
 }
 
 /// Exactly one of web2 and web5 must be excluded, and no other node.
 fn one_of_two(cluster: &TestCluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
-    let asked = cluster.asked()?.len();
+    let fence_requests = cluster.asked()?.len();
     let since = cluster.lose(what, lost)?;
-    let sides = [[1, 2, 3, 4], [1, 3, 4, 5]];
-    let as_views = sides.map(|side| side.map(u32::from).into_iter().collect::<BTreeSet<u32>>());
-    let went = until(WAIT_TIMEOUT, "a quorate view without one of the two", || {
+    let partitions = [[1, 2, 3, 4], [1, 3, 4, 5]];
+    let as_views = partitions.map(|side| side.map(u32::from).into_iter().collect::<BTreeSet<u32>>());
+    let winner = until(WAIT_TIMEOUT, "a quorate view without one of the two", || {
         let lines = cluster.member(3).log()?;
         let views = lines.iter().filter(|l| l.at >= since.at).filter_map(super::log::view);
         Ok(views.filter(|v| v.quorate).find_map(|v| as_views.iter().position(|side| *side == v.nodes)))
     })?;
-    cluster.go_on(&sides[went], &since)?;
-    cluster.settles(&sides[went])?;
-    heal(cluster, &[2, 5], asked)
+    cluster.go_on(&partitions[winner], &since)?;
+    cluster.settles(&partitions[winner])?;
+    heal(cluster, &[2, 5], fence_requests)
 }
 
 fn flapping(cluster: &TestCluster<'_>) -> Result<()> {
-    let (host, others, asked) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
-    let since = cluster.mark("web5's cable comes and goes");
+    let (host, others, fence_requests) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
+    let since = cluster.mark("web5's link flaps");
     // Outages shorter than, close to and longer than the failure detection time.
     for ms in [300, 900, 1100, 1500, 2500] {
-        cluster.story.mark(format!("it is out for {ms} ms"));
+        cluster.story.mark(format!("the link is down for {ms} ms"));
         cluster.star.cable(host, false)?;
         std::thread::sleep(Duration::from_millis(ms));
         cluster.star.cable(host, true)?;
         std::thread::sleep(Duration::from_millis(400));
     }
     cluster.stayed_quorate(&others, &since)?;
-    cluster.settles(&cluster.ids()).context("the cable is whole")?;
-    let since = cluster.mark("it is out for good");
+    cluster.settles(&cluster.ids()).context("after the link was restored")?;
+    let since = cluster.mark("the link stays down");
     cluster.star.cable(host, false)?;
-    let gone = cluster.go_on(&others, &since).and_then(|_| cluster.settles(&others));
+    let result = cluster.go_on(&others, &since).and_then(|_| cluster.settles(&others));
     cluster.star.cable(host, true)?;
-    gone?;
-    heal(cluster, &[5], asked)
+    result?;
+    heal(cluster, &[5], fence_requests)
 }

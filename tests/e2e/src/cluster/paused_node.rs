@@ -38,21 +38,21 @@ pub fn stopped(world: &ClusterEnv) -> Result<()> {
     cluster.settles(&[1, 2, 3])?;
     let three = cluster.member(3);
     StorageServer::import(three, DATA_IQN, true)?.context("the disk is not attached")?;
-    stands_still(&cluster, &storage, false).context("the others can tell it")?;
-    stands_still(&cluster, &storage, true).context("only the storage can tell it")
+    pause_and_resume(&cluster, &storage, false).context("the other nodes can report the eviction")?;
+    pause_and_resume(&cluster, &storage, true).context("only the storage can report the eviction")
 }
 
 /// Pauses web3 for twice the detection time while a program on it writes. After resuming, web3 can reach the storage, and also
 /// the other nodes unless `alone` is set.
-fn stands_still(cluster: &TestCluster<'_>, storage: &StorageServer, alone: bool) -> Result<()> {
+fn pause_and_resume(cluster: &TestCluster<'_>, storage: &StorageServer, alone: bool) -> Result<()> {
     let three = cluster.member(3);
     let log = three.node.log().with_file_name("writer.log");
     let mut writer = writer(&attached(three)?.device, &log)?;
-    let content = || std::fs::read(&storage.data).context("the file behind the disk");
+    let content = || std::fs::read(&storage.data).context("cannot read the disk's backing file");
     let empty = content()?;
-    until(WAIT_TIMEOUT, "something is written", || Ok((content()? != empty).then_some(())))?;
+    until(WAIT_TIMEOUT, "the writer modifies the disk", || Ok((content()? != empty).then_some(())))?;
 
-    let since = cluster.mark("SIGSTOP of web3, with writes on their way");
+    let since = cluster.mark("SIGSTOP of web3, with writes in flight");
     let stopped = PauseGuard::new(three.node.pid()?)?;
     cluster.go_on(&[1, 2], &since)?;
     cluster.settles(&[1, 2])?;
@@ -60,29 +60,29 @@ fn stands_still(cluster: &TestCluster<'_>, storage: &StorageServer, alone: bool)
     // From here on, other nodes may use the blocks that web3 was writing.
     let fenced = content()?;
     std::thread::sleep((since.at + cluster.detection()? * 2).saturating_sub(now()));
-    ensure!(writer.runs(), "the writer ended while its node stood still:\n{}", tail(&log, 20));
+    ensure!(writer.runs(), "the writer exited while its node was paused:\n{}", tail(&log, 20));
     if alone {
-        cluster.lose("web3 loses the other nodes", &between(&[Host(3)], &[Host(1), Host(2)]))?;
+        cluster.lose("web3 loses contact with the other nodes", &between(&[Host(3)], &[Host(1), Host(2)]))?;
     }
-    let goes_on = cluster.mark("SIGCONT of web3").at;
+    let resumed_at = cluster.mark("SIGCONT of web3").at;
     drop(stopped);
 
     let (status, killed) = writer.wait(WAIT_TIMEOUT)?;
     ensure!(!killed && !status.success(), "writes of a fenced node succeed: {status}, {killed}");
-    let said = std::fs::read_to_string(&log)?;
-    let error = said.lines().rfind(|l| l.contains("error")).unwrap_or_default();
-    cluster.story.mark(format!("the program that wrote ended with {status}: {error}"));
+    let writer_log = std::fs::read_to_string(&log)?;
+    let error = writer_log.lines().rfind(|l| l.contains("error")).unwrap_or_default();
+    cluster.story.mark(format!("the writer exited with {status}: {error}"));
     if alone {
-        three.says(goes_on, &["the storage refuses this node"])?;
+        three.says(resumed_at, &["the storage refuses this node"])?;
     }
-    three.says(goes_on, &["this node was evicted from its cluster: its iSCSI sessions end"])?;
+    three.says(resumed_at, &["this node was evicted from its cluster; ending its iSCSI sessions"])?;
     ensure!(content()? == fenced, "a write of a fenced node reached the storage");
-    cluster.story.mark("the disk holds what it held when web3 was fenced");
+    cluster.story.mark("the disk is unchanged since web3 was fenced");
     cluster.heal()?;
-    cluster.settles(&[1, 2, 3]).context("it comes back")?;
-    let shown: serde_json::Value = serde_json::from_str(&three.run("plinth status --json")?.stdout)?;
-    let evicted = &shown["evicted"];
-    ensure!(evicted["back"] == true, "plinth status does not tell that it was evicted: {evicted}");
+    cluster.settles(&[1, 2, 3]).context("web3 rejoins")?;
+    let node_status: serde_json::Value = serde_json::from_str(&three.run("plinth status --json")?.stdout)?;
+    let evicted = &node_status["evicted"];
+    ensure!(evicted["back"] == true, "plinth status does not report the eviction: {evicted}");
     cluster.story.mark(format!("plinth status --json on web3: \"evicted\": {evicted}"));
     // The node's new incarnation may use the disk.
     let again = attached(three)?.device;

@@ -13,15 +13,15 @@ use super::membership::{has_lines, steps};
 use super::storage_server::{LABEL, QUORUM_IQN, StorageServer};
 
 /// Waits until `cman_tool status` on a node has these lines.
-fn shows(cluster: &TestCluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
+fn await_status_lines(cluster: &TestCluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
     let member = cluster.member(id);
     let mut last = String::new();
     let what = format!("{} shows {lines:?}", member.name());
-    let shown = until(WAIT_TIMEOUT, &what, || {
+    let result = until(WAIT_TIMEOUT, &what, || {
         last = member.ok("cman_tool status")?;
         Ok(has_lines(&last, lines).is_ok().then_some(()))
     });
-    shown.with_context(|| last)
+    result.with_context(|| last)
 }
 
 /// The nodes to kill, in order.
@@ -34,14 +34,14 @@ const FULL_CLUSTER_STATUS: [&str; 5] =
 fn with_disk<'a>(world: &'a ClusterEnv, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
     let storage = world.storage(&format!("san-{name}"))?;
     let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
-    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(4) };
-    let cluster = world.cluster(name, &plan)?;
+    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(4) };
+    let cluster = world.cluster(name, &spec)?;
     cluster.settles(&cluster.ids())?;
     for member in &cluster.members {
         StorageServer::import(member, QUORUM_IQN, false)?;
     }
     for id in cluster.ids() {
-        shows(&cluster, id, &FULL_CLUSTER_STATUS)?;
+        await_status_lines(&cluster, id, &FULL_CLUSTER_STATUS)?;
     }
     cluster.show(4, "cman_tool status")?;
     Ok((storage, cluster))
@@ -56,12 +56,12 @@ pub fn halves(world: &ClusterEnv) -> Result<()> {
     // The master is web1 or web2. In the second scenario, these two also lose access to the disk.
     let no_disk = [&cut[..], &between(&low.map(Host), &[STORAGE])].concat();
     for (what, lost, winners, losers) in [
-        ("the network falls into halves", cut, low, high),
-        ("the same, and web1 and web2 lose the disk", no_disk, high, low),
+        ("the network splits in two", cut, low, high),
+        ("the network splits in two, and web1 and web2 lose the disk", no_disk, high, low),
     ] {
         cluster.lose(what, &lost)?;
         cluster.settles(&winners).with_context(|| format!("{winners:?} without {losers:?}"))?;
-        shows(&cluster, winners[0], &["Quorum device votes: 2"])?;
+        await_status_lines(&cluster, winners[0], &["Quorum device votes: 2"])?;
         for id in losers {
             ensure!(
                 cluster.member(id).run("clustat -Q")?.code == Some(1),
@@ -69,8 +69,8 @@ pub fn halves(world: &ClusterEnv) -> Result<()> {
             );
         }
         cluster.heal()?;
-        cluster.settles(&cluster.ids()).with_context(|| format!("{losers:?} come back"))?;
-        shows(&cluster, losers[0], &FULL_CLUSTER_STATUS)?;
+        cluster.settles(&cluster.ids()).with_context(|| format!("{losers:?} rejoin"))?;
+        await_status_lines(&cluster, losers[0], &FULL_CLUSTER_STATUS)?;
     }
     cluster.one_side(watch)
 }
@@ -80,37 +80,37 @@ pub fn three_die(world: &ClusterEnv, victims: [u8; 3]) -> Result<()> {
     let (_storage, mut cluster) = with_disk(world, &victims.map(|id| id.to_string()).concat())?;
     let mut left = cluster.ids();
     let watch = cluster.watch();
-    comes_and_goes(&cluster, left[1])?;
+    leave_and_rejoin(&cluster, left[1])?;
     for victim in victims {
         left.retain(|&id| id != victim);
         let since = cluster.kill(victim)?.at;
-        cluster.settles(&left).with_context(|| format!("after the death of web{victim}"))?;
+        cluster.settles(&left).with_context(|| format!("after web{victim} was killed"))?;
         fenced(&cluster, &left, victim, since)?;
-        shows(&cluster, left[0], &["Quorum device votes: 2"])?;
+        await_status_lines(&cluster, left[0], &["Quorum device votes: 2"])?;
     }
     cluster.show(left[0], "cman_tool status")?;
-    ensure!(cluster.member(left[0]).run("clustat -Q")?.code == Some(0), "the last one is not quorate");
+    ensure!(cluster.member(left[0]).run("clustat -Q")?.code == Some(0), "the last node is not quorate");
     for id in victims {
         cluster.launch(id)?;
     }
-    shows(&cluster, left[0], &FULL_CLUSTER_STATUS).context("all are back")?;
+    await_status_lines(&cluster, left[0], &FULL_CLUSTER_STATUS).context("all nodes have returned")?;
     cluster.settles(&cluster.ids())?;
     cluster.one_side(watch)
 }
 
 /// A node leaves gracefully and rejoins without any fencing.
-fn comes_and_goes(cluster: &TestCluster<'_>, id: u8) -> Result<()> {
+fn leave_and_rejoin(cluster: &TestCluster<'_>, id: u8) -> Result<()> {
     let since = cluster.mark(format!("web{id} leaves")).at;
     cluster.show(id, "cman_tool leave")?;
     let others: Vec<u8> = cluster.ids().into_iter().filter(|&other| other != id).collect();
     cluster.settles(&others)?;
-    shows(cluster, others[0], &["Nodes: 3", "Quorum device votes: 2", "Total votes: 5"])?;
+    await_status_lines(cluster, others[0], &["Nodes: 3", "Quorum device votes: 2", "Total votes: 5"])?;
     cluster.show(id, "cman_tool join -w -q -t 60")?;
     cluster.settles(&cluster.ids())?;
-    shows(cluster, id, &FULL_CLUSTER_STATUS)?;
+    await_status_lines(cluster, id, &FULL_CLUSTER_STATUS)?;
     let lines = cluster.member(others[0]).log()?;
     let fenced = lines.iter().find(|l| l.at >= since && l.text.contains("fencing node"));
-    ensure!(fenced.is_none(), "who left was fenced: {fenced:?}");
+    ensure!(fenced.is_none(), "a node that left gracefully was fenced: {fenced:?}");
     Ok(())
 }
 
@@ -119,9 +119,9 @@ fn fenced(cluster: &TestCluster<'_>, survivors: &[u8], victim: u8, since: Durati
     let (one, name) = (cluster.member(survivors[0]), cluster.member(victim).name());
     let (last, fencing) =
         (format!("fenced: fence {name:?} success"), format!("fenced: fencing node {name:?}"));
-    let not_there = format!("fenced: {name} not a cluster member after 0 sec post_fail_delay");
+    let not_a_member = format!("fenced: {name} not a cluster member after 0 sec post_fail_delay");
     one.says(since, &[&last])?;
-    let lines = steps(&one.log()?, since, &["[CLM] Members Left:", &not_there, &fencing, &last])?;
+    let lines = steps(&one.log()?, since, &["[CLM] Members Left:", &not_a_member, &fencing, &last])?;
     let evicted = one.says(since, &[&format!("qdiskd: Node {victim} evicted")])?;
     let after = |line: &LogLine| line.at.saturating_sub(since).as_millis();
     cluster.story.mark(format!(

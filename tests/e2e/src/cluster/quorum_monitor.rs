@@ -23,11 +23,11 @@ const DOWN_THRESHOLD: Duration = Duration::from_millis(500);
 struct QuorumSample {
     node: u32,
     /// When the request was sent. The reply describes a state at some later time.
-    asked: Instant,
+    sent_at: Instant,
     /// When the reply arrived.
     at: Instant,
     /// The node's total run-queue wait time at that point.
-    stood: Duration,
+    delay: Duration,
     epoch: u64,
     quorate: bool,
     members: BTreeSet<u32>,
@@ -35,37 +35,40 @@ struct QuorumSample {
 
 /// The polling threads, which stop when this is dropped.
 pub struct QuorumMonitor {
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
-    words: mpsc::Receiver<QuorumSample>,
+    samples: mpsc::Receiver<QuorumSample>,
 }
 
-fn ask(node: u32, root: &Root, over: &AtomicBool, tell: &mpsc::Sender<QuorumSample>) {
+fn poll_node(node: u32, root: &Root, stop: &AtomicBool, sender: &mpsc::Sender<QuorumSample>) {
     let mut client = None;
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         std::thread::sleep(POLL_INTERVAL);
         if client.is_none() {
             client = ControlClient::connect(root).ok();
         }
         let Some(open) = &mut client else { continue };
-        let asked = Instant::now();
-        let Ok(said) = open.call::<ClusterStatus>("cluster.status", &serde_json::json!({}), DOWN_THRESHOLD)
+        let sent_at = Instant::now();
+        let Ok(status) = open.call::<ClusterStatus>("cluster.status", &serde_json::json!({}), DOWN_THRESHOLD)
         else {
             client = None;
             continue;
         };
         let members =
-            said.nodes.iter().filter(|n| n.standing != NodeStanding::Away).map(|n| n.id.0).collect();
-        let (epoch, quorate) = (said.generation, said.quorum.quorate);
+            status.nodes.iter().filter(|n| n.standing != NodeStanding::Away).map(|n| n.id.0).collect();
+        let (epoch, quorate) = (status.generation, status.quorum.quorate);
         let at = Instant::now();
-        if tell.send(QuorumSample { node, asked, at, stood: stood(root), epoch, quorate, members }).is_err() {
+        if sender
+            .send(QuorumSample { node, sent_at, at, delay: run_queue_delay(root), epoch, quorate, members })
+            .is_err()
+        {
             return;
         }
     }
 }
 
 /// Returns the daemon's run-queue wait time, or zero if the daemon is gone.
-fn stood(root: &Root) -> Duration {
+fn run_queue_delay(root: &Root) -> Duration {
     let pid = std::fs::read_to_string(root.join("/run/plinth/plinthd.pid")).ok();
     pid.and_then(|pid| scheduling_delay::stood(pid.trim().parse().ok()?).ok()).unwrap_or_default()
 }
@@ -73,67 +76,70 @@ fn stood(root: &Root) -> Duration {
 impl QuorumMonitor {
     /// Starts polling the nodes with these root directories.
     pub fn begin(nodes: impl IntoIterator<Item = (u32, Root)>) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let (tell, words) = mpsc::channel();
+        let stop = Arc::new(AtomicBool::new(false));
+        let (sender, samples) = mpsc::channel();
         let thread = |(node, root): (u32, Root)| {
-            let (over, tell) = (Arc::clone(&over), tell.clone());
-            std::thread::spawn(move || ask(node, &root, &over, &tell))
+            let (stop, sender) = (Arc::clone(&stop), sender.clone());
+            std::thread::spawn(move || poll_node(node, &root, &stop, &sender))
         };
         let threads = nodes.into_iter().map(thread).collect();
-        Self { over, threads, words }
+        Self { stop, threads, samples }
     }
 
     /// Stops polling, and asserts that no node claimed quorum for longer than `limit` after others had formed a view without it.
     /// Returns the number of replies.
     pub fn judge(mut self, limit: Duration) -> Result<usize> {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            thread.join().map_err(|_| anyhow!("a thread that asks nodes panicked"))?;
+            thread.join().map_err(|_| anyhow!("a polling thread panicked"))?;
         }
-        let mut words: Vec<QuorumSample> = self.words.try_iter().collect();
-        words.sort_by_key(|w| w.at);
-        check(&words, limit)?;
-        Ok(words.len())
+        let mut samples: Vec<QuorumSample> = self.samples.try_iter().collect();
+        samples.sort_by_key(|s| s.at);
+        check(&samples, limit)?;
+        Ok(samples.len())
     }
 }
 
 impl Drop for QuorumMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
     }
 }
 
-/// Implements the check of [`QuorumMonitor::judge`]. `words` must be sorted by time.
-fn check(words: &[QuorumSample], limit: Duration) -> Result<()> {
+/// Implements the check of [`QuorumMonitor::judge`]. `samples` must be sorted by time.
+fn check(samples: &[QuorumSample], limit: Duration) -> Result<()> {
     // The first reply of each quorate view.
     let mut views: Vec<&QuorumSample> = Vec::new();
     // Each node's replies since its last gap.
     let mut run: BTreeMap<u32, Vec<&QuorumSample>> = BTreeMap::new();
-    for word in words {
-        let run = run.entry(word.node).or_default();
-        if run.last().is_some_and(|last| word.at - last.at > DOWN_THRESHOLD) {
+    for sample in samples {
+        let run = run.entry(sample.node).or_default();
+        if run.last().is_some_and(|last| sample.at - last.at > DOWN_THRESHOLD) {
             run.clear();
         }
-        run.push(word);
-        if !word.quorate {
+        run.push(sample);
+        if !sample.quorate {
             continue;
         }
-        if let Some(known) = views.iter().find(|v| v.epoch == word.epoch) {
-            ensure!(known.members == word.members, "one epoch, two quorate views: {known:?} and {word:?}");
+        if let Some(known) = views.iter().find(|v| v.epoch == sample.epoch) {
+            ensure!(
+                known.members == sample.members,
+                "two quorate views in one epoch: {known:?} and {sample:?}"
+            );
         } else {
-            views.push(word);
+            views.push(sample);
         }
-        let Some(others) = views.iter().find(|v| v.epoch > word.epoch && !v.members.contains(&word.node))
+        let Some(others) = views.iter().find(|v| v.epoch > sample.epoch && !v.members.contains(&sample.node))
         else {
             continue;
         };
         // Count only the time in which the others had a new view and this node could run.
-        let Some(first) = run.iter().find(|w| w.at >= others.at) else { continue };
-        let both = word.asked.saturating_duration_since(first.at);
-        let stood = word.stood.saturating_sub(first.stood);
+        let Some(first) = run.iter().find(|s| s.at >= others.at) else { continue };
+        let overlap = sample.sent_at.saturating_duration_since(first.at);
+        let delay = sample.delay.saturating_sub(first.delay);
         ensure!(
-            both <= limit + stood,
-            "two quorate sides for {both:?}, {stood:?} of it without a processor: {others:?} and {word:?}"
+            overlap <= limit + delay,
+            "two quorate partitions for {overlap:?}, including {delay:?} of scheduling delay: {others:?} and {sample:?}"
         );
     }
     Ok(())
@@ -146,32 +152,32 @@ mod tests {
     #[test]
     fn node_that_stays_quorate_after_exclusion_is_detected() {
         let begin = Instant::now();
-        let word = |node, ms, epoch, members: &[u32]| QuorumSample {
+        let sample = |node, ms, epoch, members: &[u32]| QuorumSample {
             node,
-            asked: begin + Duration::from_millis(ms),
+            sent_at: begin + Duration::from_millis(ms),
             at: begin + Duration::from_millis(ms),
-            stood: Duration::ZERO,
+            delay: Duration::ZERO,
             epoch,
             quorate: true,
             members: members.iter().copied().collect(),
         };
-        let mut words = vec![word(1, 0, 1, &[1, 2, 3]), word(2, 100, 2, &[2, 3])];
-        words.extend((1..10).map(|n| word(1, n * 100, 1, &[1, 2, 3])));
-        words.sort_by_key(|w| w.at);
-        assert!(check(&words, Duration::from_secs(1)).is_ok());
-        assert!(check(&words, Duration::from_millis(700)).is_err());
+        let mut samples = vec![sample(1, 0, 1, &[1, 2, 3]), sample(2, 100, 2, &[2, 3])];
+        samples.extend((1..10).map(|n| sample(1, n * 100, 1, &[1, 2, 3])));
+        samples.sort_by_key(|s| s.at);
+        assert!(check(&samples, Duration::from_secs(1)).is_ok());
+        assert!(check(&samples, Duration::from_millis(700)).is_err());
         // For a node that could not run, the limit starts when it can run again.
-        words.truncate(2);
-        words.extend((50..54).map(|n| word(1, n * 100, 1, &[1, 2, 3])));
-        assert!(check(&words, Duration::from_millis(700)).is_ok());
+        samples.truncate(2);
+        samples.extend((50..54).map(|n| sample(1, n * 100, 1, &[1, 2, 3])));
+        assert!(check(&samples, Duration::from_millis(700)).is_ok());
         // Time spent waiting for a CPU does not count either.
-        let mut slow = words.clone();
+        let mut slow = samples.clone();
         slow.extend(
             (54..66)
-                .map(|n| QuorumSample { stood: Duration::from_secs(1), ..word(1, n * 100, 1, &[1, 2, 3]) }),
+                .map(|n| QuorumSample { delay: Duration::from_secs(1), ..sample(1, n * 100, 1, &[1, 2, 3]) }),
         );
         assert!(check(&slow, Duration::from_millis(700)).is_ok());
-        words.push(word(3, 9000, 2, &[1, 2, 3]));
-        assert!(check(&words, Duration::from_millis(700)).is_err());
+        samples.push(sample(3, 9000, 2, &[1, 2, 3]));
+        assert!(check(&samples, Duration::from_millis(700)).is_err());
     }
 }

@@ -35,7 +35,7 @@ impl PacketCapture {
     pub fn open() -> Result<Self> {
         let (family, kind) = (AddressFamily::PACKET, SocketType::DGRAM);
         let socket = socket_with(family, kind, SocketFlags::CLOEXEC, protocol(ETH_P_ALL));
-        let socket = socket.context("a packet socket needs root")?;
+        let socket = socket.context("a packet socket requires root")?;
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(Duration::from_millis(100)))?;
         Ok(Self(socket))
     }
@@ -43,26 +43,28 @@ impl PacketCapture {
     /// Captures the cluster's datagrams with their IP headers for `time`. A datagram may appear more than once.
     pub fn hear(&self, time: Duration) -> Result<Vec<Vec<u8>>> {
         let end = Instant::now() + time;
-        let (mut heard, mut buffer) = (Vec::new(), vec![0; 65_536]);
+        let (mut captured, mut buffer) = (Vec::new(), vec![0; 65_536]);
         while Instant::now() < end {
             match recv(&self.0, &mut buffer, RecvFlags::empty()) {
-                Ok((n, _)) if is_ours(&buffer[..n]) => heard.push(without_sum(&buffer[..n])),
+                Ok((n, _)) if is_cluster_datagram(&buffer[..n]) => {
+                    captured.push(without_checksum(&buffer[..n]));
+                }
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(e) => return Err(e.into()),
             }
         }
-        Ok(heard)
+        Ok(captured)
     }
 }
 
-fn is_ours(packet: &[u8]) -> bool {
+fn is_cluster_datagram(packet: &[u8]) -> bool {
     let head = packet.first().map_or(0, |b| usize::from(b & 15) * 4);
     packet.get(9) == Some(&UDP) && packet.get(head + 2..head + 4) == Some(&PORT.to_be_bytes()[..])
 }
 
 /// Clears a datagram's UDP checksum. On a virtual link the checksum is offloaded and not filled in yet, and it would be wrong for
 /// a modified datagram.
-fn without_sum(packet: &[u8]) -> Vec<u8> {
+fn without_checksum(packet: &[u8]) -> Vec<u8> {
     let (mut packet, sum) = (packet.to_vec(), usize::from(packet[0] & 15) * 4 + 6);
     if let Some(bytes) = packet.get_mut(sum..sum + 2) {
         bytes.fill(0);
@@ -98,7 +100,7 @@ impl RawSender {
     pub fn open() -> Result<Self> {
         // ip(7): with IPPROTO_RAW, the caller supplies the IP header.
         let socket = socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, protocol(255));
-        Ok(Self(socket.context("a raw socket needs root")?, Cell::new(0)))
+        Ok(Self(socket.context("a raw socket requires root")?, Cell::new(0)))
     }
 
     /// Sends a packet to the destination in its header, no faster than a node can read.
@@ -111,7 +113,7 @@ impl RawSender {
         match sendto(&self.0, packet, SendFlags::empty(), &to) {
             // A packet that does not fit in the buffers is dropped, as on any network.
             Ok(_) | Err(Errno::NOBUFS | Errno::AGAIN) => Ok(()),
-            Err(e) => Err(e).with_context(|| format!("{} bytes to {to}", packet.len())),
+            Err(e) => Err(e).with_context(|| format!("cannot send {} bytes to {to}", packet.len())),
         }
     }
 }
@@ -123,11 +125,11 @@ mod tests {
     #[test]
     fn cluster_datagrams_are_recognized() {
         let packet = datagram(Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2), b"words");
-        assert!(is_ours(&packet) && &packet[PAYLOAD_OFFSET..] == b"words");
+        assert!(is_cluster_datagram(&packet) && &packet[PAYLOAD_OFFSET..] == b"words");
         assert_eq!(receiver(&packet), Some(Ipv4Addr::new(10, 0, 0, 2)));
         let mut summed = packet.clone();
         summed[26] = 1;
-        assert_eq!(without_sum(&summed), packet);
-        assert!(!is_ours(&packet[..PAYLOAD_OFFSET - 6]) && !is_ours(&[]));
+        assert_eq!(without_checksum(&summed), packet);
+        assert!(!is_cluster_datagram(&packet[..PAYLOAD_OFFSET - 6]) && !is_cluster_datagram(&[]));
     }
 }

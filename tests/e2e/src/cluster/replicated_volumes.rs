@@ -26,8 +26,8 @@ const EXTENDED_OFFSET: u64 = 11 << 20;
 
 /// Returns the names of all LVs that a node sees, with a trailing `a` for those that are active on it.
 fn volumes(member: &Member) -> Result<Vec<String>> {
-    let said = member.ok("lvs --noheadings --separator : -o lv_name,lv_active vg0")?;
-    let mut all: Vec<String> = said.lines().map(|line| line.trim().replace("active", "a")).collect();
+    let output = member.ok("lvs --noheadings --separator : -o lv_name,lv_active vg0")?;
+    let mut all: Vec<String> = output.lines().map(|line| line.trim().replace("active", "a")).collect();
     all.sort();
     Ok(all)
 }
@@ -35,7 +35,7 @@ fn volumes(member: &Member) -> Result<Vec<String>> {
 fn both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
     for member in &cluster.members {
         let seen = volumes(member)?;
-        ensure!(seen == expected, "{} sees {seen:?}, not {expected:?}", member.name());
+        ensure!(seen == expected, "{} sees {seen:?}, expected {expected:?}", member.name());
     }
     Ok(())
 }
@@ -52,15 +52,15 @@ fn detach(member: &Member) -> Result<()> {
 }
 
 fn write(device: &File, at: u64, byte: u8) -> Result<()> {
-    let mut room = vec![byte; 2 * BLOCK];
-    device.write_all_at(aligned(&mut room), at).with_context(|| format!("a write at {at}"))
+    let mut buffer = vec![byte; 2 * BLOCK];
+    device.write_all_at(aligned(&mut buffer), at).with_context(|| format!("cannot write at offset {at}"))
 }
 
 fn has(device: &File, at: u64, byte: u8) -> Result<()> {
-    let mut room = vec![0; 2 * BLOCK];
-    let block = aligned(&mut room);
-    device.read_exact_at(block, at).with_context(|| format!("a read at {at}"))?;
-    ensure!(*block == [byte; BLOCK], "at {at} is {:?}, not {byte}", &block[..8]);
+    let mut buffer = vec![0; 2 * BLOCK];
+    let block = aligned(&mut buffer);
+    device.read_exact_at(block, at).with_context(|| format!("cannot read at offset {at}"))?;
+    ensure!(*block == [byte; BLOCK], "offset {at} contains {:?}, expected {byte}", &block[..8]);
     Ok(())
 }
 
@@ -71,11 +71,11 @@ fn extended(cluster: &TestCluster<'_>) -> Result<()> {
     has(&two, 0, 1)?;
     cluster.member(1).ok("lvextend -L 12M vg0/shared")?;
     let devices: serde_json::Value = serde_json::from_str(&cluster.member(2).ok("plinth devices --json")?)?;
-    let is_it =
+    let is_match =
         |device: &serde_json::Value| device["name"] == "/dev/vg0/shared" && device["size_bytes"] == 12 << 20;
     ensure!(
-        devices.as_array().is_some_and(|all| all.iter().any(is_it)),
-        "the other node has another size: {devices}"
+        devices.as_array().is_some_and(|all| all.iter().any(is_match)),
+        "the other node reports a different size: {devices}"
     );
     // The kernel learns the new size slightly later.
     for mut device in [&one, &two] {
@@ -89,16 +89,16 @@ fn extended(cluster: &TestCluster<'_>) -> Result<()> {
     cluster.members.iter().try_for_each(detach)
 }
 
-/// Asserts that the command fails with a message containing `words`.
-pub fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
+/// Asserts that the command fails with a message containing `expected`.
+pub fn is_refused(member: &Member, command: &str, expected: &str) -> Result<()> {
     let refused = member.run(command)?;
     let text = refused.text();
-    ensure!(refused.code == Some(5) && text.contains(words), "{command} on {}: {text}", member.name());
+    ensure!(refused.code == Some(5) && text.contains(expected), "{command} on {}: {text}", member.name());
     Ok(())
 }
 
 /// Once a shared volume is active exclusively on one node, the other node cannot activate or remove it.
-fn rights(cluster: &TestCluster<'_>) -> Result<()> {
+fn exclusive_activation(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
     both_see(cluster, &["shared:a"])?;
@@ -136,8 +136,8 @@ fn renamed(cluster: &TestCluster<'_>) -> Result<()> {
     let before = one.ok("plinth attach /dev/vg0/shared")?;
     two.ok("lvrename vg0 shared other")?;
     let after = one.ok("plinth attach /dev/vg0/other")?;
-    ensure!(before == after, "it was {before}, and is {after}");
-    std::fs::read(Path::new(after.trim())).context("its block device cannot be read")?;
+    ensure!(before == after, "the block device changed from {before} to {after}");
+    std::fs::read(Path::new(after.trim())).context("cannot read the renamed volume's block device")?;
     one.ok("plinth detach /dev/vg0/other")?;
     two.ok("lvrename vg0 other shared").map(drop)
 }
@@ -169,11 +169,16 @@ fn settings(dir: &Path) -> Result<()> {
 fn only_primaries_have_it(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     for (member, expected) in [(one, "/dev/drbd0"), (two, "")] {
-        let said = member.run("pvs -a --noheadings -o pv_name")?;
-        ensure!(said.ok() && said.text().trim() == expected, "pvs on {}: {}", member.name(), said.text());
+        let output = member.run("pvs -a --noheadings -o pv_name")?;
+        ensure!(
+            output.ok() && output.text().trim() == expected,
+            "pvs on {}: {}",
+            member.name(),
+            output.text()
+        );
     }
     let below = dir.join("disk2/image");
-    is_refused(two, &format!("pvremove -ff -y {}", below.display()), "/dev/drbd0 lies on it")?;
+    is_refused(two, &format!("pvremove -ff -y {}", below.display()), "it is a backing device of /dev/drbd0")?;
     is_refused(two, "pvcreate -ff -y /dev/drbd0", "secondary")?;
     is_refused(two, "lvcreate -an -l1 vg0", "not found")
 }
@@ -186,8 +191,8 @@ fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sh", "-c", &script];
     let holder = one.node.plinth(&program)?.background(&dir.join("global.log"))?;
     until(WAIT_TIMEOUT, "node 1 holds the global lock", || {
-        let why = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
-        Ok(why.stdout.contains("(sh) on node 1").then_some(()))
+        let explanation = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
+        Ok(explanation.stdout.contains("(sh) on node 1").then_some(()))
     })?;
     for command in [
         "pvcreate /dev/drbd0",
@@ -213,15 +218,16 @@ fn global_lock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
 }
 
 /// Creates volumes on both nodes concurrently, and checks that none is lost or duplicated. Returns their names.
-fn storms(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
+fn concurrent_creates(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
     let names = |id: u8| (0..CONCURRENT_CREATES).map(move |n| format!("v{id}{n}"));
     std::thread::scope(|scope| {
-        let storm = |member: &Member| {
+        let create_all = |member: &Member| {
             names(member.id)
                 .try_for_each(|name| member.ok(&format!("lvcreate -an -l1 -n {name} vg0")).map(drop))
         };
-        let all: Vec<_> = cluster.members.iter().map(|member| scope.spawn(move || storm(member))).collect();
-        all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("a storm panicked"))?)
+        let all: Vec<_> =
+            cluster.members.iter().map(|member| scope.spawn(move || create_all(member))).collect();
+        all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
     })?;
     let names: Vec<String> = NODES.into_iter().flat_map(names).collect();
     let inactive: Vec<String> = names.iter().map(|name| format!("{name}:")).collect();
@@ -229,9 +235,9 @@ fn storms(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
         cluster,
         &std::iter::once("shared:a").chain(inactive.iter().map(String::as_str)).collect::<Vec<_>>(),
     )?;
-    let places = cluster.member(2).ok("lvs --noheadings -o seg_pe_ranges vg0")?;
-    let apart: BTreeSet<&str> = places.lines().collect();
-    ensure!(apart.len() == places.lines().count(), "extents are given twice:\n{places}");
+    let ranges = cluster.member(2).ok("lvs --noheadings -o seg_pe_ranges vg0")?;
+    let distinct: BTreeSet<&str> = ranges.lines().collect();
+    ensure!(distinct.len() == ranges.lines().count(), "extents are allocated twice:\n{ranges}");
     Ok(names)
 }
 
@@ -239,31 +245,31 @@ fn storms(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
 fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     let program = ["lock", "--lockspace", "clvmd", "V_vg0", "--", "sleep", "600"];
     let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
-    let names = |words: &str| {
-        until(WAIT_TIMEOUT, &format!("the lock's holders and waiters have {words}"), || {
-            let why = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
-            Ok(why.stdout.contains(words).then_some(()))
+    let names = |expected: &str| {
+        until(WAIT_TIMEOUT, &format!("the lock's holders and waiters include {expected}"), || {
+            let explanation = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
+            Ok(explanation.stdout.contains(expected).then_some(()))
         })
     };
     names("(sleep) on node 1")?;
-    let at_once = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
-    is_refused(cluster.member(2), at_once, "VG vg0: in use on node 1 (sleep")?;
+    let no_wait = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
+    is_refused(cluster.member(2), no_wait, "VG vg0: in use on node 1 (sleep")?;
     let (line, log) = ("-an -l1 --setautoactivation n -n after vg0".split(' '), dir.join("waiter.log"));
     let mut waiter = cluster.member(2).node.command("lvcreate").args(line).background(&log)?;
     names("(lvcreate) on node 2")?;
     let since = cluster.kill(1)?;
     let (status, _) = waiter.wait(WAIT_TIMEOUT)?;
-    ensure!(status.success(), "the command that waited: {status}: {}", tail(&log, 10));
+    ensure!(status.success(), "the waiting command exited with {status}: {}", tail(&log, 10));
     let is_fenced = |line: &LogLine| line.at >= since.at && line.text.contains("fence \"web1\" success");
-    ensure!(cluster.member(2).log()?.iter().any(is_fenced), "it had the lock before web1 was fenced");
+    ensure!(cluster.member(2).log()?.iter().any(is_fenced), "the lock was granted before web1 was fenced");
     drop(holder);
     cluster.launch(1)?;
     cluster.settles(&NODES)?;
     whole(cluster)
 }
 
-fn both_come_to_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
-    until(WAIT_TIMEOUT, "both have all volumes", || Ok(both_see(cluster, expected).ok()))
+fn await_both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
+    until(WAIT_TIMEOUT, "both nodes see all volumes", || Ok(both_see(cluster, expected).ok()))
         .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))
 }
 
@@ -275,7 +281,7 @@ fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
     one.ok("lvcreate -y -l1 -n alone vg0")?;
     write(&attach(one)?, 0, 3)?;
     detach(one)?;
-    cluster.story.mark("web1 is stopped, and both machines start anew");
+    cluster.story.mark("web1 is stopped, and both hosts reboot");
     cluster.member_mut(1).node.stop()?;
     for id in NODES {
         std::fs::remove_dir_all(cluster.member(id).node.root().join("run"))?;
@@ -285,7 +291,7 @@ fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
     cluster.members.iter().try_for_each(|member| drbdadm(member, "up r0").map(drop))?;
     both_say(cluster, "dstate", "UpToDate/UpToDate")?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "primary r0").map(drop))?;
-    both_come_to_see(cluster, &["after:", "alone:a", "shared:a"])?;
+    await_both_see(cluster, &["after:", "alone:a", "shared:a"])?;
     let device = attach(cluster.member(2))?;
     has(&device, 0, 3)?;
     has(&device, EXTENDED_OFFSET, 2)?;
@@ -303,8 +309,8 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     settings(&dir)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let plan = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
-    let mut cluster = world.cluster("volumes", &plan)?;
+    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let mut cluster = world.cluster("volumes", &spec)?;
     cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
     cluster.settles(&NODES)?;
     pair(&cluster)?;
@@ -317,7 +323,7 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     only_primaries_have_it(&cluster, &dir)?;
     drbdadm(two, "primary r0")?;
     whole(&cluster)?;
-    both_come_to_see(&cluster, &["shared:a"])?;
+    await_both_see(&cluster, &["shared:a"])?;
     extended(&cluster)?;
 
     // Activate exclusively on one node. The other node's error names the holder.
@@ -327,14 +333,14 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     one.ok("lvchange -an vg0/shared")?;
     two.ok("lvchange -ay vg0/shared")?;
     both_see(&cluster, &["shared:a"])?;
-    rights(&cluster)?;
+    exclusive_activation(&cluster)?;
     both_see(&cluster, &["shared:a"])?;
     renamed(&cluster)?;
 
-    let names: Vec<String> = storms(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();
+    let names: Vec<String> = concurrent_creates(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();
     one.ok(&format!("lvremove {}", names.join(" ")))?;
     dies_with_the_lock(&mut cluster, &dir)?;
-    both_come_to_see(&cluster, &["after:", "shared:a"])?;
+    await_both_see(&cluster, &["after:", "shared:a"])?;
     stopped_and_rebooted(&mut cluster)?;
 
     cluster.member(2).ok("lvremove -f vg0")?;

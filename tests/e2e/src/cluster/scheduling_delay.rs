@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 
 /// Returns the total time that the threads of a process have spent runnable but not running.
 pub fn stood(pid: u32) -> Result<Duration> {
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).context("the daemon is gone")?;
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).context("the daemon has exited")?;
     let mut all = Duration::ZERO;
     for task in tasks {
         // The time of a thread that has exited meanwhile is not counted.
         let Ok(text) = std::fs::read_to_string(task?.path().join("schedstat")) else { continue };
-        all += waited(&text).with_context(|| format!("schedstat of a thread: {text:?}"))?;
+        all += waited(&text).with_context(|| format!("cannot parse a thread's schedstat: {text:?}"))?;
     }
     Ok(all)
 }

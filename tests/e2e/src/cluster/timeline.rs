@@ -12,13 +12,15 @@ use super::log::{self, LogLine};
 
 /// The prefixes of the log lines that the timeline includes.
 const INCLUDED_PREFIXES: &[&str] = &[
-    "[TOTEM] the link to",
+    "[TOTEM] lost the link to",
     "[TOTEM] view ",
     "[CMAN] ",
     "fenced: ",
-    "fence: ",
+    "fenced a node",
     "qdiskd: ",
-    "witness 1",
+    "the witness",
+    "witness request failed",
+    "releasing the witness's vote",
     "this node",
     "the storage",
     "quorum",
@@ -59,8 +61,9 @@ impl Timeline {
         let mut lines = Vec::new();
         for DaemonLog { by, path, .. } in logs {
             let all = log::read(path)?.into_iter();
-            let told = all.filter(|l| l.at <= end && INCLUDED_PREFIXES.iter().any(|t| l.text.starts_with(t)));
-            lines.extend(told.map(|line| (line, by.clone())));
+            let included =
+                all.filter(|l| l.at <= end && INCLUDED_PREFIXES.iter().any(|t| l.text.starts_with(t)));
+            lines.extend(included.map(|line| (line, by.clone())));
         }
         print!("{}", text(&marks, &gather(lines)));
         Ok(())
@@ -95,8 +98,8 @@ fn text(marks: &[LogLine], said: &[TimelineEntry]) -> String {
         let _ = writeln!(text, "  {h:02}:{m:02}:{s:02}.{:03} {}", ms % 1000, mark.text);
         while let Some(one) = said.next_if(|s| marks.get(n + 1).is_none_or(|next| s.line.at < next.at)) {
             let Some(after) = one.line.at.checked_sub(mark.at) else { continue };
-            let words: String = one.line.text.chars().take(LINE_WIDTH_MAX).collect();
-            let _ = writeln!(text, "    {:>+6} ms  {}: {words}", after.as_millis(), one.by.join(" "));
+            let truncated: String = one.line.text.chars().take(LINE_WIDTH_MAX).collect();
+            let _ = writeln!(text, "    {:>+6} ms  {}: {truncated}", after.as_millis(), one.by.join(" "));
         }
     }
     text
@@ -111,8 +114,8 @@ mod tests {
         let line = |ms, text: &str| LogLine { at: Duration::from_millis(ms), text: text.to_owned() };
         let lines = [(1020, "x", "web2"), (1000, "x", "web1"), (900, "early", "web1"), (3000, "x", "web1")];
         let lines = lines.map(|(ms, text, name)| (line(ms, text), name.to_owned())).to_vec();
-        let told = text(&[line(950, "kill"), line(2000, "start")], &gather(lines));
+        let output = text(&[line(950, "kill"), line(2000, "start")], &gather(lines));
         let wanted = "  00:00:00.950 kill\n       +50 ms  web1 web2: x\n  00:00:02.000 start\n     +1000 ms  web1: x\n";
-        assert_eq!(told, wanted);
+        assert_eq!(output, wanted);
     }
 }

@@ -15,14 +15,14 @@ pub fn alone(world: &ClusterEnv) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
     let cluster = world.cluster("two", &ClusterSpec { more, ..ClusterSpec::nodes(2) })?;
     cluster.power()?;
-    lose_each_other(cluster).context("with two_node")?;
+    partition_and_kill(cluster).context("with two_node")?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let cluster = world.cluster(
         "witness",
         &ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) },
     )?;
-    lose_each_other(cluster).context("with a witness")
+    partition_and_kill(cluster).context("with a witness")
 }
 
 /// Restarts the first node while the second is dead.
@@ -37,9 +37,12 @@ pub fn starts(world: &ClusterEnv) -> Result<()> {
     let before = cluster.asked()?.len();
     cluster.member_mut(1).node.stop()?;
     cluster.launch(1)?;
-    cluster.settles(&[1]).context("it starts alone")?;
-    let asked = cluster.asked()?.split_off(before);
-    ensure!(asked.iter().any(|a| a == "off web2"), "web2 was not turned off before: {asked:?}");
+    cluster.settles(&[1]).context("the node starts alone")?;
+    let fence_requests = cluster.asked()?.split_off(before);
+    ensure!(
+        fence_requests.iter().any(|a| a == "off web2"),
+        "web2 was not fenced at startup: {fence_requests:?}"
+    );
     cluster.launch(2)?;
     cluster.settles(&[1, 2])?;
     cluster.one_side(watch)
@@ -47,7 +50,7 @@ pub fn starts(world: &ClusterEnv) -> Result<()> {
 
 /// Waits until one of the two nodes continues alone, and returns its ID.
 fn winner(cluster: &TestCluster<'_>, since: Duration) -> Result<u8> {
-    until(WAIT_TIMEOUT, "one of the two goes on", || {
+    until(WAIT_TIMEOUT, "one of the two nodes continues alone", || {
         for member in &cluster.members {
             let views = member.log()?.into_iter().filter(|l| l.at >= since).filter_map(|l| view(&l));
             if views.filter(|v| v.quorate).any(|v| v.nodes.len() == 1) {
@@ -58,26 +61,26 @@ fn winner(cluster: &TestCluster<'_>, since: Duration) -> Result<u8> {
     })
 }
 
-fn lose_each_other(mut cluster: TestCluster<'_>) -> Result<()> {
+fn partition_and_kill(mut cluster: TestCluster<'_>) -> Result<()> {
     cluster.settles(&[1, 2])?;
     let watch = cluster.watch();
-    let since = cluster.lose("the two lose each other", &between(&[Host(1)], &[Host(2)]))?.at;
+    let since = cluster.lose("the two nodes lose contact", &between(&[Host(1)], &[Host(2)]))?.at;
     let winner = winner(&cluster, since)?;
     let loser = 3 - winner;
     cluster.settles(&[winner])?;
     // The loser is either powered off or knows that it has no quorum.
     let is_off = !cluster.member_mut(loser).node.runs();
-    ensure!(is_off || cluster.member(loser).run("clustat -Q")?.code == Some(1), "both go on");
-    ensure!(cluster.member_mut(winner).node.runs(), "they shot each other");
+    ensure!(is_off || cluster.member(loser).run("clustat -Q")?.code == Some(1), "both nodes are quorate");
+    ensure!(cluster.member_mut(winner).node.runs(), "the nodes fenced each other");
     cluster.heal()?;
     if is_off {
         cluster.launch(loser)?;
     }
-    cluster.settles(&[1, 2]).context("after it was healed")?;
+    cluster.settles(&[1, 2]).context("after the network was healed")?;
 
     for victim in [1, 2] {
         let since = cluster.kill(victim)?.at;
-        cluster.settles(&[3 - victim]).with_context(|| format!("after the death of web{victim}"))?;
+        cluster.settles(&[3 - victim]).with_context(|| format!("after web{victim} was killed"))?;
         cluster.member(3 - victim).says(since, &[&format!("fence \"web{victim}\" success")])?;
         cluster.launch(victim)?;
         cluster.settles(&[1, 2])?;

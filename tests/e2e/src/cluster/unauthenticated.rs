@@ -40,7 +40,7 @@ struct NodeSnapshot {
 fn state(cluster: &TestCluster<'_>, member: &Member) -> Result<NodeSnapshot> {
     let pid = member.node.pid()?;
     Ok(NodeSnapshot {
-        epoch: member.status()?.context("in no cluster")?.cluster.generation,
+        epoch: member.status()?.context("the node is not in a cluster")?.cluster.generation,
         handshakes: member.metric(cluster.star, "handshakes_total")?,
         foreign: member.metric(cluster.star, "foreign_datagrams_total")?,
         read: datagrams_read(&std::fs::read_to_string(format!("/proc/{pid}/net/snmp"))?)
@@ -57,7 +57,11 @@ fn datagrams_read(snmp: &str) -> Option<u64> {
 
 /// Runs `act`, which sends datagrams to each node and returns how many. Asserts that no view changed, no node was fenced, and the
 /// nodes only discarded the datagrams.
-fn unmoved(cluster: &TestCluster<'_>, what: &str, act: impl FnOnce() -> Result<u32> + Send) -> Result<()> {
+fn assert_unaffected(
+    cluster: &TestCluster<'_>,
+    what: &str,
+    act: impl FnOnce() -> Result<u32> + Send,
+) -> Result<()> {
     let before = cluster.members.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
     let since = cluster.mark(what).at;
     let count = cluster.star.inside(NON_MEMBER, act).with_context(|| what.to_owned())?;
@@ -66,22 +70,26 @@ fn unmoved(cluster: &TestCluster<'_>, what: &str, act: impl FnOnce() -> Result<u
     cluster.settles(&cluster.ids()).with_context(|| what.to_owned())?;
     for (member, before) in cluster.members.iter().zip(before) {
         let (name, after) = (member.name(), state(cluster, member)?);
-        let moved = |l: &LogLine| l.at >= since && ["entering", "fencing"].iter().any(|w| l.text.contains(w));
-        let changes: Vec<String> = member.log()?.into_iter().filter(moved).map(|l| l.text).collect();
+        let is_change =
+            |l: &LogLine| l.at >= since && ["entering", "fencing"].iter().any(|w| l.text.contains(w));
+        let changes: Vec<String> = member.log()?.into_iter().filter(is_change).map(|l| l.text).collect();
         ensure!(
             before.epoch == after.epoch && changes.is_empty(),
-            "{what}: {name} did something: {changes:?}"
+            "{what}: {name} changed its view or fenced a node: {changes:?}"
         );
         let read = after.read - before.read;
-        ensure!(read >= u64::from(count) / 2, "{what}: {name} got only {read} datagrams of {count}");
+        ensure!(read >= u64::from(count) / 2, "{what}: {name} read only {read} of {count} datagrams");
         let handshakes = after.handshakes - before.handshakes;
-        ensure!(handshakes == 0.0, "{what}: {name} computed {handshakes} handshakes with a stranger");
+        ensure!(
+            handshakes == 0.0,
+            "{what}: {name} computed {handshakes} handshakes with an unauthenticated peer"
+        );
         let grown = after.resident_kib.saturating_sub(before.resident_kib);
         ensure!(grown <= GROWTH_KIB_MAX, "{what}: {name} grew by {grown} KiB");
         let used = CLOCK_TICK * u32::try_from(after.cpu_ticks - before.cpu_ticks)?;
         cluster.story.mark(format!(
-            "{name}: same view, nobody fenced; {count} datagrams sent to it, {read} read, {} known as foreign, no handshake, \
-             {} ms of CPU, {grown} KiB",
+            "{name}: same view, no node fenced; {count} datagrams sent, {read} read, {} counted as foreign, no handshake, {} ms of \
+             CPU, {grown} KiB",
             after.foreign - before.foreign,
             used.as_millis()
         ));
@@ -94,12 +102,14 @@ pub fn strangers(world: &ClusterEnv) -> Result<()> {
     let cluster = world
         .cluster("strangers", &ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(3) })?;
     cluster.settles(&[1, 2, 3])?;
-    let heard = overhear(&cluster)?;
+    let captured = capture_traffic(&cluster)?;
     let nodes = [1, 2, 3].map(|id| Host(id).address());
 
-    unmoved(&cluster, "replayed datagrams, and the same with a bit turned", || replay(&heard, &nodes))?;
-    unmoved(&cluster, "garbage in the name of nodes", || garbage(&nodes))?;
-    unmoved(&cluster, "oversize datagrams", || {
+    assert_unaffected(&cluster, "replayed datagrams, with and without a flipped bit", || {
+        replay(&captured, &nodes)
+    })?;
+    assert_unaffected(&cluster, "garbage with the nodes' source addresses", || garbage(&nodes))?;
+    assert_unaffected(&cluster, "oversize datagrams", || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         for n in 0..200 {
             for to in nodes {
@@ -110,8 +120,8 @@ pub fn strangers(world: &ClusterEnv) -> Result<()> {
         Ok(200)
     })?;
     let servers = nodes.into_iter().chain([STORAGE.address()]).collect::<Vec<_>>();
-    unmoved(&cluster, "garbage and oversize for the services that fence and vote", || {
-        servers.iter().try_for_each(|&to| bother(to)).map(|()| 0)
+    assert_unaffected(&cluster, "garbage and oversize messages for the witness and fence services", || {
+        servers.iter().try_for_each(|&to| send_witness_garbage(to)).map(|()| 0)
     })?;
     has(&cluster.show(1, "plinth fence --drill")?, &["works"])?;
     wrong_key(&cluster)?;
@@ -120,20 +130,20 @@ pub fn strangers(world: &ClusterEnv) -> Result<()> {
 }
 
 /// Replays captured datagrams forwards and backwards, each also with one bit flipped.
-fn replay(heard: &[Vec<u8>], nodes: &[Ipv4Addr]) -> Result<u32> {
+fn replay(captured: &[Vec<u8>], nodes: &[Ipv4Addr]) -> Result<u32> {
     let forger = RawSender::open()?;
-    let times = FLOOD_DATAGRAMS as usize / heard.len() + 1;
+    let times = FLOOD_DATAGRAMS as usize / captured.len() + 1;
     for round in 0..times {
-        for n in 0..heard.len() {
-            let n = if round % 2 == 0 { n } else { heard.len() - 1 - n };
-            forger.send(&heard[n])?;
-            let mut other = heard[n].clone();
+        for n in 0..captured.len() {
+            let n = if round % 2 == 0 { n } else { captured.len() - 1 - n };
+            forger.send(&captured[n])?;
+            let mut other = captured[n].clone();
             let at = PAYLOAD_OFFSET + (round * 31 + n) % (other.len() - PAYLOAD_OFFSET);
             other[at] ^= 1 << (n % 8);
             forger.send(&other)?;
         }
     }
-    let least = nodes.iter().map(|&node| heard.iter().filter(|p| receiver(p) == Some(node)).count()).min();
+    let least = nodes.iter().map(|&node| captured.iter().filter(|p| receiver(p) == Some(node)).count()).min();
     Ok(u32::try_from(least.unwrap_or_default() * times * 2)?)
 }
 
@@ -153,7 +163,7 @@ fn garbage(nodes: &[Ipv4Addr; 3]) -> Result<u32> {
 }
 
 /// Opens connections to a witness service that send garbage, too much data, or nothing.
-fn bother(to: Ipv4Addr) -> Result<()> {
+fn send_witness_garbage(to: Ipv4Addr) -> Result<()> {
     let mut random = SeededRandom::new(2);
     let mut silent = Vec::new();
     for n in 0..100 {
@@ -176,18 +186,18 @@ fn bother(to: Ipv4Addr) -> Result<()> {
 }
 
 /// Captures the traffic while a node leaves and rejoins, so that the capture includes a handshake.
-fn overhear(cluster: &TestCluster<'_>) -> Result<Vec<Vec<u8>>> {
-    let heard = std::thread::scope(|scope| {
+fn capture_traffic(cluster: &TestCluster<'_>) -> Result<Vec<Vec<u8>>> {
+    let captured = std::thread::scope(|scope| {
         let listening =
             scope.spawn(|| cluster.star.at_switch(|| PacketCapture::open()?.hear(Duration::from_secs(3))));
         let three = cluster.member(3);
-        let back = three.ok("cman_tool leave").and_then(|_| three.ok("cman_tool join -w -q -t 60"));
-        let heard = listening.join().map_err(|_| anyhow::anyhow!("the listener panicked"))?;
-        back.and(heard)
+        let rejoined = three.ok("cman_tool leave").and_then(|_| three.ok("cman_tool join -w -q -t 60"));
+        let captured = listening.join().map_err(|_| anyhow::anyhow!("the listener panicked"))?;
+        rejoined.and(captured)
     })?;
     cluster.settles(&[1, 2, 3])?;
-    ensure!(heard.len() > 50, "only {} datagrams passed in 3 s", heard.len());
-    Ok(heard)
+    ensure!(captured.len() > 50, "captured only {} datagrams in 3 s", captured.len());
+    Ok(captured)
 }
 
 /// A node with the wrong key must be ignored.
@@ -199,18 +209,18 @@ fn wrong_key(cluster: &TestCluster<'_>) -> Result<()> {
     let others = &cluster.members[..2];
     let before = others.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
     std::fs::write(&key, [7; CLUSTER_KEY.len()])?;
-    let since = cluster.mark("web3 joins with another key").at;
+    let since = cluster.mark("web3 joins with a different key").at;
     three.ok("cman_tool join")?;
     three.says(since, &["[TOTEM] view ", ": nodes 3, not quorate"])?;
     std::thread::sleep(cluster.budget()?);
-    ensure!(three.run("clustat -Q")?.code == Some(1), "web3 is quorate with another key");
+    ensure!(three.run("clustat -Q")?.code == Some(1), "web3 is quorate with a different key");
     for (member, before) in others.iter().zip(before) {
         let after = state(cluster, member)?;
-        ensure!(before.epoch == after.epoch, "a node with another key changed a view");
+        ensure!(before.epoch == after.epoch, "a node with a different key changed a view");
     }
     three.ok("cman_tool leave")?;
     std::fs::write(&key, CLUSTER_KEY)?;
-    cluster.mark("nothing moved; web3 joins with the right key");
+    cluster.mark("no view changed; web3 joins with the correct key");
     three.ok("cman_tool join")?;
     cluster.settles(&[1, 2, 3])
 }

@@ -36,9 +36,10 @@ pub fn restarts(world: &ClusterEnv) -> Result<()> {
         (&mut storage, &mut cluster),
         &[UpgradeHost::Node(1), UpgradeHost::Storage, UpgradeHost::Node(2)],
     )?;
-    let is_felt = |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|words| text.contains(words));
-    let felt = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_felt(&l.text));
-    ensure!(felt.is_none(), "web3 has noticed: {felt:?}");
+    let is_disruption =
+        |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|pattern| text.contains(pattern));
+    let disruption = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_disruption(&l.text));
+    ensure!(disruption.is_none(), "the restart affected web3: {disruption:?}");
     left_mounted(world, &mut cluster, &storage.data)
 }
 
@@ -47,13 +48,13 @@ fn left_mounted(world: &ClusterEnv, cluster: &mut TestCluster<'_>, data: &Path) 
     std::fs::create_dir(&at)?;
     TestCommand::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
     TestCommand::new("mount").arg(&device).arg(&at).success()?;
-    std::fs::write(at.join("unsynced"), "nobody asked for a sync")?;
+    std::fs::write(at.join("unsynced"), "data that was never synced")?;
     let restarted = upgrade(world, cluster, 1);
     TestCommand::new("umount").arg(&at).success()?;
     restarted?;
     TestCommand::new("e2fsck").arg("-fy").arg(data).output()?;
     let found = TestCommand::new("debugfs").args(["-R", "cat unsynced"]).arg(data).success()?;
-    ensure!(found.stdout == "nobody asked for a sync", "the file has {:?}", found.text());
+    ensure!(found.stdout == "data that was never synced", "the file contains {:?}", found.text());
     Ok(())
 }
 
@@ -97,7 +98,7 @@ pub fn mixed(world: &ClusterEnv) -> Result<()> {
 }
 
 fn release(world: &ClusterEnv) -> Result<Programs> {
-    let revision = world.options.release.as_deref().context("no --release")?;
+    let revision = world.options.release.as_deref().context("--release is required")?;
     Programs::of(&interop::release::binary(revision)?, &world.scratch.at().join("release"))
 }
 
@@ -106,8 +107,8 @@ fn start<'a>(world: &'a ClusterEnv, old: &Programs, name: &str) -> Result<(Stora
     let storage = StorageServer::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
     let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
     let dead_ms = world.options.token.into();
-    let plan = ClusterSpec { device: StorageServer::fences(), more, dead_ms, ..ClusterSpec::nodes(3) };
-    let cluster = TestCluster::start((&world.star, &world.story), old, &dir(name), &plan)?;
+    let spec = ClusterSpec { device: StorageServer::fences(), more, dead_ms, ..ClusterSpec::nodes(3) };
+    let cluster = TestCluster::start((&world.star, &world.story), old, &dir(name), &spec)?;
     cluster.settles(&NODES)?;
     for member in &cluster.members {
         StorageServer::import(member, QUORUM_IQN, false)?;
@@ -140,16 +141,16 @@ fn roll(
     let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
     let watch = cluster.watch();
     all_write(&storage.data, &mut loads)?;
-    for &machine in order {
-        match machine {
+    for &host in order {
+        match host {
             UpgradeHost::Node(id) => {
-                let place = usize::from(id) - 1;
-                end(cluster, id, loads.remove(place))?;
+                let index = usize::from(id) - 1;
+                end(cluster, id, loads.remove(index))?;
                 upgrade(world, cluster, id)?;
-                loads.insert(place, load(cluster.member(id))?);
+                loads.insert(index, load(cluster.member(id))?);
             }
             UpgradeHost::Storage => {
-                cluster.mark("the storage is upgraded");
+                cluster.mark("the storage server is upgraded");
                 storage.node.upgrade(&world.programs)?;
                 has_all_votes(cluster)?;
             }
@@ -173,7 +174,7 @@ fn load(member: &Member) -> Result<FioLoad> {
 
 fn end(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
     let slowest = load.end().with_context(|| format!("the load of web{id}"))?.as_millis();
-    cluster.story.mark(format!("web{id}: no error, nothing differs; the slowest request took {slowest} ms"));
+    cluster.story.mark(format!("web{id}: no errors or mismatches; the slowest request took {slowest} ms"));
     Ok(())
 }
 
@@ -197,8 +198,9 @@ fn all_write(data: &Path, loads: &mut [FioLoad]) -> Result<()> {
 /// Distributes the next version of cluster.conf from node `id`.
 fn configure(cluster: &TestCluster<'_>, id: u8, version: u32) -> Result<()> {
     let file = |member: &Member| member.node.root().join("etc/cluster/cluster.conf");
-    let word = |version: u32| format!("config_version=\"{version}\"");
-    let next = std::fs::read_to_string(file(cluster.member(id)))?.replace(&word(version - 1), &word(version));
+    let attribute = |version: u32| format!("config_version=\"{version}\"");
+    let next = std::fs::read_to_string(file(cluster.member(id)))?
+        .replace(&attribute(version - 1), &attribute(version));
     let draft = cluster.member(id).node.root().join("next.conf");
     std::fs::write(&draft, &next)?;
     cluster.show(id, &format!("ccs_tool update {}", draft.display()))?;

@@ -36,12 +36,12 @@ fn has(member: &Member, volume: &str) -> Result<bool> {
     Ok(member.ok("plinth devices")?.contains(&format!("/dev/{volume}")))
 }
 
-fn is_on(cluster: &TestCluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
+fn assert_active_on(cluster: &TestCluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
     let mut found = Vec::new();
     for member in &cluster.members {
         found.extend(has(member, volume)?.then_some(member.id));
     }
-    ensure!(found == expected, "{volume} is active on {found:?}, not on {expected:?}");
+    ensure!(found == expected, "{volume} is active on {found:?}, expected {expected:?}");
     Ok(())
 }
 
@@ -64,25 +64,29 @@ fn unshared(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
 }
 
 /// Both nodes change that volume group concurrently. The loser of a race gets an error, and the winner's change is preserved.
-fn at_once(cluster: &TestCluster<'_>) -> Result<()> {
-    let storm = |member: &Member| {
-        let mut made = Vec::new();
+fn concurrent_changes(cluster: &TestCluster<'_>) -> Result<()> {
+    let add_tags = |member: &Member| {
+        let mut added = Vec::new();
         for tag in (0..CONCURRENT_CHANGES).map(|n| format!("t{}{n}", member.id)) {
-            let said = member.run(&format!("vgchange --addtag {tag} ha"))?;
-            ensure!(said.ok() || said.stderr.contains("read it again"), "{tag}: {}", said.text());
-            made.extend(said.ok().then_some(tag));
+            let output = member.run(&format!("vgchange --addtag {tag} ha"))?;
+            ensure!(
+                output.ok() || output.stderr.contains("but the change is based on seqno"),
+                "{tag}: {}",
+                output.text()
+            );
+            added.extend(output.ok().then_some(tag));
         }
-        Ok(made)
+        Ok(added)
     };
-    let made = std::thread::scope(|scope| {
-        let other = scope.spawn(|| storm(cluster.member(2)));
-        let own = storm(cluster.member(1));
-        anyhow::Ok([own?, other.join().ok().context("a storm panicked")??].concat())
+    let added = std::thread::scope(|scope| {
+        let other = scope.spawn(|| add_tags(cluster.member(2)));
+        let own = add_tags(cluster.member(1));
+        anyhow::Ok([own?, other.join().ok().context("a thread panicked")??].concat())
     })?;
     let tags = cluster.member(1).ok("vgs --noheadings -o vg_tags ha")?;
     let mut tags: Vec<&str> = tags.trim().split(',').collect();
     tags.sort_unstable();
-    ensure!(tags == made, "{made:?} were added, and the group has {tags:?}");
+    ensure!(tags == added, "{added:?} were added, and the group has {tags:?}");
     Ok(())
 }
 
@@ -94,19 +98,19 @@ fn taken_over(cluster: &mut TestCluster<'_>) -> Result<()> {
     is_refused(one, "vgchange -y --systemid web2 ha", "must be deactivated")?;
     is_refused(two, "vgchange -ay ha", "system ID web1")?;
     two.ok("pvscan --cache -aay")?;
-    is_on(cluster, "ha/data", &[1])?;
+    assert_active_on(cluster, "ha/data", &[1])?;
     cluster.kill(1)?;
     cluster.settles(&[2, 3])?;
     let two = cluster.member(2);
     two.ok("vgchange -y --config local/extra_system_ids=[\"web1\"] --systemid web2 ha")?;
     two.ok("vgchange -ay ha")?;
-    let since = cluster.story.mark("web2 has taken the group over");
+    let since = cluster.story.mark("web2 has taken over the volume group");
     cluster.launch(1)?;
     cluster.settles(&NODES)?;
     let (one, two) = (cluster.member(1), cluster.member(2));
-    one.says(since, &["/dev/ha/data is waited for", "its system ID is web2"])?;
+    one.says(since, &["cannot reactivate the volume yet", "vg=ha lv=data ", "its system ID is web2"])?;
     is_refused(one, "vgchange -ay ha", "system ID web2")?;
-    is_on(cluster, "ha/data", &[2])?;
+    assert_active_on(cluster, "ha/data", &[2])?;
     one.ok("vgchange -an ha")?;
     two.ok("vgremove -f ha").map(drop)
 }
@@ -119,17 +123,17 @@ fn not_seen_by_all(cluster: &TestCluster<'_>, dir: &Path, lun: &str) -> Result<(
     three.ok("lvcreate -an -l1 -n data vg")?;
     one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
     one.ok("lvcreate -y -l2 -n data vg")?;
-    is_on(cluster, "vg/data", &[1, 2])?;
+    assert_active_on(cluster, "vg/data", &[1, 2])?;
     three.ok("lvchange -ay vg/data")?;
     two.ok("lvextend -l +1 vg/data")?;
     two.ok("lvchange -an vg/data")?;
-    is_on(cluster, "vg/data", &[3])?;
+    assert_active_on(cluster, "vg/data", &[3])?;
     three.ok("vgremove -f vg")?;
     // Add a PV that only one node can see.
     one.ok("lvchange -ay vg/data")?;
     one.ok(&format!("vgextend vg {}", own(1)))?;
-    let said = one.run(&format!("lvextend -l +1 vg/data {}", own(1)))?;
-    ensure!(said.ok() && said.stderr.contains("node 2: vg/data lies on PV"), "{}", said.text());
+    let output = one.run(&format!("lvextend -l +1 vg/data {}", own(1)))?;
+    ensure!(output.ok() && output.stderr.contains("node 2: vg/data now uses PV"), "{}", output.text());
     one.ok("lvchange -an vg/data")?;
     one.ok("lvreduce -f -l -1 vg/data")?;
     one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
@@ -140,7 +144,7 @@ fn just_joined(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let three = cluster.member(3);
     let create = format!("vgcreate -cy -s 1M own {}", dir.join("3/disks/own").display());
     three.ok("cman_tool leave")?;
-    is_refused(three, &create, "in no cluster")?;
+    is_refused(three, &create, "not in a cluster")?;
     three.ok("cman_tool join -w -q")?;
     three.ok(&create)?;
     three.ok("lvcreate -y -l1 -n data own")?;
@@ -149,7 +153,7 @@ fn just_joined(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
 }
 
 /// Starts the processes that Pacemaker's LVM-activate looks for, as their agents do. They run while the node is a cluster member.
-fn looked_for(cluster: &TestCluster<'_>) -> Result<()> {
+fn placeholder_daemons(cluster: &TestCluster<'_>) -> Result<()> {
     let three = cluster.member(3);
     let run = three.node.root().join("run");
     let lvmlockd = format!(
@@ -159,27 +163,27 @@ fn looked_for(cluster: &TestCluster<'_>) -> Result<()> {
     let files = ["clvmd", "lvmlockd"].map(|name| (name, run.join(format!("{name}.pid"))));
     for (command, (name, file)) in ["clvmd -T90 -d0", &lvmlockd].into_iter().zip(&files) {
         three.ok(command)?;
-        let called =
+        let process_name =
             std::fs::read_to_string(format!("/proc/{}/comm", std::fs::read_to_string(file)?.trim()))?;
-        ensure!(called.trim() == *name, "pgrep would find {name} as {called}");
+        ensure!(process_name.trim() == *name, "pgrep would find {name} as {process_name}");
     }
     three.ok("cman_tool leave")?;
-    until(WAIT_TIMEOUT, "both have ended", || {
+    until(WAIT_TIMEOUT, "both processes have exited", || {
         Ok(files.iter().all(|(_, file)| !file.exists()).then_some(()))
     })?;
     let refused = three.run("clvmd")?;
-    ensure!(refused.code == Some(1) && refused.stderr.contains("in no cluster"), "{}", refused.text());
+    ensure!(refused.code == Some(1) && refused.stderr.contains("not in a cluster"), "{}", refused.text());
     three.ok("cman_tool join -w -q")?;
     cluster.settles(&NODES)
 }
 
 /// Asserts the kind of volume group that LVM-activate would detect.
 fn has_kind(member: &Member, kind: &str) -> Result<()> {
-    let said = member.ok(
+    let output = member.ok(
         "vgs --foreign --nolocking --noheadings --nameprefixes --rows --config report/compact_output=0 -o \
          name,clustered,lock_type,systemid,tags vg",
     )?;
-    ensure!(said.contains(kind), "{kind} is not in\n{said}");
+    ensure!(output.contains(kind), "{kind} not found in:\n{output}");
     Ok(())
 }
 
@@ -196,7 +200,7 @@ fn node_by_node(cluster: &TestCluster<'_>) -> Result<()> {
     is_refused(two, "vgchange --lockstop vg", "must be deactivated")?;
     two.ok("lvchange -an vg/data")?;
     two.ok("vgchange --lockstop vg")?;
-    is_on(cluster, "vg/data", &[1])
+    assert_active_on(cluster, "vg/data", &[1])
 }
 
 /// Node 1 is cut off and cannot be fenced. It must refuse changes with a reason, but can still report and deactivate.
@@ -212,9 +216,12 @@ fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
     {
         is_refused(one, command, "no quorum")?;
     }
-    ensure!(one.ok("lvs --noheadings -o lv_name vg")?.trim() == "data", "something was changed");
+    ensure!(
+        one.ok("lvs --noheadings -o lv_name vg")?.trim() == "data",
+        "the volume group changed without quorum"
+    );
     one.ok("lvchange -an vg/data")?;
-    is_on(cluster, "vg/data", &[])?;
+    assert_active_on(cluster, "vg/data", &[])?;
     cluster.answer(true)?;
     cluster.heal()?;
     cluster.settles(&NODES)?;
@@ -235,11 +242,11 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let lun =
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
     unshared(&cluster, lun).context("a group without locks")?;
-    at_once(&cluster).context("two changes at once")?;
+    concurrent_changes(&cluster).context("concurrent changes")?;
     taken_over(&mut cluster).context("a takeover")?;
     not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
     just_joined(&cluster, &dir).context("a node that has just joined")?;
-    looked_for(&cluster).context("clvmd and lvmlockd")?;
+    placeholder_daemons(&cluster).context("clvmd and lvmlockd")?;
     node_by_node(&cluster).context("a shared group")?;
     without_quorum(&cluster).context("without quorum")
 }

@@ -41,10 +41,17 @@ impl<'a> AgentHost<'a> {
         Ok(self.ip("-o addr")?.contains(&format!(" {ip}/")))
     }
 
-    /// Runs `operation`, asserts `code` and returns the reason. `more` holds space-separated `NAME=VALUE` parameters.
-    fn ends(&self, operation: Operation, ip: &str, more: &str, code: OcfCode) -> Result<String> {
-        let parameters =
-            [("ip", ip)].into_iter().chain(more.split(' ').filter_map(|word| word.split_once('=')));
+    /// Runs `operation`, asserts `code` and returns the reason. `extra_parameters` holds space-separated `NAME=VALUE` parameters.
+    fn run_expecting(
+        &self,
+        operation: Operation,
+        ip: &str,
+        extra_parameters: &str,
+        code: OcfCode,
+    ) -> Result<String> {
+        let parameters = [("ip", ip)]
+            .into_iter()
+            .chain(extra_parameters.split(' ').filter_map(|word| word.split_once('=')));
         let call = AgentCall {
             operation,
             resource: ip.into(),
@@ -55,50 +62,53 @@ impl<'a> AgentHost<'a> {
             interval_ms: 0,
         };
         let outcome = self.star.inside(self.host, || Ok(self.agents.run(&call)))?;
-        ensure!(outcome.code == code, "{operation:?} of {ip} with '{more}': {outcome:?}, not {code:?}");
+        ensure!(
+            outcome.code == code,
+            "{operation:?} of {ip} with '{extra_parameters}': expected {code:?}, got {outcome:?}"
+        );
         Ok(outcome.reason)
     }
 
-    fn does(&self, operation: Operation, ip: &str, more: &str) -> Result<()> {
-        self.ends(operation, ip, more, OcfCode::Ok).map(drop)
+    fn run_ok(&self, operation: Operation, ip: &str, extra_parameters: &str) -> Result<()> {
+        self.run_expecting(operation, ip, extra_parameters, OcfCode::Ok).map(drop)
     }
 
     /// Renews the leases for `time`, as a running node does.
-    fn acts(&self, time: Duration) {
-        let began = Instant::now();
-        while began.elapsed() < time {
+    fn renew_leases_for(&self, time: Duration) {
+        let started = Instant::now();
+        while started.elapsed() < time {
             self.agents.renew();
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     /// Renews the leases until the client learns, without sending a request, that the address is on this host.
-    fn tells(&self, client: &AgentHost<'_>, ip: &str) -> Result<()> {
+    fn await_announcement(&self, client: &AgentHost<'_>, ip: &str) -> Result<()> {
         let link = self.ip("-br link show eth0")?;
-        let mac = link.split_whitespace().nth(2).context("no address of the link")?;
-        until(DEFAULT_TIMEOUT, &format!("the client knows where {ip} is"), || {
+        let mac = link.split_whitespace().nth(2).context("the link has no MAC address")?;
+        until(DEFAULT_TIMEOUT, &format!("the client learns the MAC address for {ip}"), || {
             self.agents.renew();
             Ok(client.ip(&format!("neigh show {ip}"))?.contains(mac).then_some(()))
         })
     }
 
-    fn is_misled(&self, ip: &str) -> Result<()> {
+    fn set_stale_neighbor(&self, ip: &str) -> Result<()> {
         self.ip(&format!("neigh replace {ip} dev eth0 lladdr {UNUSED_MAC} nud stale")).map(drop)
     }
 }
 
-fn moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()> {
-    one.ends(Monitor, ip, "", OcfCode::NotRunning)?;
-    [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
+fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()> {
+    one.run_expecting(Monitor, ip, "", OcfCode::NotRunning)?;
+    [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.run_ok(operation, ip, ""))?;
     // This socket also accepts IPv4.
     let server = one.star.inside(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
     let connect = |to: IpAddr| {
-        let near =
+        let client_end =
             one.star.inside(client.host, || Ok(TcpStream::connect((to, server.local_addr()?.port()))?))?;
-        anyhow::Ok([near, server.accept()?.0])
+        anyhow::Ok([client_end, server.accept()?.0])
     };
     let (ends, others) = (connect(ip.parse()?)?, connect(one.host.address().into())?);
-    [Stop, Stop].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
+    [Stop, Stop].into_iter().try_for_each(|operation| one.run_ok(operation, ip, ""))?;
     for mut end in ends {
         end.set_read_timeout(Some(Duration::from_secs(20)))?;
         let read = end.read(&mut [0]).map_err(|e| e.kind());
@@ -108,73 +118,75 @@ fn moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()> {
         );
     }
     for other in others {
-        ensure!(other.take_error()?.is_none(), "a connection of another address was reset");
+        ensure!(other.take_error()?.is_none(), "a connection to another address was reset");
     }
-    ensure!(!one.has(ip)?, "it is stopped, and there");
-    two.does(Start, ip, "")?;
+    ensure!(!one.has(ip)?, "the address is still configured after the stop");
+    two.run_ok(Start, ip, "")?;
     // Simulate the loss of three announcements.
     for _ in 0..3 {
-        two.tells(client, ip)?;
-        client.is_misled(ip)?;
+        two.await_announcement(client, ip)?;
+        client.set_stale_neighbor(ip)?;
     }
-    two.tells(client, ip)?;
-    two.does(Stop, ip, "")
+    two.await_announcement(client, ip)?;
+    two.run_ok(Stop, ip, "")
 }
 
 /// An agent that finds an existing address does not announce it until the cluster has healed or the link has come back.
-fn is_found([one, _, client]: &[AgentHost<'_>; 3]) -> Result<()> {
+fn existing_address([one, _, client]: &[AgentHost<'_>; 3]) -> Result<()> {
     let (ip, next) = (SERVICE_ADDRESSES[0], AgentHost::new(one.star, one.host));
-    AgentHost::new(one.star, one.host).does(Start, ip, "")?;
-    client.is_misled(ip)?;
-    next.does(Monitor, ip, "")?;
-    next.acts(Duration::from_millis(300));
-    ensure!(client.ip("neigh")?.contains(UNUSED_MAC), "a probe has announced it");
+    AgentHost::new(one.star, one.host).run_ok(Start, ip, "")?;
+    client.set_stale_neighbor(ip)?;
+    next.run_ok(Monitor, ip, "")?;
+    next.renew_leases_for(Duration::from_millis(300));
+    ensure!(client.ip("neigh")?.contains(UNUSED_MAC), "a probe announced the address");
     next.agents.announce();
-    next.tells(client, ip)?;
+    next.await_announcement(client, ip)?;
 
     let next = AgentHost::new(one.star, one.host);
-    next.does(Monitor, ip, "monitor_link=on")?;
+    next.run_ok(Monitor, ip, "monitor_link=on")?;
     one.star.cable(one.host, false)?;
     for operation in [Monitor, Start] {
-        ensure!(next.ends(operation, ip, "monitor_link=on", OcfCode::Error)? == "eth0 has no carrier");
+        ensure!(
+            next.run_expecting(operation, ip, "monitor_link=on", OcfCode::Error)? == "eth0 has no carrier"
+        );
     }
-    client.is_misled(ip)?;
+    client.set_stale_neighbor(ip)?;
     one.star.cable(one.host, true)?;
-    next.tells(client, ip)?;
-    next.does(Stop, ip, "")
+    next.await_announcement(client, ip)?;
+    next.run_ok(Stop, ip, "")
 }
 
-fn is_leased([one, two, _]: &[AgentHost<'_>; 3]) -> Result<()> {
+fn leases_expire([one, two, _]: &[AgentHost<'_>; 3]) -> Result<()> {
     let next = AgentHost::new(one.star, one.host);
     for ip in SERVICE_ADDRESSES {
-        one.does(Start, ip, "lease=1")?;
-        next.does(Monitor, ip, "lease=1")?;
+        one.run_ok(Start, ip, "lease=1")?;
+        next.run_ok(Monitor, ip, "lease=1")?;
     }
     let later = ["10.79.0.51", "fd79::51"];
-    later.iter().try_for_each(|ip| two.does(Start, ip, "lease=1"))?;
-    until(WAIT_TIMEOUT, "leases that nobody renews run out", || {
-        next.acts(Duration::from_millis(100));
+    later.iter().try_for_each(|ip| two.run_ok(Start, ip, "lease=1"))?;
+    until(WAIT_TIMEOUT, "unrenewed leases expire", || {
+        next.renew_leases_for(Duration::from_millis(100));
         Ok((!two.has(later[0])? && !two.has(later[1])?).then_some(()))
     })?;
-    two.acts(Duration::from_millis(200));
-    for (ip, gone) in SERVICE_ADDRESSES.iter().zip(later) {
+    two.renew_leases_for(Duration::from_millis(200));
+    for (ip, expired) in SERVICE_ADDRESSES.iter().zip(later) {
         ensure!(one.has(ip)?, "{ip} was not renewed");
-        next.does(Stop, ip, "lease=1")?;
-        two.ends(Monitor, gone, "lease=1", OcfCode::NotRunning)?;
+        next.run_ok(Stop, ip, "lease=1")?;
+        two.run_expecting(Monitor, expired, "lease=1", OcfCode::NotRunning)?;
     }
-    let routes = [one, two].map(|machine| machine.ip("-6 route show fd79::/64").unwrap_or_default());
+    let routes = [one, two].map(|host| host.ip("-6 route show fd79::/64").unwrap_or_default());
     ensure!(routes.iter().all(|route| route.contains("eth0") && !route.contains("expires")), "{routes:?}");
     Ok(())
 }
 
-fn are_many(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
-    let own = "nic=eth0 cidr_netmask=255.255.255.0 iflabel=san";
+fn many_addresses(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
+    let parameters = "nic=eth0 cidr_netmask=255.255.255.0 iflabel=san";
     let all: Vec<String> = (1..=21).map(|n| format!("10.80.0.{n}")).collect();
-    let at_once = |operation, all: &[String]| {
-        let began = Instant::now();
+    let concurrently = |operation, all: &[String]| {
+        let started = Instant::now();
         std::thread::scope(|scope| {
             let threads: Vec<_> =
-                all.iter().map(|ip| scope.spawn(move || one.does(operation, ip, own))).collect();
+                all.iter().map(|ip| scope.spawn(move || one.run_ok(operation, ip, parameters))).collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
@@ -182,54 +194,54 @@ fn are_many(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
         world.story.mark(format!(
             "{operation:?} of {} addresses: {} ms",
             all.len(),
-            began.elapsed().as_millis()
+            started.elapsed().as_millis()
         ));
         anyhow::Ok(())
     };
-    one.does(Start, &all[0], own)?;
-    at_once(Start, &all)?;
+    one.run_ok(Start, &all[0], parameters)?;
+    concurrently(Start, &all)?;
     // Removing the primary address of a subnet must keep the others, even if no start has set `promote_secondaries`.
     one.star
         .inside(one.host, || Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?))?;
-    one.does(Stop, &all[0], own)?;
-    let shown = one.ip("-o addr show label eth0:san")?;
-    ensure!(shown.matches("/24 brd 10.80.0.255 ").count() == 20, "{shown}");
-    at_once(Stop, &all)?;
-    ensure!(!one.ip("-o addr")?.contains("10.80."), "some are left");
+    one.run_ok(Stop, &all[0], parameters)?;
+    let output = one.ip("-o addr show label eth0:san")?;
+    ensure!(output.matches("/24 brd 10.80.0.255 ").count() == 20, "{output}");
+    concurrently(Stop, &all)?;
+    ensure!(!one.ip("-o addr")?.contains("10.80."), "some addresses remain after the stop");
     Ok(())
 }
 
-fn is_refused(one: &AgentHost<'_>) -> Result<()> {
-    for (ip, more, code, words) in [
+fn invalid_parameters(one: &AgentHost<'_>) -> Result<()> {
+    for (ip, extra_parameters, code, words) in [
         ("10.81.0.1", "", OcfCode::InvalidParameter, "no interface is in the subnet"),
-        (SERVICE_ADDRESSES[0], "nic=eth7", OcfCode::InvalidParameter, "no interface eth7"),
+        (SERVICE_ADDRESSES[0], "nic=eth7", OcfCode::InvalidParameter, "interface eth7 does not exist"),
         (SERVICE_ADDRESSES[0], "cidr_netmask=255.0.255.0", OcfCode::NotConfigured, "prefix"),
         (SERVICE_ADDRESSES[1], "cidr_netmask=129", OcfCode::NotConfigured, "1 to 128"),
         (SERVICE_ADDRESSES[0], "lease=maybe", OcfCode::NotConfigured, "true or false"),
         (SERVICE_ADDRESSES[0], "lvs_support=true", OcfCode::NotConfigured, "ocf:heartbeat:IPaddr2"),
         (SERVICE_ADDRESSES[0], "iflabel=muchtoolongforit", OcfCode::NotConfigured, "15 bytes"),
     ] {
-        let reason = one.ends(Start, ip, more, code)?;
-        ensure!(reason.contains(words) && !one.has(ip)?, "{more}: {reason}");
-        one.does(Stop, ip, more)?;
+        let reason = one.run_expecting(Start, ip, extra_parameters, code)?;
+        ensure!(reason.contains(words) && !one.has(ip)?, "{extra_parameters}: {reason}");
+        one.run_ok(Stop, ip, extra_parameters)?;
     }
     Ok(())
 }
 
 /// Runs all checks of the address agent.
 pub fn all(world: &ClusterEnv) -> Result<()> {
-    let machines = [Host(1), Host(2), NON_MEMBER].map(|host| AgentHost::new(&world.star, host));
-    for machine in &machines {
-        world.star.cable(machine.host, true)?;
-        machine.ip(&format!("addr replace fd79::1:{}/64 dev eth0 nodad", machine.host.0))?;
+    let hosts = [Host(1), Host(2), NON_MEMBER].map(|host| AgentHost::new(&world.star, host));
+    for agent_host in &hosts {
+        world.star.cable(agent_host.host, true)?;
+        agent_host.ip(&format!("addr replace fd79::1:{}/64 dev eth0 nodad", agent_host.host.0))?;
     }
-    let done = (|| {
-        SERVICE_ADDRESSES.iter().try_for_each(|ip| moves(&machines, ip).context(*ip))?;
-        is_found(&machines).context("an address that is found")?;
-        is_leased(&machines).context("leases")?;
-        are_many(world, &machines[0]).context("many")?;
-        is_refused(&machines[0])
+    let result = (|| {
+        SERVICE_ADDRESSES.iter().try_for_each(|ip| address_moves(&hosts, ip).context(*ip))?;
+        existing_address(&hosts).context("an existing address")?;
+        leases_expire(&hosts).context("leases")?;
+        many_addresses(world, &hosts[0]).context("many")?;
+        invalid_parameters(&hosts[0])
     })();
-    machines.iter().try_for_each(|machine| machine.ip("-6 addr flush dev eth0 scope global").map(drop))?;
-    done
+    hosts.iter().try_for_each(|agent_host| agent_host.ip("-6 addr flush dev eth0 scope global").map(drop))?;
+    result
 }

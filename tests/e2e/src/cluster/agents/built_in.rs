@@ -57,7 +57,7 @@ fn prepare(pair: &AgentCluster<'_>) -> Result<()> {
     pair.configure(&SERVICES.replace("DIR", &pair.dir.display().to_string()))
 }
 
-fn is_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
+fn assert_runs_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     let name = format!("web{id}");
     pair.has("service:files", Started, &[&name])?;
     pair.has("owned", Started, &[&name])?;
@@ -66,10 +66,10 @@ fn is_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
         for group in ["tagged", "owned"] {
             ensure!(devices.contains(&format!("/dev/{group}/data")) == (node == id), "web{node}: {devices}");
         }
-        for folder in ["tagged", "owned"] {
+        for directory in ["tagged", "owned"] {
             ensure!(
-                pair.resolved_for_host(node, folder)?.join("lost+found").exists() == (node == id),
-                "{folder} on web{node}"
+                pair.resolved_for_host(node, directory)?.join("lost+found").exists() == (node == id),
+                "{directory} on web{node}"
             );
         }
         ensure!(pair.on(node).ok("ip -o addr")?.contains("10.79.0.61/24") == (node == id));
@@ -82,12 +82,12 @@ fn is_on(pair: &AgentCluster<'_>, id: u8) -> Result<()> {
 }
 
 /// Extends the volume group with a disk that only its owner sees, so that a relocation fails.
-fn lacks_a_disk(pair: &AgentCluster<'_>) -> Result<()> {
+fn missing_disk(pair: &AgentCluster<'_>) -> Result<()> {
     let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
     two.ok(&format!("vgextend tagged {disk}"))?;
     two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
     two.run("clusvcadm -r files -m web1")?;
-    is_on(pair, 2)?;
+    assert_runs_on(pair, 2)?;
     let failures = pair.status()?.failures;
     ensure!(
         failures.len() == 1 && failures[0].node == "web1" && failures[0].reason.contains(&disk),
@@ -99,9 +99,9 @@ fn lacks_a_disk(pair: &AgentCluster<'_>) -> Result<()> {
 }
 
 /// A forced detach simulates what a new daemon does to the disks of a crashed daemon.
-fn is_mounted_again(pair: &AgentCluster<'_>) -> Result<()> {
+fn remounts_after_forced_detach(pair: &AgentCluster<'_>) -> Result<()> {
     pair.on(2).ok("plinth detach --force /dev/owned/data")?;
-    until(WAIT_TIMEOUT, "the monitor finds the dead disk", || {
+    until(WAIT_TIMEOUT, "the monitor detects the detached disk", || {
         Ok(pair.status()?.failures.into_iter().find(|failure| failure.resource == "owned-fs"))
     })?;
     pair.has("owned-fs", Started, &["web2"])?;
@@ -113,26 +113,26 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let _storage = world.storage_of("san", 56 << 20)?;
     let mut pair = AgentCluster::start(world, "agents")?;
     prepare(&pair)?;
-    is_on(&pair, 1)?;
+    assert_runs_on(&pair, 1)?;
     pair.has("shared-fs", Started, &["web1", "web2"])?;
-    for folder in ["tagged", "owned", "shared"] {
-        fs::write(pair.resolved_for_host(1, folder)?.join("note"), folder)?;
+    for directory in ["tagged", "owned", "shared"] {
+        fs::write(pair.resolved_for_host(1, directory)?.join("note"), directory)?;
     }
     pair.cluster.show(1, "clusvcadm -r files -m web2")?;
-    is_on(&pair, 2)?;
-    for folder in ["tagged", "owned", "shared"] {
-        ensure!(fs::read_to_string(pair.resolved_for_host(2, folder)?.join("note"))? == folder);
+    assert_runs_on(&pair, 2)?;
+    for directory in ["tagged", "owned", "shared"] {
+        ensure!(fs::read_to_string(pair.resolved_for_host(2, directory)?.join("note"))? == directory);
     }
-    ensure!(
-        pair.resolved_for_host(1, "shared")?.join("note").exists(),
-        "the stop of a clusterfs has unmounted it"
-    );
+    ensure!(pair.resolved_for_host(1, "shared")?.join("note").exists(), "stopping a clusterfs unmounted it");
     pair.nothing_has_failed()?;
-    lacks_a_disk(&pair).context("a missing disk")?;
-    is_mounted_again(&pair).context("a disk that was detached by force")?;
+    missing_disk(&pair).context("a missing disk")?;
+    remounts_after_forced_detach(&pair).context("a disk that was detached by force")?;
     for id in NODES {
         pair.cluster.member_mut(id).node.stop()?;
-        ensure!(!pair.on(id).ok("ip -o addr")?.contains("10.79.0.61"), "its address has stayed");
+        ensure!(
+            !pair.on(id).ok("ip -o addr")?.contains("10.79.0.61"),
+            "the service address is still configured on a stopped node"
+        );
     }
     ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
     Ok(())

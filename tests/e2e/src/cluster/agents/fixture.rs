@@ -88,14 +88,14 @@ impl<'a> AgentCluster<'a> {
     /// Waits until the cluster has settled with the resources whose names start with `name` in `role` on exactly `nodes`.
     pub fn has(&self, name: &str, role: Role, nodes: &[&str]) -> Result<ManagerStatus> {
         let mut last = ManagerStatus::default();
-        let came = until(WAIT_TIMEOUT, &format!("{name} is {role:?} on {nodes:?}"), || {
+        let result = until(WAIT_TIMEOUT, &format!("{name} is {role:?} on {nodes:?}"), || {
             last = self.status()?;
             let all =
                 last.instances.iter().filter(|one| one.resource.starts_with(name) && one.role >= Some(role));
             let found: std::collections::BTreeSet<&str> = all.map(|one| one.node.as_str()).collect();
             Ok((last.settled && last.config_version == 2 && found.iter().eq(nodes)).then_some(()))
         });
-        came.with_context(|| format!("{last:?}\n{}", self.logs()))?;
+        result.with_context(|| format!("{last:?}\n{}", self.logs()))?;
         Ok(last)
     }
 

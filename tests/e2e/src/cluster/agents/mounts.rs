@@ -19,53 +19,53 @@ const OCF_ERR_CONFIGURED: i32 = 6;
 const OCF_NOT_RUNNING: i32 = 7;
 
 struct MountFixture {
-    home: PathBuf,
+    dir: PathBuf,
     device: PathBuf,
     at: PathBuf,
 }
 
 impl MountFixture {
-    fn ext4(home: &Path, name: &str) -> Result<MountFixture> {
-        let device = home.join(format!("{name}.img"));
+    fn ext4(dir: &Path, name: &str) -> Result<MountFixture> {
+        let device = dir.join(format!("{name}.img"));
         TestCommand::new("mkfs.ext4").arg("-q").arg(&device).arg("8M").success()?;
-        Ok(MountFixture { home: home.to_owned(), device, at: home.join(name) })
+        Ok(MountFixture { dir: dir.to_owned(), device, at: dir.join(name) })
     }
 
-    /// Builds the agent's command. `more` holds variables without their `OCF_RESKEY_` prefix.
-    fn agent(&self, action: &str, more: &[(&str, &str)]) -> Result<TestCommand> {
+    /// Builds the agent's command. The names in `variables` omit their `OCF_RESKEY_` prefix.
+    fn agent(&self, action: &str, variables: &[(&str, &str)]) -> Result<TestCommand> {
         let run = TestCommand::new(interop::target::our_binary()?)
             .args(["ocf-filesystem", action])
-            .env("PLINTH_ROOT", &self.home);
+            .env("PLINTH_ROOT", &self.dir);
         let run = run.env("OCF_RESKEY_device", &self.device).env("OCF_RESKEY_directory", &self.at);
-        Ok(more
+        Ok(variables
             .iter()
             .fold(run, |run, (name, value)| run.env(&format!("OCF_RESKEY_{name}"), value))
             .limit(2 * WAIT_TIMEOUT))
     }
 
-    fn ends(&self, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
-        let said = self.agent(action, more)?.output()?;
+    fn run_expecting(&self, action: &str, variables: &[(&str, &str)], code: i32) -> Result<String> {
+        let output = self.agent(action, variables)?.output()?;
         ensure!(
-            said.code == Some(code),
-            "{action} with {more:?}: {:?}, not {code}: {}",
-            said.code,
-            said.text()
+            output.code == Some(code),
+            "{action} with {variables:?}: exit code {:?}, expected {code}: {}",
+            output.code,
+            output.text()
         );
-        Ok(said.stderr)
+        Ok(output.stderr)
     }
 
     /// Stops the resource and asserts that the file system is clean. The loop device disappears with the file system's last user.
-    fn stops(&self, more: &[(&str, &str)]) -> Result<()> {
-        self.ends("stop", more, 0)?;
+    fn stops(&self, variables: &[(&str, &str)]) -> Result<()> {
+        self.run_expecting("stop", variables, 0)?;
         let state = TestCommand::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
-        ensure!(!state.contains("needs_recovery"), "it is stopped, and not closed");
-        self.ends("monitor", &[], OCF_NOT_RUNNING).map(drop)
+        ensure!(!state.contains("needs_recovery"), "the file system needs recovery after the stop");
+        self.run_expecting("monitor", &[], OCF_NOT_RUNNING).map(drop)
     }
 
     /// Starts a process that runs `script` with the mount point as `$0` and then sleeps.
     fn user(&self, script: &str) -> Result<ChildGuard> {
         let run = TestCommand::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
-        let user = run.background(&self.home.join("users.log"))?;
+        let user = run.background(&self.dir.join("users.log"))?;
         until(WAIT_TIMEOUT, script, || {
             Ok((fs::read(format!("/proc/{}/comm", user.pid()))? == b"sleep\n").then_some(()))
         })?;
@@ -73,20 +73,26 @@ impl MountFixture {
     }
 }
 
-fn is_ended(mut user: ChildGuard, signal: i32) -> Result<()> {
-    let (status, is_late) = user.wait(WAIT_TIMEOUT)?;
-    ensure!(!is_late && status.signal() == Some(signal), "a user ended with {status}");
+fn assert_killed_by(mut user: ChildGuard, signal: i32) -> Result<()> {
+    let (status, timed_out) = user.wait(WAIT_TIMEOUT)?;
+    ensure!(
+        !timed_out && status.signal() == Some(signal),
+        "a process that used the file system exited with {status}"
+    );
     Ok(())
 }
 
 fn starts(one: &MountFixture) -> Result<()> {
     one.stops(&[])?;
-    one.ends("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
-    one.ends("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
-    one.ends("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
-    ensure!(one.ends("start", &[("fstype", "xfs")], OCF_ERR_GENERIC)?.contains("ocf-exit-reason:mount: "));
-    for more in [("run_fsck", "force"), ("fstype", "ext4")] {
-        one.ends("start", &[more], 0)?;
+    one.run_expecting("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
+    one.run_expecting("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
+    one.run_expecting("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
+    ensure!(
+        one.run_expecting("start", &[("fstype", "xfs")], OCF_ERR_GENERIC)?
+            .contains("ocf-exit-reason:mount: ")
+    );
+    for variables in [("run_fsck", "force"), ("fstype", "ext4")] {
+        one.run_expecting("start", &[variables], 0)?;
     }
     for depth in ["0", "10", "20"] {
         one.agent("monitor", &[])?.env("OCF_CHECK_LEVEL", depth).success()?;
@@ -96,11 +102,17 @@ fn starts(one: &MountFixture) -> Result<()> {
 }
 
 fn in_use(one: &MountFixture) -> Result<()> {
-    one.ends("start", &[], 0)?;
+    one.run_expecting("start", &[], 0)?;
     let mut writer = one.user("exec > $0/log; echo unsynced; exec")?;
-    let said =
-        one.ends("stop", &[("force_unmount", "false"), ("CRM_meta_timeout", "400")], OCF_ERR_GENERIC)?;
-    ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
+    let output = one.run_expecting(
+        "stop",
+        &[("force_unmount", "false"), ("CRM_meta_timeout", "400")],
+        OCF_ERR_GENERIC,
+    )?;
+    ensure!(
+        writer.runs() && output.contains(&format!("Process {} (sleep)", writer.pid())),
+        "unexpected output: {output}"
+    );
     fs::copy("/bin/sleep", one.at.join("sleep"))?;
     let program = one.user("PATH=$0; exec")?;
     let elsewhere = one.user("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
@@ -109,41 +121,44 @@ fn in_use(one: &MountFixture) -> Result<()> {
     // This shell does not use the file system itself, but keeps starting readers while the file exists.
     let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
     let mut readers =
-        TestCommand::new("sh").args(["-c", readers]).arg(&one.at).background(&one.home.join("users.log"))?;
+        TestCommand::new("sh").args(["-c", readers]).arg(&one.at).background(&one.dir.join("users.log"))?;
     one.stops(&[])?;
-    [writer, program, elsewhere, below].into_iter().try_for_each(|user| is_ended(user, libc::SIGTERM))?;
+    [writer, program, elsewhere, below]
+        .into_iter()
+        .try_for_each(|user| assert_killed_by(user, libc::SIGTERM))?;
     ensure!(
         readers.wait(WAIT_TIMEOUT)?.0.success() && bystander.runs(),
-        "a process that used nothing was ended"
+        "a process that did not use the file system was killed"
     );
-    one.ends("start", &[], 0)?;
-    ensure!(fs::read(one.at.join("log"))? == b"unsynced\n", "what a user wrote is lost");
+    one.run_expecting("start", &[], 0)?;
+    ensure!(fs::read(one.at.join("log"))? == b"unsynced\n", "unsynced data was lost");
     Ok(())
 }
 
-fn bound(one: &MountFixture) -> Result<()> {
-    let bind =
-        MountFixture { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+fn bind_mount(one: &MountFixture) -> Result<()> {
+    let bind = MountFixture { dir: one.dir.clone(), device: one.at.join("part"), at: one.dir.join("bound") };
     let options = [("options", "bind"), ("fstype", "none")];
     fs::create_dir(&bind.device)?;
-    bind.ends("start", &options, 0)?;
-    let (inside, mut beside) = (bind.user("cd $0; exec")?, one.user("cd $0/part; exec")?);
-    bind.ends("stop", &options, 0)?;
-    bind.ends("monitor", &options, OCF_NOT_RUNNING)?;
-    is_ended(inside, libc::SIGTERM)?;
-    ensure!(beside.runs(), "a user of the file system below was ended");
-    one.ends("monitor", &[], 0).map(drop)
+    bind.run_expecting("start", &options, 0)?;
+    let (inside, mut outside) = (bind.user("cd $0; exec")?, one.user("cd $0/part; exec")?);
+    bind.run_expecting("stop", &options, 0)?;
+    bind.run_expecting("monitor", &options, OCF_NOT_RUNNING)?;
+    assert_killed_by(inside, libc::SIGTERM)?;
+    ensure!(outside.runs(), "a process that used only the underlying file system was killed");
+    one.run_expecting("monitor", &[], 0).map(drop)
 }
 
 /// Kills the agent when the file system has been detached from its mount point but is still in use.
-fn cut_off(one: &MountFixture) -> Result<()> {
-    let deaf = one.user("trap '' TERM; cd $0; exec")?;
-    let stop = one.agent("stop", &[])?.background(&one.home.join("stop.log"))?;
-    until(WAIT_TIMEOUT, "it leaves its path", || Ok((!one.at.join("log").exists()).then_some(())))?;
+fn interrupted_stop(one: &MountFixture) -> Result<()> {
+    let ignores_sigterm = one.user("trap '' TERM; cd $0; exec")?;
+    let stop = one.agent("stop", &[])?.background(&one.dir.join("stop.log"))?;
+    until(WAIT_TIMEOUT, "the file system is detached from its mount point", || {
+        Ok((!one.at.join("log").exists()).then_some(()))
+    })?;
     drop(stop);
-    ensure!(one.ends("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
+    ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
     one.stops(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
-    is_ended(deaf, libc::SIGKILL)
+    assert_killed_by(ignores_sigterm, libc::SIGKILL)
 }
 
 /// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
@@ -152,78 +167,77 @@ fn container(one: &MountFixture) -> Result<ChildGuard> {
 }
 
 /// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
-fn estranged(one: &MountFixture) -> Result<()> {
+fn unidentified_mounts(one: &MountFixture) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
     TestCommand::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
     let user = container(one)?;
     one.stops(&by_name)?;
-    is_ended(user, libc::SIGTERM)?;
-    one.ends("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
+    assert_killed_by(user, libc::SIGTERM)?;
+    one.run_expecting("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
 
-    one.ends("start", &[], 0)?;
+    one.run_expecting("start", &[], 0)?;
     let user = container(one)?;
-    one.ends("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
+    one.run_expecting("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
     TestCommand::new("umount").arg(&one.at).success()?;
-    ensure!(one.ends("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
+    ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
     one.stops(&[])?;
-    is_ended(user, libc::SIGTERM)
+    assert_killed_by(user, libc::SIGTERM)
 }
 
 /// Points the device's link at another device, as udev does with a UUID link when a snapshot appears.
-fn renamed(home: &Path) -> Result<()> {
-    let (first, second) = (MountFixture::ext4(home, "first")?, MountFixture::ext4(home, "second")?);
-    let link = MountFixture { home: home.to_owned(), device: home.join("link"), at: home.join("linked") };
+fn renamed(dir: &Path) -> Result<()> {
+    let (first, second) = (MountFixture::ext4(dir, "first")?, MountFixture::ext4(dir, "second")?);
+    let link = MountFixture { dir: dir.to_owned(), device: dir.join("link"), at: dir.join("linked") };
     // Keep the devices open so that they remain after the unmount.
     let mut disks = Vec::new();
     for mount in [&first, &second] {
-        mount.ends("start", &[], 0)?;
+        mount.run_expecting("start", &[], 0)?;
         let device = TestCommand::new("findmnt").args(["-no", "SOURCE"]).arg(&mount.at).success()?.stdout;
         disks.push((fs::File::open(device.trim())?, device));
-        mount.ends("stop", &[], 0)?;
+        mount.run_expecting("stop", &[], 0)?;
     }
     for ((_, device), action) in disks.iter().zip(["start", "monitor"]) {
         let _ = fs::remove_file(&link.device);
         std::os::unix::fs::symlink(device.trim(), &link.device)?;
-        link.ends(action, &[], 0)?;
+        link.run_expecting(action, &[], 0)?;
     }
-    link.ends("stop", &[], 0)?;
-    ensure!(!link.at.join("lost+found").exists(), "it is stopped, and mounted");
+    link.run_expecting("stop", &[], 0)?;
+    ensure!(!link.at.join("lost+found").exists(), "the file system is still mounted after the stop");
     Ok(())
 }
 
 /// A mount below the source of a bind mount also propagates below the bind mount.
-fn echoed(one: &MountFixture) -> Result<()> {
-    let bind =
-        MountFixture { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+fn propagated_mount(one: &MountFixture) -> Result<()> {
+    let bind = MountFixture { dir: one.dir.clone(), device: one.at.join("part"), at: one.dir.join("bound") };
     let (options, below) = ([("options", "bind")], bind.device.join("below"));
     TestCommand::new("mount").arg("--make-shared").arg(&one.at).success()?;
-    bind.ends("start", &options, 0)?;
+    bind.run_expecting("start", &options, 0)?;
     fs::create_dir(&below)?;
     TestCommand::new("mount").args(["-t", "tmpfs", "none"]).arg(&below).success()?;
     fs::write(bind.at.join("below/file"), "")?;
-    bind.ends("stop", &options, 0)?;
-    ensure!(below.join("file").exists(), "the stop of a bind mount has unmounted another file system");
+    bind.run_expecting("stop", &options, 0)?;
+    ensure!(below.join("file").exists(), "stopping a bind mount unmounted another file system");
     Ok(())
 }
 
 /// Checks a process whose only use of the file system is the path of its socket.
 fn listening(one: &MountFixture) -> Result<()> {
-    one.ends("start", &[], 0)?;
+    one.run_expecting("start", &[], 0)?;
     let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
     let user = ChildGuard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
     one.stops(&[])?;
-    is_ended(user, libc::SIGTERM)
+    assert_killed_by(user, libc::SIGTERM)
 }
 
-fn ten(world: &ClusterEnv, home: &Path) -> Result<()> {
-    let all = (0..10).map(|n| MountFixture::ext4(home, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
+fn ten_concurrently(world: &ClusterEnv, dir: &Path) -> Result<()> {
+    let all = (0..10).map(|n| MountFixture::ext4(dir, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
     for action in ["start", "stop"] {
-        let began = Instant::now();
-        let agents = all.iter().map(|mount| mount.agent(action, &[])?.background(&home.join("ten.log")));
+        let started = Instant::now();
+        let agents = all.iter().map(|mount| mount.agent(action, &[])?.background(&dir.join("ten.log")));
         for mut agent in agents.collect::<Result<Vec<_>>>()? {
-            ensure!(agent.wait(WAIT_TIMEOUT)?.0.success(), "{}", fs::read_to_string(home.join("ten.log"))?);
+            ensure!(agent.wait(WAIT_TIMEOUT)?.0.success(), "{}", fs::read_to_string(dir.join("ten.log"))?);
         }
-        world.story.mark(format!("{action} of 10 file systems: {} ms", began.elapsed().as_millis()));
+        world.story.mark(format!("{action} of 10 file systems: {} ms", started.elapsed().as_millis()));
         ensure!(all.iter().all(|mount| mount.at.join("lost+found").exists() == (action == "start")));
     }
     Ok(())
@@ -231,20 +245,20 @@ fn ten(world: &ClusterEnv, home: &Path) -> Result<()> {
 
 /// Runs all checks of the file system agent.
 pub fn all(world: &ClusterEnv) -> Result<()> {
-    let home = world.scratch.at().join("mounts");
-    fs::create_dir_all(&home)?;
+    let dir = world.scratch.at().join("mounts");
+    fs::create_dir_all(&dir)?;
     let work = || {
         own_mounts()?;
-        let one = MountFixture::ext4(&home, "one")?;
+        let one = MountFixture::ext4(&dir, "one")?;
         starts(&one)?;
         in_use(&one).context("in use")?;
-        bound(&one).context("a bind mount")?;
-        echoed(&one).context("a mount below a bind mount")?;
-        cut_off(&one).context("a stop that was cut off")?;
-        estranged(&one).context("a mount that is not found by its parameters")?;
-        renamed(&home).context("a link that has changed")?;
+        bind_mount(&one).context("a bind mount")?;
+        propagated_mount(&one).context("a mount below a bind mount")?;
+        interrupted_stop(&one).context("an interrupted stop")?;
+        unidentified_mounts(&one).context("a mount that its parameters do not identify")?;
+        renamed(&dir).context("a changed device link")?;
         listening(&one).context("a socket")?;
-        ten(world, &home)
+        ten_concurrently(world, &dir)
     };
     std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?
 }

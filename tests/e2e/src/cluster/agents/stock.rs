@@ -65,17 +65,17 @@ export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)
 exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
 
 fn script(path: &Path, text: &str) -> Result<()> {
-    fs::create_dir_all(path.parent().context("a script lies in a folder")?)?;
+    fs::create_dir_all(path.parent().context("the script's path has no parent directory")?)?;
     fs::write(path, format!("#!/bin/sh\n{text}\n"))?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
 fn prepare(world: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<()> {
-    let places = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
+    let substitutions = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
     let filled = |text: &str| {
         // Replace whole words only, so that `HA_SBIN_DIR` is preserved.
         let text = text.replace("_DIR", "\0").replace("IQN", IQN).replace("ADDRESS", ADDRESS);
-        places
+        substitutions
             .iter()
             .fold(text, |text, (word, path)| text.replace(word, &path.to_string_lossy()))
             .replace('\0', "_DIR")
@@ -130,14 +130,14 @@ fn serves(world: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
     let left =
         ["ip -o addr", "tgtadm --op show --mode target", "plinth devices"].map(|command| other.ok(command));
     let left = left.into_iter().collect::<Result<String>>()?;
-    ensure!(![ADDRESS, IQN, "/dev/web/data"].iter().any(|word| left.contains(word)), "{left}");
+    ensure!(![ADDRESS, IQN, "/dev/web/data"].iter().any(|text| left.contains(text)), "{left}");
     Ok(())
 }
 
 fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
     let status = pair.has("state", Started, &["web1", "web2"])?;
     let first =
-        status.instances.iter().find(|one| one.role == Some(Promoted)).context("nobody is promoted")?;
+        status.instances.iter().find(|one| one.role == Some(Promoted)).context("no instance is promoted")?;
     let (high, low) = if first.node == "web1" { (1, 2) } else { (2, 1) };
     let scores =
         [pair.on(high).ok("crm_attribute -p state -G -q")?, pair.on(low).ok("crm_master -r state -G")?];
@@ -148,17 +148,17 @@ fn is_promoted_by_scores(pair: &AgentCluster<'_>) -> Result<()> {
     pair.has("state", Promoted, &[&format!("web{low}")])?;
     let state = fs::read_to_string(pair.on(low).node.root().join("run/Stateful-state.state"))?;
     ensure!(state == "Promoted\n" && pair.on(1).ok("crm_node -l")? == "1 web1 member\n2 web2 member\n");
-    for (wrong, code) in
+    for (invalid, code) in
         [("-n color -v red", 3), ("-p state -N web2 -v 1", 3), ("-p state -v much", 64), ("-p -G", 64)]
     {
-        let said = pair.on(1).run(&format!("crm_attribute {wrong}"))?;
-        ensure!(said.code == Some(code), "{wrong}: {:?} {}", said.code, said.text());
+        let output = pair.on(1).run(&format!("crm_attribute {invalid}"))?;
+        ensure!(output.code == Some(code), "{invalid}: {:?} {}", output.code, output.text());
     }
     Ok(())
 }
 
 /// Kills the nginx servers that the nodes started in the test's network namespaces.
-fn end_servers(world: &ClusterEnv) -> Result<()> {
+fn kill_servers(world: &ClusterEnv) -> Result<()> {
     for id in NODES {
         let all =
             TestCommand::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
@@ -172,16 +172,18 @@ fn end_servers(world: &ClusterEnv) -> Result<()> {
     Ok(())
 }
 
-fn story(world: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
+fn run_scenario(world: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -> Result<()> {
     prepare(world, pair, stock)?;
     serves(world, pair, 1)?;
     is_promoted_by_scores(pair).context("a promotable clone")?;
     pair.cluster.show(1, "clusvcadm -r san -m web2")?;
     serves(world, pair, 2)?;
     pair.nothing_has_failed()?;
-    end_servers(world)?;
-    testkit::wait::until(WAIT_TIMEOUT, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
-    serves(world, pair, 2).context("after the death of nginx")?;
+    kill_servers(world)?;
+    testkit::wait::until(WAIT_TIMEOUT, "the monitor detects that nginx has stopped", || {
+        Ok(pair.status()?.failures.pop())
+    })?;
+    serves(world, pair, 2).context("after nginx was killed")?;
     NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
     ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
     Ok(())
@@ -197,7 +199,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         Ok(found.ok() && !found.stdout.contains("not found"))
     })?;
     let mut pair = AgentCluster::start(world, "stock")?;
-    let done = story(world, &mut pair, &stock);
+    let result = run_scenario(world, &mut pair, &stock);
     // Kill the servers before the nodes stop, because the servers use the nodes' file system.
-    done.and(end_servers(world))
+    result.and(kill_servers(world))
 }

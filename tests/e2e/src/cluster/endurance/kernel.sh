@@ -1,4 +1,4 @@
-# open-iscsi at $portals, with dm-multipath where these are two, and the reservation.
+# Logs in to $portals with open-iscsi, takes the reservation, and sets up dm-multipath if there are two portals.
 mnt=/mnt notes=/tmp rate=25
 ip addr flush dev eth0
 ip addr add "$address/24" dev eth0
@@ -6,7 +6,7 @@ start_initiator
 set -- $portals
 paths=$#
 found=$(iscsiadm -m discovery -t st -p "$1" | wc -l)
-[ "$found" = $paths ] || fail "a discovery names $found portals"
+[ "$found" = $paths ] || fail "discovery lists $found portals, expected $paths"
 for pair in node.session.iscsi.DefaultTime2Wait=0 'node.conn[0].timeo.noop_out_interval=1' 'node.conn[0].timeo.noop_out_timeout=2'; do
   iscsiadm -m node -T "$iqn" -o update -n "${pair%%=*}" -v "${pair#*=}"
 done
@@ -18,16 +18,16 @@ done
 dev=/dev/$(disk)
 sg_persist --no-inquiry --out --reserve --param-rk="$key" --prout-type=5 "$dev"
 
-is_whole() {
+all_paths_are_up() {
   local state
   for state in /sys/class/iscsi_session/*/state; do [ "$(<"$state")" = LOGGED_IN ] || return 1; done
   [ $paths = 1 ] || [[ $(dmsetup status --target multipath) =~ :[0-9]+\ A\ .*:[0-9]+\ A\  ]]
 }
-has_all_paths() { until is_whole; do nap 0.3; done; }
+has_all_paths() { until all_paths_are_up; do nap 0.3; done; }
 
 if [ $paths -gt 1 ]; then
   for m in dm_mod dm_multipath dm_service_time dm_round_robin scsi_dh_alua; do modprobe "$m"; done
-  # No udevd runs here: multipathd wants to know of it that a disk is set up.
+  # multipathd requires udev's record that a disk is initialized, and the guest has no udevd.
   mkdir -p /run/udev/data
   for name in $(ls /sys/block | grep '^sd'); do echo 'I:1' >"/run/udev/data/b$(cat "/sys/block/$name/dev")"; done
   cat >/etc/multipath.conf <<C
@@ -48,7 +48,7 @@ overrides {
 }
 C
   multipathd -d -v 2 &>/tmp/multipathd.log &
-  retry 60 is_whole
+  retry 60 all_paths_are_up
   dmsetup mknodes
   dev=/dev/mapper/$(dmsetup ls --target multipath | awk '{ print $1 }')
 fi
@@ -60,7 +60,7 @@ fio=$!
 retry 60 is_loaded
 
 remount() { umount /mnt && blockdev --flushbufs "$dev" && mount -t ext4 -o ro "$dev" /mnt; }
-# A path below dm-multipath may fail; the disk may not.
+# A path below dm-multipath may fail, but the disk must not.
 has_no_errors() {
   local disk=dm-0
   [ $paths -gt 1 ] || disk=$(disk)

@@ -27,7 +27,7 @@ pub fn start(
 ) -> Result<Box<dyn InitiatorUnderTest>> {
     let (image, tap) = (image::prepare()?, format!("guest-{}", service.mode.word()));
     world.star.tap(&tap)?;
-    let machine = GuestConfig {
+    let guest = GuestConfig {
         tap: Some(tap),
         ..GuestConfig::new(GUEST_TIMEOUTS.0 + GUEST_TIMEOUTS.1 * world.options.runs)
     };
@@ -41,7 +41,7 @@ pub fn start(
     ];
     let script = format!("{LOAD_SCRIPT}\n{}", include_str!("kernel.sh"));
     let logs = testkit::suite::logs()?.join(dir.file_name().unwrap_or_default());
-    let shell = world.star.at_switch(|| GuestShell::boot(&image, &logs, &values, &script, &machine))?;
+    let shell = world.star.at_switch(|| GuestShell::boot(&image, &logs, &values, &script, &guest))?;
     Ok(Box::new(KernelInitiator(shell)))
 }
 

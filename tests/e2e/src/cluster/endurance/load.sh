@@ -1,9 +1,9 @@
-# What an initiator does on its file system at $mnt, with notes in $notes; fio writes $rate times a second.
+# An initiator's workload on its file system at $mnt. State files go in $notes, and fio writes $rate times per second.
 
-# Emulated, each new process costs.
+# Sleeps without forking, because new processes are slow in an emulated guest.
 nap() { [ -p "$notes/never" ] || mkfifo "$notes/never"; read -rt "$1" <>"$notes/never" || :; }
 
-# Until `ends`. Not --time_based: with that, fio takes an older write of a block for the last one.
+# Runs until `ends` is called. With --time_based, fio would mistake an older write of a block for the latest one.
 load() {
   cd "$notes"
   exec fio --thread --max-jobs=2 --directory="$mnt" --trigger-file=stop --eta=never --output=fio.out \
@@ -14,43 +14,43 @@ load() {
 }
 is_loaded() { [ -s "$mnt/deep.0.0" ] && [ -s "$mnt/synced.0.0" ]; }
 
-# Waits until fio writes, and has logged the requests of before.
+# Waits until fio is writing and has logged its earlier requests.
 flows() {
-  local turn
-  for turn in 1 2; do
+  local round
+  for round in 1 2; do
     echo >"$notes/now"
     while nap 0.1; [ ! "$mnt/deep.0.0" -nt "$notes/now" ]; do
       [ ! -s "$notes/fio.err" ] || { cat "$notes/fio.err"; return 1; }
     done
   done
 }
-# An accident begins.
-begins() { flows && echo "$EPOCHREALTIME" >>"$notes/accidents"; }
+# Records the start time of a fault.
+begins() { flows && echo "$EPOCHREALTIME" >>"$notes/faults"; }
 ends() { flows && : >"$notes/stop"; }
 
-content() { printf -v text "after accident %0$((1000 + $1 * 331 % 20000))d" "$1"; }
-# writes NUMBER: a new file is on the disk.
+content() { printf -v text "after fault %0$((1000 + $1 * 331 % 20000))d" "$1"; }
+# writes NUMBER: creates a file and syncs it.
 writes() { local text; content "$1"; echo "$text" >"$mnt/file$1" && sync "$mnt/file$1"; }
 # has_files COUNT
 has_files() {
   local i text found
   for ((i = 0; i < $1; i++)); do
     content $i
-    read -r found <"$mnt/file$i" && [ "$found" = "$text" ] || { echo "file $i is not what was written"; return 1; }
+    read -r found <"$mnt/file$i" && [ "$found" = "$text" ] || { echo "file $i has the wrong contents"; return 1; }
   done
 }
 
-# Both jobs are without an error, and blocks were read back.
+# Checks that both jobs finished without errors and that blocks were read back.
 verified() {
-  [ ! -s "$notes/fio.err" ] && awk -F '[=,]' '/ err= 0:/ { well++ } /issued rwts/ { reads += $2; writes += $3 }
-    END { print "    fio: " writes " writes, " reads " read back"; exit !(well == 2 && reads > 0) }' "$notes/fio.out" ||
+  [ ! -s "$notes/fio.err" ] && awk -F '[=,]' '/ err= 0:/ { passed++ } /issued rwts/ { reads += $2; writes += $3 }
+    END { print "    fio: " writes " writes, " reads " read back"; exit !(passed == 2 && reads > 0) }' "$notes/fio.out" ||
     { cat "$notes/fio.err" "$notes/fio.out"; return 1; }
 }
 
-# For each accident, the longest request that ended before the next one began: milliseconds.
+# Prints, for each fault, the longest request in milliseconds that completed before the next fault began.
 stalls() {
   awk -F , 'BEGIN { i = -1 } NR == FNR { at[n++] = $1 * 1000; next }
     { while (i + 1 < n && $1 + 0 >= at[i + 1]) i++; if ($2 + 0 > most[i]) most[i] = $2 + 0 }
     END { for (i = 0; i < n; i++) print (i in most) ? int(most[i] / 1000000) : "no request" }' \
-    "$notes/accidents" "$notes/deep_lat.1.log"
+    "$notes/faults" "$notes/deep_lat.1.log"
 }

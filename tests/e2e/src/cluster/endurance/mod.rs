@@ -31,23 +31,23 @@ const RESERVATION_KEY: u64 = 0x0c0f_fee0_0c0f_fee0;
 
 pub const CASES: &[Case] = &[
     ("e2e::ha_target::active_active_endurance", 4, |w| {
-        apart(w, "ours", SecondNodeRole::Active, plinth_initiator::start, usual)
+        run_isolated(w, "ours", SecondNodeRole::Active, plinth_initiator::start, default_faults)
     }),
     ("e2e::ha_target::active_passive_endurance", 4, |w| {
-        apart(w, "ours", SecondNodeRole::Passive, plinth_initiator::start, usual)
+        run_isolated(w, "ours", SecondNodeRole::Passive, plinth_initiator::start, default_faults)
     }),
     ("e2e::ha_target::active_active_survives_rare_faults", 4, |w| {
-        apart(w, "more", SecondNodeRole::Active, plinth_initiator::start, |_| NodeFault::RARE.into())
+        run_isolated(w, "more", SecondNodeRole::Active, plinth_initiator::start, |_| NodeFault::RARE.into())
     }),
 ];
 
 /// The cases that `--kernel` adds.
 pub const KERNEL_CASES: &[Case] = &[
     ("e2e::ha_target::qemu_active_active_endurance", 4, |w| {
-        apart(w, "kernel", SecondNodeRole::Active, kernel_initiator::start, usual)
+        run_isolated(w, "kernel", SecondNodeRole::Active, kernel_initiator::start, default_faults)
     }),
     ("e2e::ha_target::qemu_active_passive_endurance", 4, |w| {
-        apart(w, "kernel", SecondNodeRole::Passive, kernel_initiator::start, usual)
+        run_isolated(w, "kernel", SecondNodeRole::Passive, kernel_initiator::start, default_faults)
     }),
 ];
 
@@ -69,81 +69,83 @@ trait InitiatorUnderTest {
 type StartInitiator = fn(&ClusterEnv, &TargetService<'_>, &Path) -> Result<Box<dyn InitiatorUnderTest>>;
 
 /// Returns the faults of one run: a crash and a move.
-fn usual(run: u32) -> Vec<NodeFault> {
+fn default_faults(run: u32) -> Vec<NodeFault> {
     vec![if run.is_multiple_of(2) { NodeFault::PowerOff } else { NodeFault::Kill }, NodeFault::Move]
 }
 
 /// Runs an endurance test in a private mount namespace.
-fn apart(
+fn run_isolated(
     world: &ClusterEnv,
-    who: &str,
+    label: &str,
     mode: SecondNodeRole,
     start: StartInitiator,
-    of_run: fn(u32) -> Vec<NodeFault>,
+    faults_of_run: fn(u32) -> Vec<NodeFault>,
 ) -> Result<()> {
-    let accidents: Vec<NodeFault> = (0..world.options.runs).flat_map(of_run).collect();
+    let faults: Vec<NodeFault> = (0..world.options.runs).flat_map(faults_of_run).collect();
     let work = || {
         own_mounts()?;
-        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{who}-{}", mode.word()))?;
+        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{label}-{}", mode.word()))?;
         let mut service = TargetService::make(world, pair, mode)?;
-        let initiator = start(world, &service, &dir).context("the initiator's start")?;
-        endure(world, &mut service, initiator, &accidents)?;
+        let initiator = start(world, &service, &dir).context("cannot start the initiator")?;
+        endure(world, &mut service, initiator, &faults)?;
         same(&dir, &[])?;
         check_file_system(&disk(&dir, 1))
     };
-    std::thread::scope(|scope| scope.spawn(work).join().map_err(|_| anyhow!("it panicked"))?)
+    std::thread::scope(|scope| scope.spawn(work).join().map_err(|_| anyhow!("the test thread panicked"))?)
 }
 
 fn endure(
     world: &ClusterEnv,
     service: &mut TargetService<'_>,
     mut initiator: Box<dyn InitiatorUnderTest>,
-    accidents: &[NodeFault],
+    faults: &[NodeFault],
 ) -> Result<()> {
-    let stranger = UnregisteredInitiator::meet(world, service)?;
-    let began = Instant::now();
-    for (number, &accident) in accidents.iter().enumerate() {
+    let unregistered = UnregisteredInitiator::meet(world, service)?;
+    let started = Instant::now();
+    for (number, &fault) in faults.iter().enumerate() {
         // This order applies each kind of fault to both nodes.
         let victim = service.victim([1, 2, 2, 1, 2, 1, 1, 2, 1, 1, 2, 2][number % 12])?;
         let mut survives = || {
             initiator.run("begins")?;
-            let survivors = service.strike(accident, victim)?;
+            let survivors = service.strike(fault, victim)?;
             initiator.run(&format!("writes {number}"))?;
-            stranger.finds_all_as_it_was(service, &survivors)?;
-            service.mend(accident, victim)?;
+            unregistered.finds_all_as_it_was(service, &survivors)?;
+            service.mend(fault, victim)?;
             initiator.has_all_paths(service)?;
-            stranger.finds_all_as_it_was(service, &[1, 2])
+            unregistered.finds_all_as_it_was(service, &[1, 2])
         };
-        let done = survives();
-        done.with_context(|| format!("the initiator's log:\n{}", tail(service.pair.initiator.log(), 20)))
-            .with_context(|| format!("accident {number}, {} of node {victim}", service.name(accident)))?;
+        let result = survives();
+        result
+            .with_context(|| format!("the initiator's log:\n{}", tail(service.pair.initiator.log(), 20)))
+            .with_context(|| format!("fault {number}, {} of node {victim}", service.name(fault)))?;
     }
-    let took = began.elapsed();
+    let elapsed = started.elapsed();
     initiator.run("ends")?;
     initiator.load_ends()?;
     print!("{}", initiator.run("verified")?);
     let stalls: Vec<u32> = initiator.run("stalls")?.lines().map(str::parse).collect::<Result<_, _>>()?;
-    ensure!(stalls.len() == accidents.len(), "{} accidents have the stalls {stalls:?}", accidents.len());
+    ensure!(
+        stalls.len() == faults.len(),
+        "expected one stall for each of {} faults, got {stalls:?}",
+        faults.len()
+    );
     initiator.remount()?;
-    initiator.run(&format!("has_files {}", accidents.len()))?;
+    initiator.run(&format!("has_files {}", faults.len()))?;
     initiator.leave(service)?;
-    stranger.finds_all_as_it_was(service, &[1, 2])?;
+    unregistered.finds_all_as_it_was(service, &[1, 2])?;
     println!(
-        "    {} accidents in {} s, with a token of {} ms",
-        accidents.len(),
-        took.as_secs(),
+        "    {} faults in {} s, with a token of {} ms",
+        faults.len(),
+        elapsed.as_secs(),
         world.options.token
     );
-    println!("    | accident | times | longest request, median ms | worst ms |\n    |---|---:|---:|---:|");
-    for kind in accidents.iter().copied().collect::<BTreeSet<_>>() {
-        let mut own: Vec<u32> = accidents
-            .iter()
-            .zip(&stalls)
-            .filter_map(|(accident, &ms)| (*accident == kind).then_some(ms))
-            .collect();
-        own.sort_unstable();
-        let (times, name) = (own.len(), service.name(kind));
-        println!("    | {name} | {times} | {} | {} |", own[times / 2], own[times - 1]);
+    println!("    | fault | runs | longest request, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for kind in faults.iter().copied().collect::<BTreeSet<_>>() {
+        let mut kind_stalls: Vec<u32> =
+            faults.iter().zip(&stalls).filter_map(|(fault, &ms)| (*fault == kind).then_some(ms)).collect();
+        kind_stalls.sort_unstable();
+        let (times, name) = (kind_stalls.len(), service.name(kind));
+        println!("    | {name} | {times} | {} | {} |", kind_stalls[times / 2], kind_stalls[times - 1]);
     }
     Ok(())
 }

@@ -69,7 +69,10 @@ pub fn start(
     reserve(world, &portals)?;
     let found = node.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portals[0].to_string()])?;
     for (tag, portal) in (1..).zip(&portals) {
-        ensure!(found.contains(&format!("{portal},{tag} {IQN}")), "no {portal} in group {tag}:\n{found}");
+        ensure!(
+            found.contains(&format!("{portal},{tag} {IQN}")),
+            "discovery does not list {portal} in group {tag}:\n{found}"
+        );
         node.record(IQN, &portal.to_string(), &NOP_OUT_SETTINGS)?;
     }
     node.iscsiadm_ok(&["-m", "node", "-T", IQN, "--login"])?;
@@ -80,7 +83,7 @@ pub fn start(
     let mounted = Some(MountGuard::new(&device, &notes.join("mnt"))?);
     std::fs::write(notes.join("load.sh"), format!("{LOAD_SCRIPT}\neval \"$1\"\n"))?;
     let fio = shell(&notes, "load").background(&notes.join("fio.err"))?;
-    until(EVENT_TIMEOUT, "fio has its files", || {
+    until(EVENT_TIMEOUT, "fio has created its files", || {
         Ok(shell(&notes, "is_loaded").output()?.ok().then_some(()))
     })?;
     Ok(Box::new(PlinthInitiator { fio, mounted, device, notes, log }))
@@ -98,7 +101,7 @@ impl InitiatorUnderTest for PlinthInitiator {
     }
 
     fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()> {
-        until(EVENT_TIMEOUT, "all paths are there", || {
+        until(EVENT_TIMEOUT, "all paths are active", || {
             let active = paths(&service.pair.initiator)?.into_iter().filter(|path| path.1 == "active");
             Ok((active.count() == service.portals(&[1, 2]).len()).then_some(()))
         })
@@ -106,7 +109,7 @@ impl InitiatorUnderTest for PlinthInitiator {
 
     fn load_ends(&mut self) -> Result<()> {
         let (status, _) = self.fio.wait(EVENT_TIMEOUT)?;
-        ensure!(status.success(), "fio ended with {status}:\n{}", tail(&self.notes.join("fio.err"), 30));
+        ensure!(status.success(), "fio exited with {status}:\n{}", tail(&self.notes.join("fio.err"), 30));
         Ok(())
     }
 
@@ -120,7 +123,7 @@ impl InitiatorUnderTest for PlinthInitiator {
     fn leave(mut self: Box<Self>, service: &TargetService<'_>) -> Result<()> {
         self.unmount()?;
         let errors = self.log.errors(&self.device)?;
-        ensure!(errors.is_empty(), "the kernel says {errors:#?}");
+        ensure!(errors.is_empty(), "the kernel logged errors: {errors:#?}");
         service.pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"]).map(drop)
     }
 }

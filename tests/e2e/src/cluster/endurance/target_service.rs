@@ -102,13 +102,19 @@ impl<'w> TargetService<'w> {
             self.pcs(1, &format!("-f {copy} {line}"))?;
         }
         self.pcs(1, &format!("cluster cib-push {copy} --config"))?;
-        self.is_served_by(&[1, 2])
+        self.await_served_by(&[1, 2])
     }
 
     /// Runs `pcs` on node `id`. A `~` in `line` stands for a space within an argument.
     fn pcs(&self, id: u8, line: &str) -> Result<()> {
-        let words = line.split(' ').map(|word| word.replace('~', " "));
-        self.pair.node(id).command("pcs").args(words).success().map(drop).with_context(|| self.pair.logs())
+        let arguments = line.split(' ').map(|word| word.replace('~', " "));
+        self.pair
+            .node(id)
+            .command("pcs")
+            .args(arguments)
+            .success()
+            .map(drop)
+            .with_context(|| self.pair.logs())
     }
 
     fn status(&self, id: u8) -> Value {
@@ -116,17 +122,18 @@ impl<'w> TargetService<'w> {
     }
 
     /// Whether node `id` reports that the clone runs on `nodes` and that no action is in flight.
-    fn says_served_by(&self, id: u8, nodes: &[u8]) -> bool {
+    fn reports_served_by(&self, id: u8, nodes: &[u8]) -> bool {
         let (status, names) = (self.status(id), nodes.iter().map(|&id| Host(id).address().to_string()));
         let owners: Value = names.collect();
-        let is_it = |s: &Value| s["name"] == "san-clone" && s["state"] == "started" && s["owners"] == owners;
-        status["settled"] == true && status["services"].as_array().is_some_and(|all| all.iter().any(is_it))
+        let is_match =
+            |s: &Value| s["name"] == "san-clone" && s["state"] == "started" && s["owners"] == owners;
+        status["settled"] == true && status["services"].as_array().is_some_and(|all| all.iter().any(is_match))
     }
 
     /// Waits until each of `nodes` reports that exactly these nodes run the clone.
-    fn is_served_by(&self, nodes: &[u8]) -> Result<()> {
-        let all_say = || Ok(nodes.iter().all(|&id| self.says_served_by(id, nodes)).then_some(()));
-        let served = until(EVENT_TIMEOUT, &format!("the nodes {nodes:?} serve"), all_say);
+    fn await_served_by(&self, nodes: &[u8]) -> Result<()> {
+        let all_report = || Ok(nodes.iter().all(|&id| self.reports_served_by(id, nodes)).then_some(()));
+        let served = until(EVENT_TIMEOUT, &format!("nodes {nodes:?} serve the target"), all_report);
         served.with_context(|| format!("{}\n{}", self.status(nodes[0]), self.pair.logs()))
     }
 
@@ -138,8 +145,8 @@ impl<'w> TargetService<'w> {
         }
     }
 
-    pub fn name(&self, accident: NodeFault) -> &'static str {
-        match (accident, self.mode) {
+    pub fn name(&self, fault: NodeFault) -> &'static str {
+        match (fault, self.mode) {
             (NodeFault::Kill, _) => "kill -9",
             (NodeFault::PowerOff, _) => "power off",
             (NodeFault::Move, SecondNodeRole::Passive) => "move",
@@ -147,8 +154,8 @@ impl<'w> TargetService<'w> {
             (NodeFault::End, _) => "SIGTERM",
             (NodeFault::Pause, _) => "SIGSTOP",
             (NodeFault::Cut, _) => "the link is cut",
-            (NodeFault::ReplicatorsCut, _) => "the replicators are cut off",
-            (NodeFault::Blackout, _) => "power off of both",
+            (NodeFault::ReplicatorsCut, _) => "the replication connection is cut",
+            (NodeFault::Blackout, _) => "power off of both nodes",
         }
     }
 
@@ -158,9 +165,9 @@ impl<'w> TargetService<'w> {
     }
 
     /// Injects a fault and returns the nodes that serve afterwards.
-    pub fn strike(&mut self, accident: NodeFault, victim: u8) -> Result<Vec<u8>> {
+    pub fn strike(&mut self, fault: NodeFault, victim: u8) -> Result<Vec<u8>> {
         let other = 3 - victim;
-        match (accident, self.mode) {
+        match (fault, self.mode) {
             (NodeFault::Kill, _) => self.pair.node_mut(victim).kill()?,
             (NodeFault::PowerOff, _) => self.pair.power_off(victim)?,
             (NodeFault::Move, SecondNodeRole::Passive) => {
@@ -169,7 +176,7 @@ impl<'w> TargetService<'w> {
             (NodeFault::Blackout, _) => {
                 [victim, other].into_iter().try_for_each(|id| self.pair.power_off(id))?;
                 [victim, other].into_iter().try_for_each(|id| self.pair.power_on(id))?;
-                return self.is_served_by(&[1, 2]).map(|()| vec![1, 2]);
+                return self.await_served_by(&[1, 2]).map(|()| vec![1, 2]);
             }
             (NodeFault::End, _) => self.pair.node_mut(victim).stop()?,
             (NodeFault::Pause, _) => self.paused = Some(PauseGuard::new(self.pair.node(victim).pid()?)?),
@@ -177,7 +184,7 @@ impl<'w> TargetService<'w> {
             (NodeFault::ReplicatorsCut, _) => {
                 self.star.close(&[REPLICATION_PORT])?;
                 let either =
-                    || Ok([vec![1], vec![2]].into_iter().find(|one| self.says_served_by(one[0], one)));
+                    || Ok([vec![1], vec![2]].into_iter().find(|one| self.reports_served_by(one[0], one)));
                 return until(EVENT_TIMEOUT, "one node serves alone", either)
                     .with_context(|| self.pair.logs());
             }
@@ -186,7 +193,7 @@ impl<'w> TargetService<'w> {
             }
         }
         if self.mode == SecondNodeRole::Active {
-            self.is_served_by(&[other])
+            self.await_served_by(&[other])
         } else {
             self.pair.takes_over(other)
         }?;
@@ -194,8 +201,8 @@ impl<'w> TargetService<'w> {
     }
 
     /// Undoes a fault and waits until both nodes are up to date.
-    pub fn mend(&mut self, accident: NodeFault, victim: u8) -> Result<()> {
-        match (accident, self.mode) {
+    pub fn mend(&mut self, fault: NodeFault, victim: u8) -> Result<()> {
+        match (fault, self.mode) {
             (NodeFault::Kill | NodeFault::End, _) => self.pair.node_mut(victim).launch()?,
             (NodeFault::Pause, _) => self.paused = None,
             (NodeFault::Cut, _) => self.star.lose(&[])?,
@@ -207,7 +214,7 @@ impl<'w> TargetService<'w> {
             }
         }
         if self.mode == SecondNodeRole::Active {
-            self.is_served_by(&[1, 2])
+            self.await_served_by(&[1, 2])
         } else {
             self.pair.well().map(drop)
         }

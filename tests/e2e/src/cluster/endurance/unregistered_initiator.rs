@@ -30,20 +30,26 @@ pub struct UnregisteredInitiator<'w> {
     first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
 }
 
-fn answers(client: &mut RawInitiator) -> Result<Vec<Vec<u8>>> {
-    QUERY_CDBS.iter().map(|cdb| settled(client, cdb, &[], 1024)?.good()).collect()
+fn query_all(client: &mut RawInitiator) -> Result<Vec<Vec<u8>>> {
+    QUERY_CDBS.iter().map(|cdb| command_past_unit_attentions(client, cdb, &[], 1024)?.good()).collect()
 }
 
 /// Repeats a command while it reports unit attentions, which occur because paths change and the other initiator resets the LUN.
-fn settled(client: &mut RawInitiator, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<CommandResult> {
-    until(EVENT_TIMEOUT, "an answer that is no unit attention", || {
+fn command_past_unit_attentions(
+    client: &mut RawInitiator,
+    cdb: &[u8],
+    out: &[u8],
+    read_bytes: u32,
+) -> Result<CommandResult> {
+    until(EVENT_TIMEOUT, "a response other than a unit attention", || {
         Ok(Some(client.command(LUN, cdb, out, read_bytes)?).filter(|a| !matches!(a.sense, Some((6, ..)))))
     })
 }
 
 /// The states of all target port groups, in the order of their portal groups.
 fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
-    let data = settled(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?.good()?;
+    let data = command_past_unit_attentions(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?
+        .good()?;
     let mut groups: Vec<(u8, u8)> = data[4..][..data[3].into()].chunks(12).map(|g| (g[3], g[0])).collect();
     groups.sort_unstable();
     Ok(groups.into_iter().map(|(_, state)| state).collect())
@@ -52,23 +58,26 @@ fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
 impl<'w> UnregisteredInitiator<'w> {
     /// Records the initial responses. Asserts that the main initiator is registered at each portal and holds the reservation.
     pub fn meet(world: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
-        let (mut stranger, portals) =
+        let (mut initiator, portals) =
             (UnregisteredInitiator { world, first: BTreeMap::new() }, service.portals(&[1, 2]));
         for (group, &portal) in (1..).zip(&portals) {
-            let first = answers(&mut stranger.login(portal)?)?;
+            let first = query_all(&mut initiator.login(portal)?)?;
             let (keys, held, key) = (&first[0], &first[1], RESERVATION_KEY.to_be_bytes());
             ensure!(keys[8..][..keys[7].into()] == key.repeat(portals.len()), "keys: {:02x?}", &keys[..40]);
             ensure!(held[8..16] == key && held[21] == 5, "the reservation: {:02x?}", &held[..24]);
-            ensure!(stranger.first.values().all(|other| other[..4] == first[..4]), "the portals differ");
+            ensure!(
+                initiator.first.values().all(|other| other[..4] == first[..4]),
+                "the portals report different reservations or serial numbers"
+            );
             let port = format!("{IQN},t,0x{group:04x}");
             ensure!(String::from_utf8_lossy(&first[4]).contains(&port), "{portal} is not the port {port}");
-            stranger.first.insert(portal, first);
+            initiator.first.insert(portal, first);
         }
-        stranger.finds_all_as_it_was(service, &[1, 2]).map(|()| stranger)
+        initiator.finds_all_as_it_was(service, &[1, 2]).map(|()| initiator)
     }
 
     fn login(&self, portal: SocketAddr) -> Result<RawInitiator> {
-        until(EVENT_TIMEOUT, &format!("{portal} takes a login"), || {
+        until(EVENT_TIMEOUT, &format!("{portal} accepts a login"), || {
             Ok(self.world.star.inside(INITIATOR, || RawInitiator::login(portal, 7, IQN)).ok())
         })
     }
@@ -77,31 +86,40 @@ impl<'w> UnregisteredInitiator<'w> {
     pub fn finds_all_as_it_was(&self, service: &TargetService<'_>, nodes: &[u8]) -> Result<()> {
         for portal in service.portals(nodes) {
             // The other initiator resets the LUN when it loses a path, and commands aborted by the reset get no response.
-            let answered =
-                until(EVENT_TIMEOUT, "all is answered", || match self.asks(service, portal, nodes) {
+            let result = until(EVENT_TIMEOUT, "all commands get a response", || {
+                match self.check_portal(service, portal, nodes) {
                     Err(e) if e.root_cause().is::<std::io::Error>() => Ok(None),
-                    asked => asked.map(Some),
-                });
-            answered.with_context(|| format!("at {portal}\n{}", service.pair.logs()))?;
+                    outcome => outcome.map(Some),
+                }
+            });
+            result.with_context(|| format!("at {portal}\n{}", service.pair.logs()))?;
         }
         Ok(())
     }
 
-    fn asks(&self, service: &TargetService<'_>, portal: SocketAddr, nodes: &[u8]) -> Result<()> {
+    fn check_portal(&self, service: &TargetService<'_>, portal: SocketAddr, nodes: &[u8]) -> Result<()> {
         let mut client = self.login(portal)?;
-        for ((cdb, first), now) in QUERY_CDBS.iter().zip(&self.first[&portal]).zip(answers(&mut client)?) {
-            ensure!(*first == now, "{cdb:02x?} was {:02x?}, and is {:02x?}", &first[..200], &now[..200]);
+        for ((cdb, first), now) in QUERY_CDBS.iter().zip(&self.first[&portal]).zip(query_all(&mut client)?) {
+            ensure!(
+                *first == now,
+                "the response to {cdb:02x?} changed from {:02x?} to {:02x?}",
+                &first[..200],
+                &now[..200]
+            );
         }
-        let write = settled(&mut client, &rw(0x2a, 0, 1, 0), &[0xee; 512], 0)?;
-        ensure!(write.status == RESERVATION_CONFLICT, "a stranger's write is answered {write:02x?}");
+        let write = command_past_unit_attentions(&mut client, &rw(0x2a, 0, 1, 0), &[0xee; 512], 0)?;
+        ensure!(
+            write.status == RESERVATION_CONFLICT,
+            "an unregistered initiator's write got {write:02x?}, expected RESERVATION CONFLICT"
+        );
         if service.mode == SecondNodeRole::Active {
-            let (due, mut last) =
+            let (expected, mut last) =
                 ([1, 2].map(|id| if nodes.contains(&id) { OPTIMIZED } else { UNAVAILABLE }), vec![]);
-            let follow = until(EVENT_TIMEOUT, "the states of the ports follow their nodes", || {
+            let result = until(EVENT_TIMEOUT, "the ALUA states match the serving nodes", || {
                 last = states(&mut client)?;
-                Ok((last == due).then_some(()))
+                Ok((last == expected).then_some(()))
             });
-            follow.with_context(|| format!("they are {last:?}"))?;
+            result.with_context(|| format!("last states: {last:?}"))?;
         }
         Ok(())
     }

@@ -15,28 +15,36 @@ const OCF_ERR_INSTALLED: i32 = 5;
 const OCF_ERR_CONFIGURED: i32 = 6;
 const OCF_NOT_RUNNING: i32 = 7;
 
-/// Asserts that an action exits with `code`, and returns its stderr. `more` holds variables without their `OCF_` prefix.
-fn ends(shared: &Gfs2Cluster<'_>, id: u8, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
+/// Asserts that an action exits with `code`, and returns its stderr. The names in `variables` omit their `OCF_` prefix.
+fn run_expecting(
+    shared: &Gfs2Cluster<'_>,
+    id: u8,
+    action: &str,
+    variables: &[(&str, &str)],
+    code: i32,
+) -> Result<String> {
     let run = shared.on(id).node.plinth(&["ocf-filesystem", action])?;
     let run = run.env("OCF_RESKEY_directory", shared.at(id).join(""));
-    let usual =
+    let defaults =
         [("RESKEY_device", &*shared.device), ("RESKEY_fstype", "gfs2"), ("RESKEY_CRM_meta_clone_max", "2")];
-    let said =
-        usual.iter().chain(more).fold(run, |run, (name, value)| run.env(&format!("OCF_{name}"), value));
-    let said = said.output()?;
+    let output = defaults
+        .iter()
+        .chain(variables)
+        .fold(run, |run, (name, value)| run.env(&format!("OCF_{name}"), value));
+    let output = output.output()?;
     ensure!(
-        said.code == Some(code),
-        "{action} with {more:?} on node {id}: {:?}, not {code}: {}",
-        said.code,
-        said.text()
+        output.code == Some(code),
+        "{action} with {variables:?} on node {id}: exit code {:?}, expected {code}: {}",
+        output.code,
+        output.text()
     );
-    Ok(said.stderr)
+    Ok(output.stderr)
 }
 
-fn stops(shared: &Gfs2Cluster<'_>, id: u8, more: &[(&str, &str)]) -> Result<()> {
-    ends(shared, id, "stop", more, 0)?;
-    ensure!(shared.on(id).ok("gfs2_tool list")?.is_empty(), "it is stopped, and not closed");
-    ends(shared, id, "monitor", &[], OCF_NOT_RUNNING).map(drop)
+fn stops(shared: &Gfs2Cluster<'_>, id: u8, variables: &[(&str, &str)]) -> Result<()> {
+    run_expecting(shared, id, "stop", variables, 0)?;
+    ensure!(shared.on(id).ok("gfs2_tool list")?.is_empty(), "the file system is still open after the stop");
+    run_expecting(shared, id, "monitor", &[], OCF_NOT_RUNNING).map(drop)
 }
 
 /// Starts a process that runs `script` with node 1's mount point as `$0` and then sleeps.
@@ -47,11 +55,11 @@ fn user(shared: &Gfs2Cluster<'_>, script: &str) -> Result<ChildGuard> {
     Ok(user)
 }
 
-fn ended_by(mut user: ChildGuard, signals: &[i32]) -> Result<()> {
-    let (status, is_late) = user.wait(WAIT_TIMEOUT)?;
+fn assert_killed_by(mut user: ChildGuard, signals: &[i32]) -> Result<()> {
+    let (status, timed_out) = user.wait(WAIT_TIMEOUT)?;
     ensure!(
-        !is_late && status.signal().is_some_and(|by| signals.contains(&by)),
-        "a user ended with {status}"
+        !timed_out && status.signal().is_some_and(|by| signals.contains(&by)),
+        "a process that used the file system exited with {status}"
     );
     Ok(())
 }
@@ -59,21 +67,21 @@ fn ended_by(mut user: ChildGuard, signals: &[i32]) -> Result<()> {
 fn starts(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::remove_dir(shared.at(1))?;
     stops(shared, 1, &[])?;
-    ends(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
-    for wrong in [
+    run_expecting(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
+    for invalid in [
         ("RESKEY_options", "lockproto=lock_nolock"),
         ("RESKEY_options", "acls"),
         // This type is not allowed in a clone.
         ("RESKEY_fstype", "xfs"),
         ("RESKEY_run_fsck", "force"),
     ] {
-        ends(shared, 1, "start", &[wrong], OCF_ERR_CONFIGURED)?;
+        run_expecting(shared, 1, "start", &[invalid], OCF_ERR_CONFIGURED)?;
     }
     for id in [1, 1, 2] {
-        ends(shared, id, "start", &[], 0)?;
+        run_expecting(shared, id, "start", &[], 0)?;
     }
     for depth in ["0", "10", "20"] {
-        ends(shared, 1, "monitor", &[("CHECK_LEVEL", depth)], 0)?;
+        run_expecting(shared, 1, "monitor", &[("CHECK_LEVEL", depth)], 0)?;
     }
     ensure!(fs::read_dir(shared.at(2).join(".Filesystem_status"))?.count() == 1, "no status file");
     Ok(())
@@ -83,18 +91,22 @@ fn in_use(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::copy("/bin/sleep", shared.at(1).join("sleep"))?;
     let mut writer = user(shared, "exec > $0/log; echo unsynced; exec")?;
     let waits = [("RESKEY_force_unmount", "false"), ("RESKEY_CRM_meta_timeout", "1000")];
-    let said = ends(shared, 1, "stop", &waits, OCF_ERR_GENERIC)?;
-    ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
-    let (program, deaf) = (user(shared, "PATH=$0; exec")?, user(shared, "trap '' TERM; cd $0; exec")?);
+    let output = run_expecting(shared, 1, "stop", &waits, OCF_ERR_GENERIC)?;
+    ensure!(
+        writer.runs() && output.contains(&format!("Process {} (sleep)", writer.pid())),
+        "unexpected output: {output}"
+    );
+    let (program, ignores_sigterm) =
+        (user(shared, "PATH=$0; exec")?, user(shared, "trap '' TERM; cd $0; exec")?);
     let below = user(shared, "mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
     let mut neighbour = user(shared, "cd $0/../../2/mnt; exec")?;
     stops(shared, 1, &[("RESKEY_fast_stop", "true")])?;
     [writer, program, below]
         .into_iter()
-        .try_for_each(|user| ended_by(user, &[libc::SIGTERM, libc::SIGKILL]))?;
-    ended_by(deaf, &[libc::SIGKILL])?;
-    ensure!(neighbour.runs(), "a user of another mount was ended");
-    ensure!(fs::read(shared.at(2).join("log"))? == b"unsynced\n", "what a user wrote is lost");
+        .try_for_each(|user| assert_killed_by(user, &[libc::SIGTERM, libc::SIGKILL]))?;
+    assert_killed_by(ignores_sigterm, &[libc::SIGKILL])?;
+    ensure!(neighbour.runs(), "a process that used another mount was killed");
+    ensure!(fs::read(shared.at(2).join("log"))? == b"unsynced\n", "unsynced data was lost");
     Ok(())
 }
 
@@ -103,31 +115,34 @@ fn copied(shared: &Gfs2Cluster<'_>) -> Result<()> {
     if !fs::read_to_string("/proc/thread-self/mounts")?.contains(" fusectl ") {
         TestCommand::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
     }
-    ends(shared, 1, "start", &[], 0)?;
+    run_expecting(shared, 1, "start", &[], 0)?;
     let mut bystander = user(shared, "exec unshare --mount")?;
     stops(shared, 1, &[])?;
-    ensure!(bystander.runs(), "a process that used nothing was ended");
+    ensure!(bystander.runs(), "a process that did not use the file system was killed");
     Ok(())
 }
 
 fn broken(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
-    ends(shared, 1, "start", &[], 0)?;
+    run_expecting(shared, 1, "start", &[], 0)?;
     let inside = user(shared, "cd $0; exec")?;
     shared.ok(1, "gfs2_tool withdraw")?;
-    let said = ends(shared, 1, "monitor", &[], OCF_ERR_GENERIC)?;
-    ensure!(said.starts_with("ocf-exit-reason:") && said.contains("withdrawn"), "it said: {said}");
+    let output = run_expecting(shared, 1, "monitor", &[], OCF_ERR_GENERIC)?;
+    ensure!(
+        output.starts_with("ocf-exit-reason:") && output.contains("withdrawn"),
+        "unexpected output: {output}"
+    );
     stops(shared, 1, &[])?;
-    ended_by(inside, &[libc::SIGTERM])?;
+    assert_killed_by(inside, &[libc::SIGTERM])?;
 
-    ends(shared, 1, "start", &[], 0)?;
+    run_expecting(shared, 1, "start", &[], 0)?;
     let reader = user(shared, "exec < $0/log; exec")?;
     shared.cluster.member_mut(1).node.stop()?;
     for (action, code) in
         [("monitor", OCF_ERR_GENERIC), ("stop", 0), ("monitor", OCF_NOT_RUNNING), ("start", OCF_ERR_GENERIC)]
     {
-        ends(shared, 1, action, &[], code)?;
+        run_expecting(shared, 1, action, &[], code)?;
     }
-    ended_by(reader, &[libc::SIGTERM])
+    assert_killed_by(reader, &[libc::SIGTERM])
 }
 
 /// Runs all checks of the agent with GFS2.

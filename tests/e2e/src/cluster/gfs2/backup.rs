@@ -26,7 +26,7 @@ const LARGE_BYTES: usize = 3 * MIB as usize;
 #[derive(Default)]
 struct SyncedFileCounts {
     synced: [AtomicU64; 3],
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 fn content(node: usize, seen: [u64; 3]) -> Vec<u8> {
@@ -39,7 +39,7 @@ impl SyncedFileCounts {
     }
 
     fn write(&self, node: usize, at: &Path) -> Result<()> {
-        while !self.ends.load(SeqCst) {
+        while !self.stop.load(SeqCst) {
             let seen = self.synced();
             let mut file = File::create_new(at.join(format!("{node}-{}", seen[node])))?;
             file.write_all(&content(node, seen))?;
@@ -50,7 +50,7 @@ impl SyncedFileCounts {
         Ok(())
     }
 
-    fn goes_on(&self, files: u64) -> Result<()> {
+    fn await_progress(&self, files: u64) -> Result<()> {
         let before = self.synced();
         comes("all nodes write", || {
             Ok(self.synced().iter().zip(before).all(|(now, before)| *now >= before + files))
@@ -63,21 +63,21 @@ impl SyncedFileCounts {
             let places = shared.places().into_iter().enumerate();
             let threads: Vec<_> =
                 places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
-            let done = work();
-            self.ends.store(true, SeqCst);
+            let result = work();
+            self.stop.store(true, SeqCst);
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?)?;
-            done
+            result
         })
     }
 }
 
 /// Asserts that the files match one point in time between two counts: no file is missing that another file has recorded.
-fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
-    let (mut whole, mut needed, mut all) = ([0; 3], before, 0);
+fn assert_point_in_time(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
+    let (mut complete, mut needed, mut all) = ([0; 3], before, 0);
     for node in 0..3 {
-        while let Ok(bytes) = fs::read(at.join(format!("{node}-{}", whole[node]))) {
+        while let Ok(bytes) = fs::read(at.join(format!("{node}-{}", complete[node]))) {
             all += 1;
             // A short file was still being written.
             let Some((head, _)) = bytes.split_first_chunk::<24>().filter(|_| bytes.len() == 5024) else {
@@ -85,20 +85,20 @@ fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()>
             };
             let seen: [u64; 3] = std::array::from_fn(|of| u64::from_le_bytes(head.as_chunks().0[of]));
             ensure!(
-                seen[node] == whole[node] && bytes == content(node, seen),
-                "{node}-{} has other bytes",
-                whole[node]
+                seen[node] == complete[node] && bytes == content(node, seen),
+                "{node}-{} has the wrong contents",
+                complete[node]
             );
             needed = std::array::from_fn(|of| needed[of].max(seen[of]));
-            whole[node] += 1;
+            complete[node] += 1;
         }
     }
-    let fits = (0..3).all(|node| (needed[node]..=after[node] + 1).contains(&whole[node]));
+    let fits = (0..3).all(|node| (needed[node]..=after[node] + 1).contains(&complete[node]));
     ensure!(
         fits,
-        "{whole:?} files are there; {needed:?} have to be, and {after:?} were synced after the moment"
+        "the image has {complete:?} files; at least {needed:?} are required, and {after:?} were synced by the end of the snapshot"
     );
-    ensure!(fs::read_dir(at)?.count() == all + 1, "there are files of a later time");
+    ensure!(fs::read_dir(at)?.count() == all + 1, "the image has files that were created after the snapshot");
     Ok(())
 }
 
@@ -113,7 +113,7 @@ fn stream(shared: &Gfs2Cluster<'_>, id: u8, options: &str) -> Result<BackupStrea
     BackupStream::start(&shared.on(id).node, &shared.dir, &format!("{options} {}", shared.at(id).display()))
 }
 
-fn has_room(shared: &Gfs2Cluster<'_>, id: u8) -> Result<bool> {
+fn has_snapshot_store(shared: &Gfs2Cluster<'_>, id: u8) -> Result<bool> {
     Ok(shared.on(id).ok("lvs")?.contains("backup_"))
 }
 
@@ -137,24 +137,24 @@ fn mounted(world: &ClusterEnv, dead_ms: u64) -> Result<Gfs2Cluster<'_>> {
 
 pub fn restored(world: &ClusterEnv) -> Result<()> {
     let (shared, load) = (mounted(world, LONG_TOKEN_MS)?, SyncedFileCounts::default());
-    let (image, about) = (shared.dir.join("backup"), shared.dir.join("backup.json"));
+    let (image, description) = (shared.dir.join("backup"), shared.dir.join("backup.json"));
     let (backup, counts) = load.during(&shared, || {
-        load.goes_on(3)?;
+        load.await_progress(3)?;
         world.story.mark("a backup is killed");
         stream(&shared, 2, "")?.kill_at_freeze()?;
-        comes("its room is gone", || Ok(!has_room(&shared, 1)?))?;
-        load.goes_on(3)?;
+        comes("the snapshot store is removed", || Ok(!has_snapshot_store(&shared, 1)?))?;
+        load.await_progress(3)?;
         world.story.mark("web1 makes a backup");
         let before = load.synced();
-        let backup = stream(&shared, 1, &format!("--description {}", about.display()))?.taken()?;
+        let backup = stream(&shared, 1, &format!("--description {}", description.display()))?.taken()?;
         let after = load.synced();
-        load.goes_on(5)?;
+        load.await_progress(5)?;
         Ok((backup, (before, after)))
     })?;
     overwrite(&shared, &ALL_NODES)?;
     fs::write(&image, backup.image()?)?;
     is_clean(&image)?;
-    ensure!(!has_room(&shared, 3)?, "the snapshot's room stays");
+    ensure!(!has_snapshot_store(&shared, 3)?, "the snapshot store was not removed");
 
     let restore = format!("plinth restore --yes --verify {} vg/data", image.display());
     shared.unmount(&[1, 2])?;
@@ -166,7 +166,7 @@ pub fn restored(world: &ClusterEnv) -> Result<()> {
     shared.unmount(&[3])?;
     shared.on(1).ok(&restore)?;
     shared.mount(&ALL_NODES, "rw")?;
-    is_one_moment(&shared.at(3), counts)?;
+    assert_point_in_time(&shared.at(3), counts)?;
     ensure!(
         fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES),
         "a later write is in the image"
@@ -179,10 +179,10 @@ pub fn restored(world: &ClusterEnv) -> Result<()> {
     shared.on(3).ok("lvchange -aly vg/data")?;
     shared.on(3).ok("lvchange -aln vg/data")?;
     backup.fails("node 3: the volume was activated", VOLUME_BYTES)?;
-    world.story.mark("web2 has too little room");
+    world.story.mark("web2's snapshot store fills up");
     let backup = stream(&shared, 1, "--room 1M")?.taken()?;
     overwrite(&shared, &[2])?;
-    backup.fails("node 2: more was overwritten", VOLUME_BYTES)?;
+    backup.fails("node 2: the snapshot store is full", VOLUME_BYTES)?;
     shared.end(&[1, 2])
 }
 
@@ -191,28 +191,31 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
     let backup = stream(&shared, 3, "")?.taken()?;
     overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
-    backup.fails("node daemon", VOLUME_BYTES).context("its own node dies")?;
+    backup.fails("node daemon", VOLUME_BYTES).context("the node that runs the backup dies")?;
     overwrite(&shared, &[1, 2])?;
     shared.cluster.settles(&[1, 2])?;
-    ensure!(has_room(&shared, 1)?, "there is nothing for the next backup to clear up");
+    ensure!(has_snapshot_store(&shared, 1)?, "no snapshot store was left for the next backup to clean up");
 
     let backup = stream(&shared, 1, "")?.taken()?;
     shared.revive(&[3])?;
     backup.fails("node 3 has joined", VOLUME_BYTES)?;
     shared.mount(&[3], "rw")?;
     let status = shared.on(3).run("plinth status")?.text();
-    ensure!(!status.contains("backup_") && !has_room(&shared, 3)?, "a room stays: {status}");
+    ensure!(
+        !status.contains("backup_") && !has_snapshot_store(&shared, 3)?,
+        "a snapshot store remains: {status}"
+    );
 
     let backup = stream(&shared, 1, "")?.taken()?;
     overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
     overwrite(&shared, &[1, 2])?;
-    backup.fails("node 3 was lost", VOLUME_BYTES)?;
+    backup.fails("node 3 failed or became unreachable", VOLUME_BYTES)?;
 
     let image = shared.dir.join("backup");
     shared.on(2).ok(&format!("plinth backup --verify vg/data {}", image.display()))?;
     TestCommand::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
     is_clean(&image)?;
-    ensure!(!has_room(&shared, 1)?, "a room stays");
+    ensure!(!has_snapshot_store(&shared, 1)?, "a snapshot store remains");
     shared.end(&[1, 2])
 }

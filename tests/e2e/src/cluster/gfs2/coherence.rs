@@ -88,7 +88,7 @@ impl Descriptors {
         let (size, len) = (model.len(), bytes.len());
         match call {
             Call::Stat => {
-                ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size");
+                ensure!(self.file.metadata()?.len() == size as u64, "fstat returns the wrong size");
             }
             Call::Read | Call::ReadTail => {
                 let (at, mut buffer) = (
@@ -166,14 +166,14 @@ impl Descriptors {
 /// Moves the calling thread to the first processor that it may use.
 fn pin() -> Result<()> {
     let (allowed, mut first) = (sched_getaffinity(None)?, CpuSet::new());
-    first.set((0..CpuSet::MAX_CPU).find(|cpu| allowed.is_set(*cpu)).context("no processor")?);
+    first.set((0..CpuSet::MAX_CPU).find(|cpu| allowed.is_set(*cpu)).context("no CPU is available")?);
     Ok(sched_setaffinity(None, &first)?)
 }
 
 /// Runs `work` at a low priority on a processor that another thread keeps busy, while both nodes stat and touch the file.
 fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-    let (is_over, files) = (AtomicBool::new(false), BOTH_NODES.map(|id| open(&shared.at(id).join(name))));
-    let running = || std::iter::from_fn(|| (!is_over.load(Ordering::Relaxed)).then_some(()));
+    let (stop, files) = (AtomicBool::new(false), BOTH_NODES.map(|id| open(&shared.at(id).join(name))));
+    let running = || std::iter::from_fn(|| (!stop.load(Ordering::Relaxed)).then_some(()));
     std::thread::scope(|scope| {
         let disturb = |file: Result<File>| {
             scope.spawn(move || {
@@ -192,9 +192,9 @@ fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Resul
             rustix::process::nice(3)?;
             work()
         });
-        let worked = worker.join();
-        is_over.store(true, Ordering::Relaxed);
-        let mut all = std::iter::once(worked).chain(others.into_iter().map(|thread| thread.join()));
+        let worker_result = worker.join();
+        stop.store(true, Ordering::Relaxed);
+        let mut all = std::iter::once(worker_result).chain(others.into_iter().map(|thread| thread.join()));
         all.try_for_each(|result| result.ok().context("a thread panicked")?)
     })
 }
@@ -202,15 +202,16 @@ fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Resul
 fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
     let (name, mounts) = (format!("random{seed}"), shared.places());
     under_load(shared, &name, || {
-        let (mut dice, mut model, mut past) = (TestRandom::new(seed), Vec::new(), Vec::new());
+        let (mut random, mut model, mut history) = (TestRandom::new(seed), Vec::new(), Vec::new());
         let mut nodes = [Descriptors::new(&mounts[0], &name, 1)?, Descriptors::new(&mounts[1], &name, 2)?];
         for step in 0..STEPS {
-            let (node, call) = (dice.below(2), CALLS[dice.below(CALLS.len())]);
-            let (at, len) = (dice.below(model.len().min(MAPPED_BYTES / 16) + 100), 1 + dice.below(WRITE_MAX));
-            past.push(format!("{step}: mount {node}: {call:?} {at}+{len} of {}", model.len()));
-            let done = nodes[node].step(&mut model, call, at, &pattern(step.into(), len));
-            done.with_context(|| {
-                format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(15)..].join("\n"))
+            let (node, call) = (random.below(2), CALLS[random.below(CALLS.len())]);
+            let (at, len) =
+                (random.below(model.len().min(MAPPED_BYTES / 16) + 100), 1 + random.below(WRITE_MAX));
+            history.push(format!("{step}: mount {node}: {call:?} {at}+{len} of {}", model.len()));
+            let result = nodes[node].step(&mut model, call, at, &pattern(step.into(), len));
+            result.with_context(|| {
+                format!("seed {seed}:\n{}\n", history[history.len().saturating_sub(15)..].join("\n"))
             })?;
         }
         mounts.iter().try_for_each(|mount| same(&fs::read(mount.join(&name))?, &model, 0))
@@ -218,7 +219,7 @@ fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
 }
 
 /// Both nodes append concurrently, with calls that the kernel splits into several requests.
-fn appends_stay_whole(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
+fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
     const PIECES: usize = 600;
     at_once(BOTH_NODES, |id| {
         let (plain, piece) = (open(&shared.at(id).join("log"))?, [id; 5]);
@@ -281,7 +282,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     shared.mount(&BOTH_NODES, "quota=on")?;
     (1..=u64::from(runs)).try_for_each(|seed| exercise(&shared, seed))?;
     world.story.mark("the files match their models");
-    appends_stay_whole(&shared, 40 * runs as usize).context("concurrent appends")?;
+    appends_are_atomic(&shared, 40 * runs as usize).context("concurrent appends")?;
     limits_hold(&shared).context("limits")?;
     shared.end(&BOTH_NODES)
 }

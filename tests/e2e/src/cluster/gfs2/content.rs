@@ -84,10 +84,10 @@ struct OpenFile {
 }
 
 pub fn same(found: &[u8], model: &[u8], at: usize) -> Result<()> {
-    ensure!(found.len() == model.len(), "{} bytes, not {}", found.len(), model.len());
+    ensure!(found.len() == model.len(), "read {} bytes, expected {}", found.len(), model.len());
     if found != model {
-        let place = found.iter().zip(model).take_while(|(found, model)| found == model).count();
-        anyhow::bail!("byte {} is {}, not {}", at + place, found[place], model[place]);
+        let index = found.iter().zip(model).take_while(|(found, model)| found == model).count();
+        anyhow::bail!("byte {} is {}, expected {}", at + index, found[index], model[index]);
     }
     Ok(())
 }
@@ -105,29 +105,31 @@ impl OpenFile {
     /// Maps the file after querying its size, as real programs do.
     fn map(&self, model: &[u8], writes: bool) -> Result<SharedMapping> {
         let size = self.file.metadata()?.len();
-        ensure!(size == model.len() as u64, "its size is {size}, not {}", model.len());
+        ensure!(size == model.len() as u64, "the file size is {size}, expected {}", model.len());
         Ok(SharedMapping::new(&self.file, model.len(), writes)?)
     }
 
     fn step(&mut self, model: &mut Vec<u8>, kind: FileOp, at: usize, bytes: &[u8]) -> Result<()> {
         let (len, size) = (bytes.len(), model.len());
-        let there = at.min(size)..(at + len).min(size);
+        let existing = at.min(size)..(at + len).min(size);
         let space = |how| fallocate(&self.file, how, at as u64, len as u64);
-        let mut room = vec![0; len + PAGE];
-        let skip = room.as_ptr().align_offset(PAGE);
-        let room = &mut room[skip..skip + len];
+        let mut buffer = vec![0; len + PAGE];
+        let skip = buffer.as_ptr().align_offset(PAGE);
+        let buffer = &mut buffer[skip..skip + len];
         match kind {
             FileOp::Read | FileOp::ReadDirect => {
                 let other = matches!(kind, FileOp::ReadDirect).then(|| direct(&self.path)).transpose()?;
-                let read = other.as_ref().unwrap_or(&self.file).read_at(room, at as u64)?;
-                same(&room[..read], &model[there], at)?;
+                let read = other.as_ref().unwrap_or(&self.file).read_at(buffer, at as u64)?;
+                same(&buffer[..read], &model[existing], at)?;
             }
-            FileOp::ReadMapped | FileOp::WriteMapped if there.is_empty() => {}
-            FileOp::ReadMapped => same(&self.map(model, false)?.read(at, there.len())?, &model[there], at)?,
+            FileOp::ReadMapped | FileOp::WriteMapped if existing.is_empty() => {}
+            FileOp::ReadMapped => {
+                same(&self.map(model, false)?.read(at, existing.len())?, &model[existing], at)?;
+            }
             FileOp::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
             FileOp::WriteMapped => {
-                self.map(model, true)?.write(at, &bytes[..there.len()])?;
-                put(model, at, &bytes[..there.len()]);
+                self.map(model, true)?.write(at, &bytes[..existing.len()])?;
+                put(model, at, &bytes[..existing.len()]);
             }
             FileOp::Write | FileOp::WriteOnly | FileOp::WriteDirect => {
                 let other = match kind {
@@ -135,8 +137,8 @@ impl OpenFile {
                     FileOp::WriteOnly => Some(File::options().write(true).open(&self.path)?),
                     _ => Some(direct(&self.path)?),
                 };
-                room.copy_from_slice(bytes);
-                other.as_ref().unwrap_or(&self.file).write_all_at(room, at as u64)?;
+                buffer.copy_from_slice(bytes);
+                other.as_ref().unwrap_or(&self.file).write_all_at(buffer, at as u64)?;
                 put(model, at, bytes);
             }
             FileOp::Append => {
@@ -149,9 +151,9 @@ impl OpenFile {
             }
             FileOp::Punch => {
                 space(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)?;
-                model[there].fill(0);
+                model[existing].fill(0);
             }
-            FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, room))?,
+            FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, buffer))?,
             FileOp::Allocate => {
                 space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?;
             }
@@ -164,21 +166,21 @@ impl OpenFile {
 
 /// Runs each step on one of `mounts`. Afterwards the file must match the model on all `readers`.
 fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> Result<()> {
-    let (name, mut dice, mut model, mut past) =
+    let (name, mut random, mut model, mut history) =
         (format!("file{seed}"), TestRandom::new(seed), Vec::new(), Vec::new());
     let opened = |at: &PathBuf| Ok(OpenFile { path: at.join(&name), file: open(&at.join(&name))? });
     let mut all = mounts.iter().map(opened).collect::<Result<Vec<_>>>()?;
     for step in 0..steps {
-        let (size, kind) = (SIZES[step as usize / 70 % SIZES.len()], FILE_OPS[dice.below(FILE_OPS.len())]);
+        let (size, kind) = (SIZES[step as usize / 70 % SIZES.len()], FILE_OPS[random.below(FILE_OPS.len())]);
         let (node, mut at, mut len) =
-            (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
-        if matches!(kind, FileOp::ReadDirect | FileOp::WriteDirect) || dice.below(8) == 0 {
+            (random.below(all.len()), random.below(size), 1 + random.below((size / 4).min(150_000)));
+        if matches!(kind, FileOp::ReadDirect | FileOp::WriteDirect) || random.below(8) == 0 {
             (at, len) = (at / PAGE * PAGE, len.next_multiple_of(PAGE));
         }
-        past.push(format!("{step}: mount {node}: {kind:?} {at}+{len} of {}", model.len()));
-        let done = all[node].step(&mut model, kind, at, &pattern(step.into(), len));
-        done.with_context(|| {
-            format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(25)..].join("\n"))
+        history.push(format!("{step}: mount {node}: {kind:?} {at}+{len} of {}", model.len()));
+        let result = all[node].step(&mut model, kind, at, &pattern(step.into(), len));
+        result.with_context(|| {
+            format!("seed {seed}:\n{}\n", history[history.len().saturating_sub(25)..].join("\n"))
         })?;
     }
     readers
@@ -188,15 +190,15 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
-    let (places, steps) = (shared.places(), STEPS * world.options.runs);
+    let (mount_points, steps) = (shared.places(), STEPS * world.options.runs);
     shared.mount(&[1], "lockproto=lock_nolock")?;
-    exercise(1, steps, &places[..1], &places[..1]).context("without a cluster")?;
+    exercise(1, steps, &mount_points[..1], &mount_points[..1]).context("without a cluster")?;
     shared.unmount(&[1])?;
     shared.mount(&[1, 2, 3], "rw")?;
-    world.story.mark("each node has a file");
-    at_once((2..).zip(places.chunks(1)), |(seed, own)| exercise(seed, steps, own, &places))?;
-    world.story.mark("all nodes have the same files");
-    at_once(5..7, |seed| exercise(seed, steps, &places, &places))?;
-    world.story.mark("all files are their models");
+    world.story.mark("each node uses its own file");
+    at_once((2..).zip(mount_points.chunks(1)), |(seed, own)| exercise(seed, steps, own, &mount_points))?;
+    world.story.mark("all nodes use the same files");
+    at_once(5..7, |seed| exercise(seed, steps, &mount_points, &mount_points))?;
+    world.story.mark("all files match their models");
     shared.end(&[1, 2, 3])
 }

@@ -24,13 +24,13 @@ pub struct BlockingCall<T>(i32, JoinHandle<io::Result<T>>);
 impl<T: Send + 'static> BlockingCall<T> {
     /// Starts `call` and returns once it blocks. Fails if the call finishes instead.
     pub fn begin(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Self> {
-        let (tell, told) = channel();
+        let (sender, receiver) = channel();
         let thread = std::thread::spawn(move || {
-            tell.send(rustix::thread::gettid().as_raw_nonzero().get()).map_err(io::Error::other)?;
+            sender.send(rustix::thread::gettid().as_raw_nonzero().get()).map_err(io::Error::other)?;
             call()
         });
-        let waiter = BlockingCall(told.recv()?, thread);
-        comes("the call waits", || {
+        let waiter = BlockingCall(receiver.recv()?, thread);
+        comes("the call blocks", || {
             waiter.waits()?;
             let state = std::fs::read_to_string(format!("/proc/self/task/{}/stat", waiter.0))?;
             Ok(state.contains(") S ") || state.contains(") D "))
@@ -39,7 +39,7 @@ impl<T: Send + 'static> BlockingCall<T> {
     }
 
     pub fn waits(&self) -> Result<()> {
-        ensure!(!self.1.is_finished(), "a call that has to wait has ended");
+        ensure!(!self.1.is_finished(), "a call that must block has returned");
         Ok(())
     }
 
@@ -51,7 +51,7 @@ impl<T: Send + 'static> BlockingCall<T> {
     }
 
     pub fn end(self) -> Result<io::Result<T>> {
-        comes("the call ends", || Ok(self.1.is_finished()))?;
+        comes("the call returns", || Ok(self.1.is_finished()))?;
         self.1.join().map_err(|_| anyhow!("the call panicked"))
     }
 }
@@ -61,32 +61,32 @@ fn files(shared: &Gfs2Cluster<'_>, name: &str) -> Result<[File; 3]> {
     Ok([on(1)?, on(2)?, on(3)?])
 }
 
-fn sees(file: &File, asked: FcntlLock, right: Option<FcntlLock>) -> Result<()> {
-    let found = Some(fcntl(file, F_GETLK, asked)?).filter(|found| found.0 != F_UNLCK);
-    ensure!(found == right, "F_GETLK of {asked:?} gives {found:?}, not {right:?}");
+fn expect_conflict(file: &File, requested: FcntlLock, expected: Option<FcntlLock>) -> Result<()> {
+    let found = Some(fcntl(file, F_GETLK, requested)?).filter(|found| found.0 != F_UNLCK);
+    ensure!(found == expected, "F_GETLK of {requested:?} returned {found:?}, expected {expected:?}");
     Ok(())
 }
 
 fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [a, b, c] = files(shared, "ranges")?;
     fcntl(&a, F_SETLK, (F_WRLCK, 10, 10))?;
-    fails("its last byte", fcntl(&b, F_SETLK, (F_RDLCK, 19, 5)), EAGAIN)?;
+    fails("the last byte of a locked range", fcntl(&b, F_SETLK, (F_RDLCK, 19, 5)), EAGAIN)?;
     fcntl(&b, F_SETLK, (F_RDLCK, 20, 5))?;
     fcntl(&c, F_SETLK, (F_RDLCK, 22, 0))?;
-    sees(&c, (F_RDLCK, 0, 0), Some((F_WRLCK, 10, 10)))?;
-    sees(&a, (F_WRLCK, 1 << 40, 1), Some((F_RDLCK, 22, 0)))?;
-    sees(&a, (F_RDLCK, 0, 0), None)?;
-    fails("more of a shared one", fcntl(&b, F_SETLK, (F_WRLCK, 20, 5)), EAGAIN)?;
+    expect_conflict(&c, (F_RDLCK, 0, 0), Some((F_WRLCK, 10, 10)))?;
+    expect_conflict(&a, (F_WRLCK, 1 << 40, 1), Some((F_RDLCK, 22, 0)))?;
+    expect_conflict(&a, (F_RDLCK, 0, 0), None)?;
+    fails("upgrading a range that another node shares", fcntl(&b, F_SETLK, (F_WRLCK, 20, 5)), EAGAIN)?;
     fcntl(&a, F_SETLK, (F_UNLCK, 13, 2))?;
-    sees(&b, (F_WRLCK, 13, 2), None)?;
-    sees(&b, (F_WRLCK, 14, 2), Some((F_WRLCK, 15, 5)))?;
+    expect_conflict(&b, (F_WRLCK, 13, 2), None)?;
+    expect_conflict(&b, (F_WRLCK, 14, 2), Some((F_WRLCK, 15, 5)))?;
     fcntl(&a, F_SETLK, (F_RDLCK, 10, 10))?;
     fcntl(&b, F_SETLK, (F_RDLCK, 12, 1))?;
     let other = open(&shared.at(1).join("ranges"))?;
     fails("another owner on the same node", fcntl(&other, F_OFD_SETLK, (F_WRLCK, 10, 1)), EAGAIN)?;
     // Closing any descriptor of the file releases the process's locks.
     drop(other);
-    sees(&b, (F_WRLCK, 0, 20), None)?;
+    expect_conflict(&b, (F_WRLCK, 0, 20), None)?;
     drop((b, c));
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
     Ok(())
@@ -95,33 +95,37 @@ fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
 fn waits(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [a, b, c] = files(shared, "waits")?;
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
-    let patient = BlockingCall::begin(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
+    let waiter = BlockingCall::begin(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
     let own = c.try_clone()?;
     let other = BlockingCall::begin(move || Ok((fcntl(&own, F_SETLKW, (F_WRLCK, 7, 1)), own)))?;
     // The thread may have exited by now.
-    comes("a signal ends the wait", || Ok(sys::interrupt(other.0).is_err() || other.waits().is_err()))?;
+    comes("a signal interrupts the wait", || Ok(sys::interrupt(other.0).is_err() || other.waits().is_err()))?;
     let (interrupted, _open) = other.end()??;
-    fails("a wait with a signal", interrupted, libc::EINTR)?;
+    fails("an interrupted wait", interrupted, libc::EINTR)?;
     fcntl(&a, F_SETLK, (F_UNLCK, 6, 0))?;
-    sees(&a, (F_WRLCK, 6, 0), None)?;
-    patient.waits()?;
+    expect_conflict(&a, (F_WRLCK, 6, 0), None)?;
+    waiter.waits()?;
     drop(a);
-    let _held = patient.end()??;
-    sees(&c, WHOLE_FILE_LOCK, Some((F_WRLCK, 5, 1)))
+    let _held = waiter.end()??;
+    expect_conflict(&c, WHOLE_FILE_LOCK, Some((F_WRLCK, 5, 1)))
 }
 
 fn whole_files(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [a, b, c] = files(shared, "whole")?;
     flock(&a, Flock::NonBlockingLockShared)?;
     flock(&b, Flock::NonBlockingLockShared)?;
-    fails("beside shared ones", flock(&c, Flock::NonBlockingLockExclusive), EAGAIN)?;
-    fcntl(&c, F_SETLK, WHOLE_FILE_LOCK).context("the two sorts know nothing of each other")?;
+    fails(
+        "an exclusive flock while shared ones are held",
+        flock(&c, Flock::NonBlockingLockExclusive),
+        EAGAIN,
+    )?;
+    fcntl(&c, F_SETLK, WHOLE_FILE_LOCK).context("flock and fcntl locks must be independent")?;
     let waiter = BlockingCall::begin(move || Ok(flock(&c, Flock::LockExclusive).map(|()| c)?))?;
     flock(&a, Flock::Unlock)?;
     waiter.waits()?;
     drop(b);
     let c = waiter.end()??;
-    fails("beside an exclusive one", flock(&a, Flock::NonBlockingLockShared), EAGAIN)?;
+    fails("a shared flock while an exclusive one is held", flock(&a, Flock::NonBlockingLockShared), EAGAIN)?;
     flock(&c, Flock::Unlock)?;
     Ok(flock(&a, Flock::NonBlockingLockExclusive)?)
 }
@@ -129,7 +133,7 @@ fn whole_files(shared: &Gfs2Cluster<'_>) -> Result<()> {
 fn holder_dies(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [_, b, c] = files(shared, "held")?;
     let holder = sys::holder(&shared.at(1).join("held"))?;
-    sees(&b, WHOLE_FILE_LOCK, Some(WHOLE_FILE_LOCK))?;
+    expect_conflict(&b, WHOLE_FILE_LOCK, Some(WHOLE_FILE_LOCK))?;
     // A node that mounts later must learn about existing locks.
     drop(c);
     shared.unmount(&[3])?;
@@ -160,18 +164,22 @@ fn counter(shared: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
         Ok(())
     })?;
     let count = read(&files[1])?;
-    ensure!(count == 3 * increments, "three times {increments} are {count}");
+    ensure!(count == 3 * increments, "the counter is {count} after 3 x {increments} increments");
     Ok(())
 }
 
 fn local(shared: &Gfs2Cluster<'_>) -> Result<()> {
     shared.unmount(&[3])?;
-    let said = shared.run(3, &format!("mount.gfs2 -o localflocks {}", shared.device))?;
-    ensure!(said.ok() && said.stderr.contains("other nodes do not see the locks"), "{}", said.text());
+    let output = shared.run(3, &format!("mount.gfs2 -o localflocks {}", shared.device))?;
+    ensure!(
+        output.ok() && output.stderr.contains("file locks taken on this node are not visible to other nodes"),
+        "{}",
+        output.text()
+    );
     let [a, _, c] = files(shared, "local")?;
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
     fcntl(&c, F_SETLK, WHOLE_FILE_LOCK)?;
-    fails("on its own node", fcntl(&c, F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)
+    fails("a conflict on the same node", fcntl(&c, F_OFD_SETLK, WHOLE_FILE_LOCK), EAGAIN)
 }
 
 pub fn all(world: &ClusterEnv) -> Result<()> {

@@ -37,7 +37,7 @@ pub fn apart(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<
     let watched = || {
         sys::own_mounts()?;
         let (runs, ended) = channel::<()>();
-        let (done, hung) = std::thread::scope(|scope| {
+        let (result, hung) = std::thread::scope(|scope| {
             let thread = scope.spawn(move || (case(world), drop(runs)).0);
             let mut hung = false;
             while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
@@ -49,8 +49,8 @@ pub fn apart(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<
             (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), hung)
         });
         tear_off();
-        ensure!(!hung, "the test was interrupted, and its mounts were detached: {done:?}");
-        done
+        ensure!(!hung, "the test was interrupted, and its mounts were detached: {result:?}");
+        result
     };
     at_once([()], |()| watched()).map(drop)
 }
@@ -68,24 +68,28 @@ pub fn at_once<T: Send, R: Send>(
 }
 
 /// Waits until the condition is true.
-pub fn comes(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
-    until(WAIT_TIMEOUT, what, || Ok(is_so()?.then_some(())))
+pub fn comes(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    until(WAIT_TIMEOUT, what, || Ok(condition()?.then_some(())))
 }
 
 /// Asserts that a call failed with `errno`.
-pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) -> Result<()> {
-    let error = done.err().map(Into::into);
-    let right = io::Error::from_raw_os_error(errno);
+pub fn fails<T, E: Into<io::Error>>(what: &str, result: Result<T, E>, errno: i32) -> Result<()> {
+    let error = result.err().map(Into::into);
+    let expected = io::Error::from_raw_os_error(errno);
     ensure!(
         error.as_ref().and_then(io::Error::raw_os_error) == Some(errno),
-        "{what}: {error:?}, not {right}"
+        "{what}: expected {expected}, got {error:?}"
     );
     Ok(())
 }
 
-/// Asserts that a command failed with output containing `words`.
-pub fn refuses(said: &Output, words: &str) -> Result<()> {
-    ensure!(!said.ok() && said.text().contains(words), "no refusal with {words:?}: {}", said.text());
+/// Asserts that a command failed with output containing `expected`.
+pub fn refuses(output: &Output, expected: &str) -> Result<()> {
+    ensure!(
+        !output.ok() && output.text().contains(expected),
+        "expected a failure with {expected:?}, got: {}",
+        output.text()
+    );
     Ok(())
 }
 
@@ -97,9 +101,9 @@ pub fn open(path: &Path) -> Result<File> {
 
 /// Returns non-zero bytes that depend on the seed.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let turn: Vec<u8> =
-        (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
-    let mut bytes = turn.repeat(len.div_ceil(turn.len()));
+    let period: Vec<u8> =
+        (0..251).map(|index| ((seed + index * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
+    let mut bytes = period.repeat(len.div_ceil(period.len()));
     bytes.truncate(len);
     bytes
 }
@@ -128,9 +132,9 @@ impl<'a> Gfs2Cluster<'a> {
     }
 
     /// Creates the file system on a clustered volume with 24 MiB per journal, on a 96 MiB LUN whose target is the fence device.
-    pub fn on_volume(world: &'a ClusterEnv, plan: ClusterSpec, journals: u8) -> Result<Self> {
+    pub fn on_volume(world: &'a ClusterEnv, spec: ClusterSpec, journals: u8) -> Result<Self> {
         let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
-        for id in 1..=plan.nodes {
+        for id in 1..=spec.nodes {
             let etc = dir.join(format!("{id}/root/etc/lvm"));
             std::fs::create_dir_all(&etc)?;
             std::fs::write(
@@ -138,8 +142,8 @@ impl<'a> Gfs2Cluster<'a> {
                 format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()),
             )?;
         }
-        let has_quorum_disk = plan.more.contains("quorumd");
-        let cluster = world.cluster(NAME, &ClusterSpec { device: StorageServer::fences(), ..plan })?;
+        let has_quorum_disk = spec.more.contains("quorumd");
+        let cluster = world.cluster(NAME, &ClusterSpec { device: StorageServer::fences(), ..spec })?;
         cluster.settles(&cluster.ids())?;
         let luns = at_once(&cluster.members, |member| {
             member.ok("lvmconf --enable-cluster")?;
@@ -147,8 +151,8 @@ impl<'a> Gfs2Cluster<'a> {
             let before = member.ok("plinth devices")?;
             StorageServer::import(member, DATA_IQN, false)?;
             let devices = member.ok("plinth devices")?;
-            let is_it = |word: &&str| word.starts_with("/dev/disk/by-id/") && !before.contains(word);
-            Ok(devices.split_whitespace().find(is_it).context("no LUN")?.to_owned())
+            let is_new_lun = |word: &&str| word.starts_with("/dev/disk/by-id/") && !before.contains(word);
+            Ok(devices.split_whitespace().find(is_new_lun).context("no LUN")?.to_owned())
         })?;
         let (one, lun) = (cluster.member(1), &luns[0]);
         one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
@@ -214,7 +218,7 @@ impl<'a> Gfs2Cluster<'a> {
     pub fn unmount(&self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             self.ok(id, "umount.fuse.gfs2")?;
-            comes("it is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
+            comes("the file system is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
         }
         Ok(())
     }
@@ -227,7 +231,9 @@ impl<'a> Gfs2Cluster<'a> {
         }
         self.cluster.settles(&self.cluster.ids())?;
         for &id in ids.iter().filter(|_| self.image.1 == VOLUME_OFFSET) {
-            comes("the volume is back", || Ok(self.on(id).ok("plinth devices")?.contains(&self.device)))?;
+            comes("the volume is active again", || {
+                Ok(self.on(id).ok("plinth devices")?.contains(&self.device))
+            })?;
         }
         Ok(())
     }
@@ -247,11 +253,11 @@ impl<'a> Gfs2Cluster<'a> {
     pub fn end(&self, ids: &[u8]) -> Result<()> {
         self.unmount(ids)?;
         // Inodes that a node had not yet freed are left to the next mount, and fsck.gfs2 reports them as errors.
-        comes("all inodes without a name are freed", || {
+        comes("all unlinked inodes are freed", || {
             if self.is_replayed()?.is_empty() {
                 return Ok(true);
             }
-            self.cluster.story.mark("inodes without a name are left to the next mount");
+            self.cluster.story.mark("unlinked inodes are left for the next mount to free");
             self.mount(&ids[..1], "rw")?;
             self.unmount(&ids[..1]).map(|()| false)
         })?;

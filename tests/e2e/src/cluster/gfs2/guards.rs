@@ -22,8 +22,8 @@ struct LoopDevice(String);
 
 impl LoopDevice {
     fn of(file: &Path, options: &str) -> Result<LoopDevice> {
-        let made = TestCommand::new("losetup").args([options, "--show"]).arg(file).success()?;
-        Ok(LoopDevice(made.stdout.trim().to_owned()))
+        let output = TestCommand::new("losetup").args([options, "--show"]).arg(file).success()?;
+        Ok(LoopDevice(output.stdout.trim().to_owned()))
     }
 }
 
@@ -35,28 +35,30 @@ impl Drop for LoopDevice {
     }
 }
 
-fn twice(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn double_mount(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let device = LoopDevice::of(&shared.image.0, "-f")?;
     shared.ok(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?;
-    for (options, words) in [(NOLOCK_OPTION, "in use by another process"), ("rw", "mounted already")] {
-        refuses(&shared.run(2, &format!("mount.gfs2 -o {options} {}", shared.device))?, words)?;
+    for (options, expected) in
+        [(NOLOCK_OPTION, "in use by another process"), ("rw", "already mounted, or in use")]
+    {
+        refuses(&shared.run(2, &format!("mount.gfs2 -o {options} {}", shared.device))?, expected)?;
     }
     fs::write(shared.at(1).join("kept"), "kept")?;
-    let notes = shared.on(1).node.root().join("run/mount/utab");
+    let utab = shared.on(1).node.root().join("run/mount/utab");
     ensure!(
-        fs::read_to_string(&notes)?.contains(&shared.at(1).display().to_string()),
+        fs::read_to_string(&utab)?.contains(&shared.at(1).display().to_string()),
         "umount would not find its helper"
     );
     shared.unmount(&[1])?;
-    ensure!(fs::read_to_string(&notes)?.is_empty(), "a note on the mount is left");
+    ensure!(fs::read_to_string(&utab)?.is_empty(), "a utab entry remains after the unmount");
     Ok(())
 }
 
-fn protected(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn read_only_device(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let device = LoopDevice::of(&shared.image.0, "-rf")?;
     refuses(&shared.run(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?, "read-only")?;
     shared.ok(1, &format!("mount.gfs2 -o ro,{NOLOCK_OPTION} {}", device.0))?;
-    ensure!(fs::read(shared.at(1).join("kept"))? == b"kept", "the file is not what it was");
+    ensure!(fs::read(shared.at(1).join("kept"))? == b"kept", "the file's contents changed");
     fails("a write", fs::write(shared.at(1).join("more"), ""), libc::EROFS)?;
     shared.unmount(&[1])
 }
@@ -71,9 +73,9 @@ fn in_the_cluster(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let order = json!({"number": [rustix::fs::major(device), rustix::fs::minor(device)], "order": "freeze"});
     control::ControlClient::connect(&root)?.call::<Value>("gfs2.order", &order, WAIT_TIMEOUT)?;
     let is_frozen = || anyhow::Ok(shared.on(1).ok("plinth gfs2 status")?.contains("frozen"));
-    ensure!(is_frozen()?, "it is not frozen");
-    refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "another UUID")?;
-    comes("it thaws by itself", || Ok(!is_frozen()?))?;
+    ensure!(is_frozen()?, "the file system is not frozen");
+    refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "a different UUID")?;
+    comes("the file system thaws automatically", || Ok(!is_frozen()?))?;
     fs::write(shared.at(1).join("thawed"), "thawed")?;
     shared.unmount(&[1])
 }
@@ -98,10 +100,10 @@ fn copies_and_tools(shared: &Gfs2Cluster<'_>) -> Result<()> {
     // The loop device hides node 1's mount from the local checks, as if the mount were on another host.
     let device = LoopDevice::of(&shared.image.0, "-f")?;
     for tool in ["fsck.gfs2 -y", "mkfs.gfs2 -O -p lock_nolock -J 8", "tunegfs2 -L a:b"] {
-        refuses(&shared.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has it mounted")?;
+        refuses(&shared.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has the device mounted")?;
     }
     let other_table = format!("mount.gfs2 -o locktable=mycluster:other {}", shared.device);
-    refuses(&shared.run(2, &other_table)?, "node 1 has it mounted")?;
+    refuses(&shared.run(2, &other_table)?, "node 1 has the device mounted")?;
     shared.unmount(&[1])
 }
 
@@ -113,10 +115,10 @@ fn options_and_health(shared: &Gfs2Cluster<'_>) -> Result<()> {
     shared.mount(&[1], "remount,relatime")?;
     ensure!(
         shared.ok(1, "gfs2_tool --json getargs")?.replace(' ', "").contains("\"noatime\":false"),
-        "noatime stays"
+        "the remount did not clear noatime"
     );
     node.ok(&format!("mount.gfs2 -o ro {} {}", shared.device, second.display()))?;
-    ensure!(fs::read(second.join("kept"))? == b"kept", "the second mount point shows something else");
+    ensure!(fs::read(second.join("kept"))? == b"kept", "the second mount point shows different contents");
     fails("a write", fs::write(second.join("more"), ""), libc::EROFS)?;
     node.ok(&format!("umount.fuse.gfs2 {}", second.display()))?;
     let moved = shared.dir.join("moved");
@@ -144,7 +146,7 @@ fn mapped_pages(shared: &Gfs2Cluster<'_>) -> Result<()> {
         ensure!(search.ok(), "{command} did not write a mapped page");
     }
     drop(mapping);
-    comes("it is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
+    comes("the file system is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
 }
 
 /// Checks that a mount from another PID namespace is refused, because the daemon could not look up its callers.
@@ -152,19 +154,19 @@ fn other_pid_namespace(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mount = shared.on(1).node.command("unshare").args(["--pid", "--fork", "--mount-proc"]);
     let mount =
         mount.arg(interop::target::our_binary()?).args(["mount.gfs2", &shared.device]).arg(shared.at(1));
-    refuses(&mount.output()?, "another PID namespace")
+    refuses(&mount.output()?, "a different PID namespace")
 }
 
 /// Two nodes can use the same device number in turn, but not concurrently on one host.
-fn numbered(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn fixed_device_number(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
     for (id, other) in [(1, 2), (2, 1)] {
-        comes("the number is free", || Ok(mount(id)?.ok()))?;
+        comes("the device number is free", || Ok(mount(id)?.ok()))?;
         ensure!(
             fs::metadata(shared.at(id).join("kept"))?.dev() == rustix::fs::makedev(0, 1234),
-            "another number"
+            "the mount has the wrong device number"
         );
-        refuses(&mount(other)?, "take a higher one")?;
+        refuses(&mount(other)?, "use a higher number")?;
         shared.unmount(&[id])?;
     }
     Ok(())
@@ -179,7 +181,7 @@ fn nested(world: &ClusterEnv, shared: &Gfs2Cluster<'_>) -> Result<()> {
     };
     let unmount = |node: &Node, at: &Path| {
         // The kernel closes the files of an io_uring shortly after its process has exited.
-        comes("it is not in use", || Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok()))
+        comes("the mount is no longer in use", || Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok()))
     };
     mount(&node, &shared.image.0, &outer)?;
     sparse_file(&file, 40 * MIB)?;
@@ -197,7 +199,7 @@ fn nested(world: &ClusterEnv, shared: &Gfs2Cluster<'_>) -> Result<()> {
     node.plinth(&["status"])?.success()?;
     mount(&node, &shared.image.0, &outer)?;
     mount(&node, &file, &inner)?;
-    ensure!(fs::read(inner.join("late"))? == b"late", "what was written before the daemon's end is lost");
+    ensure!(fs::read(inner.join("late"))? == b"late", "data written before the daemon stopped was lost");
     ensure!(fs::read(inner.join("mapped"))? == b"new", "a mapped write before SIGTERM is lost");
     // The killed daemon's files on its own mount are closed when the mount no longer has a server.
     node.kill()?;
@@ -207,13 +209,13 @@ fn nested(world: &ClusterEnv, shared: &Gfs2Cluster<'_>) -> Result<()> {
 /// Runs all checks of the mount guards.
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?;
-    twice(&shared)?;
-    protected(&shared)?;
+    double_mount(&shared)?;
+    read_only_device(&shared)?;
     in_the_cluster(&shared)?;
     copies_and_tools(&shared)?;
     options_and_health(&shared)?;
     mapped_pages(&shared)?;
     other_pid_namespace(&shared)?;
-    numbered(&shared)?;
+    fixed_device_number(&shared)?;
     nested(world, &shared)
 }

@@ -28,21 +28,31 @@ fn space(shared: &Gfs2Cluster<'_>, ids: &[u8]) -> Result<(u64, u64)> {
 /// Adds a third node to a full file system with two journals. Each refusal must name the next step.
 fn grows(shared: &Gfs2Cluster<'_>) -> Result<()> {
     refuses(&shared.run(3, &format!("mount.gfs2 {}", shared.device))?, "gfs2_jadd")?;
-    let (mut file, piece) = (File::create(shared.at(2).join("fill"))?, pattern(1, MIB as usize));
-    fails("more than there is", (0..48).try_for_each(|_| file.write_all(&piece)), libc::ENOSPC)?;
+    let (mut file, chunk) = (File::create(shared.at(2).join("fill"))?, pattern(1, MIB as usize));
+    fails(
+        "writing more than the free space",
+        (0..48).try_for_each(|_| file.write_all(&chunk)),
+        libc::ENOSPC,
+    )?;
     let (before, free) = space(shared, &[1, 2])?;
-    ensure!(free < MIB / 4, "it is full with {free} bytes free");
+    ensure!(free < MIB / 4, "ENOSPC with {free} bytes still free");
     refuses(&shared.run(1, "gfs2_jadd -j1")?, "gfs2_grow")?;
     refuses(&shared.run(1, "gfs2_grow")?, "extend /dev/vg/data")?;
     shared.on(3).ok("lvextend -L 96M vg/data")?;
     shared.ok(1, "gfs2_grow")?;
-    (0..4).try_for_each(|_| file.write_all(&piece)).context("the other node has no room")?;
+    (0..4).try_for_each(|_| file.write_all(&chunk)).context("the other node cannot use the new space")?;
     shared.ok(2, "gfs2_jadd -j1")?;
     shared.mount(&[3], "rw")?;
     let (after, _) = space(shared, &[3, 2, 1])?;
-    ensure!(after > before + 46 * MIB, "{before} bytes have become {after}");
-    ensure!(fs::read(shared.at(3).join("fill"))?.ends_with(&piece.repeat(4)), "the new room has other bytes");
-    ensure!(shared.ok(1, "gfs2_tool journals")?.contains("3 journal(s) found."), "the journal is not known");
+    ensure!(after > before + 46 * MIB, "the file system grew only from {before} to {after} bytes");
+    ensure!(
+        fs::read(shared.at(3).join("fill"))?.ends_with(&chunk.repeat(4)),
+        "data in the new space is corrupt"
+    );
+    ensure!(
+        shared.ok(1, "gfs2_tool journals")?.contains("3 journal(s) found."),
+        "the new journal is not listed"
+    );
     Ok(())
 }
 
@@ -51,7 +61,7 @@ fn frozen(shared: &Gfs2Cluster<'_>, writers: &mut [Writer]) -> Result<()> {
     let (path, device) = (shared.at(2).join("thawed"), fs::read(&shared.image.0)?);
     let waiter = BlockingCall::begin(move || fs::create_dir(path))?;
     shared.is_replayed()?;
-    refuses(&shared.run(2, "gfs2_tool unfreeze")?, "it is thawed where it was frozen")?;
+    refuses(&shared.run(2, "gfs2_tool unfreeze")?, "unfreeze it on the node that froze it")?;
     ensure!(fs::read(&shared.image.0)? == device, "the device was written to");
     waiter.waits()?;
     shared.ok(1, "gfs2_tool unfreeze")?;
@@ -63,7 +73,7 @@ pub fn kept(world: &ClusterEnv) -> Result<()> {
     let mut shared =
         Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
     shared.mount(&[1, 2], "rw")?;
-    grows(&shared).context("it grows")?;
+    grows(&shared).context("growing the file system")?;
     refuses(&shared.on(2).run("cman_tool leave")?, "unmount it first")?;
     let mut writers = Writer::start(&shared, &ALL_NODES, "load")?;
     world.story.mark("web1 freezes");
@@ -72,7 +82,10 @@ pub fn kept(world: &ClusterEnv) -> Result<()> {
     world.story.mark("web2 withdraws");
     shared.ok(2, "gfs2_tool withdraw")?;
     fails("on a withdrawn mount", fs::write(shared.at(2).join("late"), "late"), libc::EIO)?;
-    ensure!(shared.on(2).ok("plinth gfs2 status")?.contains("withdrawn"), "its status does not say so");
+    ensure!(
+        shared.on(2).ok("plinth gfs2 status")?.contains("withdrawn"),
+        "the status does not report the withdrawal"
+    );
     writers[1].is_whole(&shared.at(1), true)?;
     writers[0].goes_on(2)?;
     shared.unmount(&[2])?;
@@ -81,7 +94,10 @@ pub fn kept(world: &ClusterEnv) -> Result<()> {
     world.story.mark("web3 is stopped");
     fs::write(shared.at(3).join("unsynced"), "unsynced")?;
     shared.cluster.member_mut(3).node.stop()?;
-    ensure!(fs::read(shared.at(2).join("unsynced"))? == b"unsynced", "what it had in memory is lost");
+    ensure!(
+        fs::read(shared.at(2).join("unsynced"))? == b"unsynced",
+        "the stopped node's unsynced data was lost"
+    );
     writers[2].is_whole(&shared.at(2), true)?;
     shared.revive(&[3])?;
     shared.mount(&[3], "rw")?;
@@ -110,7 +126,7 @@ fn one_dies(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
         }
         writer.is_whole(&shared.at(2), id == 1)?;
     }
-    comes("the file's room is back", || Ok(space(shared, &[2, 3])?.1 > before + 6 * MIB))
+    comes("the unlinked file's space is freed", || Ok(space(shared, &[2, 3])?.1 > before + 6 * MIB))
 }
 
 pub fn killed(world: &ClusterEnv) -> Result<()> {
@@ -151,23 +167,29 @@ pub fn unfenced(world: &ClusterEnv) -> Result<()> {
     }
     shared.cluster.answer(false)?;
     let since = shared.cluster.kill(1)?.at;
-    let theirs = shared.at(2).join("of1/file");
-    let mut reader = TestCommand::new("cat").arg(&theirs).background(&shared.dir.join("cat.log"))?;
+    let dead_nodes_file = shared.at(2).join("of1/file");
+    let mut reader = TestCommand::new("cat").arg(&dead_nodes_file).background(&shared.dir.join("cat.log"))?;
     shared.on(2).says(since, &["fence \"web1\" failed"])?;
-    ensure!(reader.runs(), "cat does not wait");
+    ensure!(reader.runs(), "cat did not block");
     kill_process(Pid::from_child(&reader.0), Signal::TERM)?;
-    comes("a signal ends cat", || Ok(!reader.runs()))?;
-    let waiter = BlockingCall::begin(move || fs::read(theirs))?;
+    comes("a signal terminates cat", || Ok(!reader.runs()))?;
+    let waiter = BlockingCall::begin(move || fs::read(dead_nodes_file))?;
     waiter.outlasts_a_signal()?;
     let mut own = File::options().append(true).open(shared.at(2).join("of2/file"))?;
     own.write_all(&pattern(3, 9000))?;
     own.sync_all()?;
     fs::rename(shared.at(2).join("of2/file"), shared.at(2).join("of2/renamed"))?;
-    let why = shared.cluster.show(2, &format!("gfs2_tool glock why {}/of1/file", shared.at(2).display()))?;
-    ensure!(["has waited for SH", "fenc", "node 1"].iter().all(|words| why.contains(words)), "{why}");
+    let explanation =
+        shared.cluster.show(2, &format!("gfs2_tool glock why {}/of1/file", shared.at(2).display()))?;
+    ensure!(
+        ["has been waiting for mode SH", "fenc", "node 1"]
+            .iter()
+            .all(|expected| explanation.contains(expected)),
+        "{explanation}"
+    );
     waiter.waits()?;
     shared.cluster.answer(true)?;
-    ensure!(waiter.end()?? == pattern(1, 9000), "the dead node's file has other bytes");
+    ensure!(waiter.end()?? == pattern(1, 9000), "the dead node's file has the wrong contents");
     drop(own);
     shared.end(&[2, 3])
 }
@@ -184,7 +206,7 @@ pub fn last_one(world: &ClusterEnv) -> Result<()> {
     let mut writers = Writer::start(&shared, &left, "load")?;
     for victim in KILL_ORDER {
         for &id in &left {
-            comes("the disk has its votes", || {
+            comes("the quorum disk's votes count", || {
                 Ok(shared.on(id).ok("cman_tool status")?.contains("Quorum device votes: 2"))
             })?;
         }

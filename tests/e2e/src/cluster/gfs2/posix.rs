@@ -52,52 +52,55 @@ fn tick() {
     testkit::wait::wait_for("the coarse clock ticks", || clock_gettime(ClockId::RealtimeCoarse) > now);
 }
 
-/// Returns each step's result and resulting state, then the final file contents. Steps rotate through `turns`, and the state is
-/// read through `watching`, which may be another mount.
-fn follow(
+/// Returns each step's result and resulting state, then the final file contents. Steps rotate through `mounts`, and the state is
+/// read through `observer`, which may be another mount.
+fn run_script(
     script: &[String],
-    folder: &str,
-    turns: &[PathBuf],
-    watching: &Path,
+    directory: &str,
+    mounts: &[PathBuf],
+    observer: &Path,
     ticks: bool,
 ) -> Result<Vec<Vec<String>>> {
-    create_directory(&turns[0].join(folder))?;
-    let (mut watcher, watched, mut all) = (TimestampTracker::default(), watching.join(folder), Vec::new());
+    create_directory(&mounts[0].join(directory))?;
+    let (mut watcher, watched, mut all) = (TimestampTracker::default(), observer.join(directory), Vec::new());
     watcher.look(&watched)?;
-    for (line, at) in script.iter().zip(turns.iter().cycle()) {
+    for (line, at) in script.iter().zip(mounts.iter().cycle()) {
         if ticks {
             tick();
         }
-        let said = step(&at.join(folder), line)?;
-        all.push([vec![said], watcher.look(&watched).with_context(|| format!("after `{line}`"))?].concat());
+        let result = step(&at.join(directory), line)?;
+        all.push([vec![result], watcher.look(&watched).with_context(|| format!("after `{line}`"))?].concat());
     }
     all.push(contents(&watched)?);
     Ok(all)
 }
 
 /// Describes the first step whose results differ.
-fn difference(script: &[String], ours: &[Vec<String>], right: &[Vec<String>]) -> Option<String> {
-    let place = ours.iter().zip(right).position(|(ours, right)| ours != right)?;
+fn difference(script: &[String], actual: &[Vec<String>], expected: &[Vec<String>]) -> Option<String> {
+    let index = actual.iter().zip(expected).position(|(actual, expected)| actual != expected)?;
     let only = |one: &[String], other: &[String]| -> Vec<String> {
         one.iter().filter(|line| !other.contains(line)).cloned().collect()
     };
-    let (line, ours, right) =
-        (script.get(place).map_or("the end", String::as_str), &ours[place], &right[place]);
+    let (line, actual, expected) =
+        (script.get(index).map_or("final contents", String::as_str), &actual[index], &expected[index]);
     Some(format!(
-        "step {place} of `{}`: `{line}`\n  GFS2: {:?}\n  ext4: {:?}",
+        "step {index} of `{}`: `{line}`\n  GFS2: {:?}\n  ext4: {:?}",
         script[0],
-        only(ours, right),
-        only(right, ours)
+        only(actual, expected),
+        only(expected, actual)
     ))
 }
 
 pub fn suite(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
     let (oracle, scripts) = (ReferenceExt4::mount(&shared.dir)?, posix_scripts::all());
-    let run = |name: &str, turns: &[PathBuf], watching: &Path| {
+    let run = |name: &str, mounts: &[PathBuf], observer: &Path| {
         let some = |first: usize| -> Result<Vec<_>> {
             let one = |n: usize| {
-                Ok((n, follow(&scripts[n], &format!("{name}{n}"), turns, watching, watching == oracle.0)?))
+                Ok((
+                    n,
+                    run_script(&scripts[n], &format!("{name}{n}"), mounts, observer, observer == oracle.0)?,
+                ))
             };
             (first..scripts.len()).step_by(THREADS).map(one).collect()
         };
@@ -106,35 +109,38 @@ pub fn suite(world: &ClusterEnv) -> Result<()> {
         world.story.mark(format!("{name}: {} steps", scripts.iter().map(Vec::len).sum::<usize>()));
         anyhow::Ok(all)
     };
-    let right = run("ext4", std::slice::from_ref(&oracle.0), &oracle.0)?;
-    let (places, mut wrong) = (shared.places(), Vec::new());
-    let mut compare = |name: &str, turns: &[PathBuf], watching: &Path| {
-        for (n, ours) in run(name, turns, watching)? {
-            wrong.extend(difference(&scripts[n], &ours, &right[n].1).map(|words| format!("{name}: {words}")));
+    let expected = run("ext4", std::slice::from_ref(&oracle.0), &oracle.0)?;
+    let (mount_points, mut mismatches) = (shared.places(), Vec::new());
+    let mut compare = |name: &str, mounts: &[PathBuf], observer: &Path| {
+        for (n, actual) in run(name, mounts, observer)? {
+            mismatches.extend(
+                difference(&scripts[n], &actual, &expected[n].1)
+                    .map(|mismatch| format!("{name}: {mismatch}")),
+            );
         }
         anyhow::Ok(())
     };
     shared.mount(&[1], "acl,lockproto=lock_nolock")?;
-    compare("alone", &places[..1], &places[0])?;
+    compare("alone", &mount_points[..1], &mount_points[0])?;
     shared.unmount(&[1])?;
     shared.mount(&[1, 2, 3], "acl")?;
-    compare("one", &places[..1], &places[0])?;
-    compare("turns", &places[..2], &places[2])?;
-    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    compare("one", &mount_points[..1], &mount_points[0])?;
+    compare("turns", &mount_points[..2], &mount_points[2])?;
+    ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     shared.end(&[1, 2, 3])
 }
 
 /// Generates random steps over a small set of names that all start with `own`.
 fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
-    let mut dice = TestRandom::new(seed);
+    let mut random = TestRandom::new(seed);
     let one = |_| {
         let mut path = || {
-            let depth = [1, 1, 2, 2, 2, 3][dice.below(6)];
-            (0..depth).map(|_| format!("{own}{}", dice.below(3))).collect::<Vec<_>>().join("/")
+            let depth = [1, 1, 2, 2, 2, 3][random.below(6)];
+            (0..depth).map(|_| format!("{own}{}", random.below(3))).collect::<Vec<_>>().join("/")
         };
         let (a, b) = (path(), path());
-        let (at, len) = (dice.below(20_000), 1 + dice.below(9000));
-        match dice.below(16) {
+        let (at, len) = (random.below(20_000), 1 + random.below(9000));
+        match random.below(16) {
             0..=2 => format!("make dir {a} 0755"),
             3 | 4 => format!("open {a} rw,creat; pwrite {at} {len}; fstat"),
             5 => format!("open {a} w,append; write {len}"),
@@ -151,36 +157,42 @@ fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
     (0..steps).map(one).collect()
 }
 
-/// Runs each step in a randomly chosen one of `folders`.
-fn play(script: &[String], folders: &[PathBuf]) -> Result<Vec<Vec<String>>> {
-    let mut dice = TestRandom::new(script.len() as u64);
-    script.iter().map(|line| Ok(vec![step(&folders[dice.below(folders.len())], line)?])).collect()
+/// Runs each step in a randomly chosen one of `directories`.
+fn run_randomly(script: &[String], directories: &[PathBuf]) -> Result<Vec<Vec<String>>> {
+    let mut random = TestRandom::new(script.len() as u64);
+    script.iter().map(|line| Ok(vec![step(&directories[random.below(directories.len())], line)?])).collect()
 }
 
 pub fn random(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
-    let (oracle, places) = (ReferenceExt4::mount(&shared.dir)?, shared.places());
+    let (oracle, mount_points) = (ReferenceExt4::mount(&shared.dir)?, shared.places());
     shared.mount(&[1, 2, 3], "rw")?;
     // Each variant lists the scripts that run concurrently in one directory, with the mounts that each script uses.
-    let ways: [(&str, Vec<&[PathBuf]>); 3] =
-        [("one", vec![&places[..1]]), ("any", vec![&places]), ("all", places.chunks(1).collect())];
-    for (round, (name, players)) in (1..).zip(ways) {
+    let variants: [(&str, Vec<&[PathBuf]>); 3] = [
+        ("one", vec![&mount_points[..1]]),
+        ("any", vec![&mount_points]),
+        ("all", mount_points.chunks(1).collect()),
+    ];
+    for (round, (name, players)) in (1..).zip(variants) {
         let model = oracle.0.join(name);
-        [&model, &places[0].join(name)].into_iter().try_for_each(|folder| create_directory(folder))?;
+        [&model, &mount_points[0].join(name)]
+            .into_iter()
+            .try_for_each(|directory| create_directory(directory))?;
         at_once((0..).zip(players), |(player, mounts): (u64, _)| {
             let script = generate(10 * round + player, &format!("p{player}-"), STEPS * world.options.runs);
-            let ours = play(&script, &mounts.iter().map(|at| at.join(name)).collect::<Vec<_>>())?;
-            let wrong = difference(&script, &ours, &play(&script, std::slice::from_ref(&model))?);
-            ensure!(wrong.is_none(), "{name}: {}", wrong.unwrap_or_default());
+            let actual = run_randomly(&script, &mounts.iter().map(|at| at.join(name)).collect::<Vec<_>>())?;
+            let mismatches =
+                difference(&script, &actual, &run_randomly(&script, std::slice::from_ref(&model))?);
+            ensure!(mismatches.is_none(), "{name}: {}", mismatches.unwrap_or_default());
             Ok(())
         })?;
-        let right = contents(&model)?;
-        ensure!(right.len() > 1, "{name}: no file is left to compare");
-        for at in &places {
-            let ours = contents(&at.join(name))?;
-            ensure!(ours == right, "{name}: {} has {ours:#?}, not {right:#?}", at.display());
+        let expected = contents(&model)?;
+        ensure!(expected.len() > 1, "{name}: no file is left to compare");
+        for at in &mount_points {
+            let actual = contents(&at.join(name))?;
+            ensure!(actual == expected, "{name}: {} has {actual:#?}, expected {expected:#?}", at.display());
         }
-        world.story.mark(format!("{name}: {} files are the same", right.len()));
+        world.story.mark(format!("{name}: {} files are the same", expected.len()));
     }
     shared.end(&[1, 2, 3])
 }

@@ -22,10 +22,10 @@ const USERS: [(&str, u32, u32); 3] = [("@a", 1001, 2000), ("@b", 1002, 1002), ("
 const EXPLICIT_TIME_MAX: i64 = 1_500_000_000;
 
 /// Runs `work` in a directory as `user`.
-pub fn within<T: Send>(folder: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
-    let done = at_once([()], |()| {
+pub fn within<T: Send>(directory: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
+    let result = at_once([()], |()| {
         sys::own_folder()?;
-        rustix::process::chdir(folder)?;
+        rustix::process::chdir(directory)?;
         rustix::process::umask(Mode::empty());
         if let Some(&(_, id, more)) = USERS.iter().find(|(name, ..)| *name == user) {
             let (uid, gid) = (Uid::from_raw(id), Gid::from_raw(id));
@@ -35,23 +35,23 @@ pub fn within<T: Send>(folder: &Path, user: &str, work: impl Fn() -> Result<T> +
         }
         work()
     });
-    done?.pop().context("no result")
+    result?.pop().context("no result")
 }
 
 /// Runs a step in a directory.
-pub fn step(folder: &Path, step: &str) -> Result<String> {
+pub fn step(directory: &Path, step: &str) -> Result<String> {
     let (user, calls) = step.split_once(' ').filter(|_| step.starts_with('@')).unwrap_or(("", step));
-    within(folder, user, || {
-        let (mut file, mut said) = (None, Vec::new());
+    within(directory, user, || {
+        let (mut file, mut results) = (None, Vec::new());
         for call in calls.split(';') {
             let words: Vec<&str> = call.split_whitespace().collect();
-            said.push(match dispatch_namespace_op(&words, &mut file) {
+            results.push(match dispatch_namespace_op(&words, &mut file) {
                 Ok(text) => format!("ok {text}"),
                 Err(e) if e.raw_os_error().is_some() => e.to_string(),
                 Err(e) => return Err(e).context(call.to_owned()),
             });
         }
-        Ok(said.join("; "))
+        Ok(results.join("; "))
     })
 }
 
@@ -105,7 +105,7 @@ fn make(kind: &str, path: &str, mode: Mode) -> io::Result<()> {
         "socket" => (FileType::Socket, 0),
         "block" => (FileType::BlockDevice, fs::makedev(4000, 70_000)),
         "char" => (FileType::CharacterDevice, fs::makedev(4001, 2)),
-        _ => return Err(io::Error::other("no such kind")),
+        _ => return Err(io::Error::other("unknown file type")),
     };
     Ok(fs::mknodat(CWD, path, kind, mode, device)?)
 }
@@ -180,20 +180,20 @@ fn acl(digits: &str) -> Vec<u8> {
 }
 
 fn dispatch_attribute_op(words: &[&str], file: Option<&File>) -> io::Result<String> {
-    let mut room = vec![0; 8192];
+    let mut buffer = vec![0; 8192];
     match *words {
         ["setx", path, name, len, how] => {
             let how = XattrFlags::from_bits_retain(flags(how, &[("any", 0), ("create", 1), ("replace", 2)])?);
             fs::lsetxattr(path, name, &pattern(number(len)? as u64, number(len)? as usize), how)?;
         }
         ["getx", path, name, len] => {
-            let len = fs::lgetxattr(path, name, &mut room[..number(len)? as usize])?;
-            return Ok(digest(&room[..len]));
+            let len = fs::lgetxattr(path, name, &mut buffer[..number(len)? as usize])?;
+            return Ok(digest(&buffer[..len]));
         }
         ["listx", path] => {
-            let len = fs::llistxattr(path, &mut room[..])?;
+            let len = fs::llistxattr(path, &mut buffer[..])?;
             let mut names: Vec<_> =
-                room[..len].split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+                buffer[..len].split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
             names.sort();
             return Ok(names.join(" "));
         }
@@ -209,15 +209,15 @@ fn dispatch_attribute_op(words: &[&str], file: Option<&File>) -> io::Result<Stri
 fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
     const FLAGS: [(&str, i32); 5] =
         [("none", 0), ("sync", 8), ("immutable", 0x10), ("append", 0x20), ("noatime", 0x80)];
-    let ours = fs::IFlags::from_bits_retain(FLAGS.iter().fold(0, |all, flag| all | flag.1 as u32));
+    let known_flags = fs::IFlags::from_bits_retain(FLAGS.iter().fold(0, |all, flag| all | flag.1 as u32));
     let bytes = |len| number(len).map(|len| pattern(len as u64, len as usize));
     match *words {
         ["write", len] => return Ok(file.write(&bytes(len)?)?.to_string()),
         ["pwrite", at, len] => return Ok(file.write_at(&bytes(len)?, number(at)? as u64)?.to_string()),
         ["pread", at, len] => {
-            let mut room = bytes(len)?;
-            let len = file.read_at(&mut room, number(at)? as u64)?;
-            return Ok(digest(&room[..len]));
+            let mut buffer = bytes(len)?;
+            let len = file.read_at(&mut buffer, number(at)? as u64)?;
+            return Ok(digest(&buffer[..len]));
         }
         ["mwrite", at, len] => {
             let (at, bytes) = (number(at)? as usize, bytes(len)?);
@@ -244,30 +244,31 @@ fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
         }
         ["data", at] => return Ok(fs::seek(file, fs::SeekFrom::Data(number(at)? as u64))?.to_string()),
         ["hole", at] => return Ok(fs::seek(file, fs::SeekFrom::Hole(number(at)? as u64))?.to_string()),
-        ["lsattr"] => return Ok(format!("{:?}", fs::ioctl_getflags(file)? & ours)),
+        ["lsattr"] => return Ok(format!("{:?}", fs::ioctl_getflags(file)? & known_flags)),
         ["chattr", how] => {
             let given = fs::IFlags::from_bits_retain(flags(how, &FLAGS)?);
-            fs::ioctl_setflags(file, fs::ioctl_getflags(file)?.difference(ours) | given)?;
+            fs::ioctl_setflags(file, fs::ioctl_getflags(file)?.difference(known_flags) | given)?;
         }
-        _ => return Err(io::Error::other("no such call")),
+        _ => return Err(io::Error::other("unknown call")),
     }
     Ok(String::new())
 }
 
-fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+fn names(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
     let mut names =
-        std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+        std::fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
 }
 
 /// Lists a directory and everything below it.
-fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+fn tree(directory: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     let (mut all, mut next) = (Vec::new(), vec![PathBuf::from(".")]);
     while let Some(path) = next.pop() {
-        let of = std::fs::symlink_metadata(folder.join(&path)).with_context(|| path.display().to_string())?;
+        let of =
+            std::fs::symlink_metadata(directory.join(&path)).with_context(|| path.display().to_string())?;
         if of.is_dir() {
-            next.extend(names(&folder.join(&path))?.iter().map(|name| path.join(name)));
+            next.extend(names(&directory.join(&path))?.iter().map(|name| path.join(name)));
         }
         all.push((path, of));
     }
@@ -275,13 +276,16 @@ fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
 }
 
 /// Returns one line for each file below a directory, with a digest of its contents.
-pub fn contents(folder: &Path) -> Result<Vec<String>> {
+pub fn contents(directory: &Path) -> Result<Vec<String>> {
     let line = |(path, of): (PathBuf, Metadata)| {
-        let bytes =
-            if of.is_file() && of.len() < 1 << 24 { std::fs::read(folder.join(&path))? } else { Vec::new() };
+        let bytes = if of.is_file() && of.len() < 1 << 24 {
+            std::fs::read(directory.join(&path))?
+        } else {
+            Vec::new()
+        };
         Ok(format!("{} {} {}", path.display(), describe(&of), digest(&bytes)))
     };
-    tree(folder)?.into_iter().map(line).collect()
+    tree(directory)?.into_iter().map(line).collect()
 }
 
 /// The timestamps of the inodes below a directory at the previous check.
@@ -290,16 +294,16 @@ pub struct TimestampTracker(BTreeMap<u64, [(i64, i64); 2]>);
 
 impl TimestampTracker {
     /// Returns one line for each file, which says which of its timestamps have changed.
-    pub fn look(&mut self, folder: &Path) -> Result<Vec<String>> {
+    pub fn look(&mut self, directory: &Path) -> Result<Vec<String>> {
         let before = std::mem::take(&mut self.0);
         let line = |(path, of): (PathBuf, Metadata)| {
             let times = [(of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())];
             self.0.insert(of.ino(), times);
-            let changed = |place: usize, word| {
-                before.get(&of.ino()).filter(|old| old[place] != times[place]).map_or("", |_| word)
+            let changed = |index: usize, word| {
+                before.get(&of.ino()).filter(|old| old[index] != times[index]).map_or("", |_| word)
             };
             format!("{} {}{}{}", path.display(), describe(&of), changed(0, " mtime"), changed(1, " ctime"))
         };
-        Ok(tree(folder)?.into_iter().map(line).collect())
+        Ok(tree(directory)?.into_iter().map(line).collect())
     }
 }

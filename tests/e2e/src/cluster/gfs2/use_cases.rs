@@ -24,28 +24,37 @@ fn numbers(shared: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
 
 /// Inode numbers and file handles are the same on all nodes, and after a daemon restart.
 fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
-    let folder = shared.at(1).join("many");
-    fs::create_dir(&folder)?;
-    (0..100).try_for_each(|n| fs::write(folder.join(n.to_string()), n.to_string()))?;
-    let (first, handle, gone) =
-        (numbers(shared, 1)?, FileHandle::of(&folder.join("7"))?, FileHandle::of(&folder.join("8"))?);
-    let of_folder = FileHandle::of(&folder)?;
+    let directory = shared.at(1).join("many");
+    fs::create_dir(&directory)?;
+    (0..100).try_for_each(|n| fs::write(directory.join(n.to_string()), n.to_string()))?;
+    let (first, handle, deleted) =
+        (numbers(shared, 1)?, FileHandle::of(&directory.join("7"))?, FileHandle::of(&directory.join("8"))?);
+    let directory_handle = FileHandle::of(&directory)?;
     let opens = |shared: &Gfs2Cluster<'_>, id| {
         let mut text = String::new();
-        ensure!(of_folder.open(&shared.at(id))?.metadata()?.is_dir(), "the folder is none on web{id}");
+        ensure!(
+            directory_handle.open(&shared.at(id))?.metadata()?.is_dir(),
+            "the directory's handle does not open a directory on web{id}"
+        );
         handle.open(&shared.at(id))?.read_to_string(&mut text)?;
-        ensure!(text == "7" && numbers(shared, id)? == first, "other files on web{id}");
+        ensure!(
+            text == "7" && numbers(shared, id)? == first,
+            "file contents or inode numbers differ on web{id}"
+        );
         Ok(())
     };
     opens(shared, 2)?;
-    ensure!(FileHandle::of(&shared.at(2).join("many/7"))? == handle, "the other node has another handle");
+    ensure!(
+        FileHandle::of(&shared.at(2).join("many/7"))? == handle,
+        "the other node returns a different handle"
+    );
     shared.cluster.member_mut(1).node.stop()?;
     shared.revive(&[1])?;
     shared.mount(&[1], MOUNT_OPTIONS)?;
     opens(shared, 1).context("after a restart")?;
     fs::remove_file(shared.at(2).join("many/8"))?;
     (0..20).try_for_each(|n| fs::write(shared.at(2).join(format!("many/new{n}")), "new"))?;
-    fails("the handle of a file that is gone", gone.open(&shared.at(1)), libc::ESTALE)
+    fails("the handle of a deleted file", deleted.open(&shared.at(1)), libc::ESTALE)
 }
 
 fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
@@ -60,7 +69,7 @@ fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
         let own = text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("{other} ")));
         ensure!(
             own.eq((0..lines).map(|n| line(id, n))),
-            "the lines of web{id} are not whole, once and in order"
+            "the lines of web{id} are torn, missing, duplicated or out of order"
         );
     }
     Ok(())
@@ -68,21 +77,24 @@ fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
 
 /// Exactly one of the concurrent exclusive creates of a name succeeds, and a name that is being replaced by rename always exists.
 fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let made = at_once(BOTH_NODES, |id| {
+    let created = at_once(BOTH_NODES, |id| {
         let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
             Ok(_) => Ok(1),
             refused => fails("O_EXCL", refused, libc::EEXIST).map(|()| 0),
         };
         (0..50).map(make).sum::<Result<u32>>()
     })?;
-    ensure!(made.iter().sum::<u32>() == 50, "50 names were made {made:?} times");
+    ensure!(created.iter().sum::<u32>() == 50, "50 names were created {created:?} times");
     fs::write(shared.at(1).join("current"), "whole")?;
     at_once(BOTH_NODES, |id| {
         let (new, current) = (shared.at(id).join(format!("new{id}")), shared.at(id).join("current"));
         for _ in 0..40 {
             fs::write(&new, "whole")?;
             fs::rename(&new, &current).context("rename")?;
-            ensure!(fs::read(&current).context("a name that is replaced")? == b"whole", "half a file");
+            ensure!(
+                fs::read(&current).context("reading a name that is being replaced")? == b"whole",
+                "read an incomplete file"
+            );
         }
         Ok(())
     })
@@ -94,10 +106,13 @@ fn mappings(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::write(shared.at(1).join("mapped"), [0; 9000])?;
     let map = |id| anyhow::Ok(SharedMapping::new(&open(&shared.at(id).join("mapped"))?, 9000, true)?);
     let mut both = [map(1)?, map(2)?];
-    for turn in 0..20 {
-        let bytes = pattern(turn as u64, 5000);
-        both[turn % 2].write(turn * 100, &bytes)?;
-        ensure!(both[1 - turn % 2].read(turn * 100, 5000)? == bytes, "turn {turn} is not seen");
+    for round in 0..20 {
+        let bytes = pattern(round as u64, 5000);
+        both[round % 2].write(round * 100, &bytes)?;
+        ensure!(
+            both[1 - round % 2].read(round * 100, 5000)? == bytes,
+            "the write of round {round} is not visible on the other node"
+        );
     }
     Ok(())
 }
@@ -119,7 +134,10 @@ fn into_itself(shared: &Gfs2Cluster<'_>) -> Result<()> {
         }
         Ok(mapping.sync()?)
     })?;
-    ensure!(fs::read(shared.at(2).join("itself"))?[..2 * HALF] == first.repeat(2), "it has other bytes");
+    ensure!(
+        fs::read(shared.at(2).join("itself"))?[..2 * HALF] == first.repeat(2),
+        "the file has the wrong contents"
+    );
     Ok(())
 }
 
@@ -186,7 +204,10 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
     }
     let sizes = at_once(BOTH_NODES, fill)?;
     let sum: u64 = sizes.iter().sum();
-    ensure!(sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB), "a limit of 4 MiB gave {sizes:?}");
+    ensure!(
+        sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB),
+        "a limit of 4 MiB allowed sizes of {sizes:?}"
+    );
     BOTH_NODES.into_iter().try_for_each(|id| shared.ok(id, "gfs2_quota sync -f").map(drop))?;
     shared.ok(2, "gfs2_quota check -f").map(drop)
 }
@@ -204,18 +225,18 @@ fn owners(shared: &Gfs2Cluster<'_>) -> Result<()> {
 
 /// Freed space is returned to the image: through `fstrim` on one node, and immediately with `discard` on another.
 fn discards(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let taken = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
+    let allocated = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
     shared.mount(&[3], "quota=on,discard,dirsync")?;
     for id in [1, 3] {
         let path = shared.at(id).join("large");
         fs::write(&path, pattern(1, 8 * MIB as usize))?;
         shared.ok(id, "gfs2_tool sync")?;
-        let before = taken()?;
+        let before = allocated()?;
         fs::remove_file(path)?;
-        comes("the image is smaller", || {
+        comes("the image shrinks", || {
             shared.ok(id, "gfs2_tool sync")?;
             (id == 1).then(|| TestCommand::new("fstrim").arg(shared.at(id)).success()).transpose()?;
-            Ok(taken()? < before - 7 * MIB)
+            Ok(allocated()? < before - 7 * MIB)
         })?;
     }
     shared.unmount(&[3])
@@ -227,7 +248,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     quotas(&shared).context("quotas")?;
     owners(&shared).context("owners")?;
     discards(&shared).context("discards")?;
-    identities(&mut shared).context("numbers and handles")?;
+    identities(&mut shared).context("inode numbers and file handles")?;
     appends(&shared, LINES * world.options.runs).context("appends")?;
     races(&shared).context("races")?;
     mappings(&shared).context("mappings")?;
@@ -244,19 +265,19 @@ pub fn damaged(world: &ClusterEnv) -> Result<()> {
     fs::write(shared.at(1).join("bad"), pattern(1, 40_000))?;
     let block = fs::metadata(shared.at(1).join("bad"))?.ino();
     shared.unmount(&[1])?;
-    let (image, at, mut right) = (open(&shared.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
-    image.read_exact_at(&mut right, at)?;
+    let (image, at, mut original) = (open(&shared.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
+    image.read_exact_at(&mut original, at)?;
     image.write_all_at(&3u64.to_be_bytes(), at)?;
     shared.mount(&BOTH_NODES, "rw")?;
     let since = world.story.mark("web1 removes the file");
     fs::remove_file(shared.at(1).join("bad"))?;
     shared.on(1).says(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
-    comes("it withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    comes("the mount withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
     fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
     fs::write(shared.at(2).join("good"), "good")?;
     shared.unmount(&BOTH_NODES)?;
-    image.write_all_at(&right, at)?;
+    image.write_all_at(&original, at)?;
     shared.mount(&[1], "rw")?;
-    ensure!(fs::read(shared.at(1).join("good"))? == b"good", "what the other node wrote is not there");
+    ensure!(fs::read(shared.at(1).join("good"))? == b"good", "the other node's write was lost");
     shared.end(&[1])
 }

@@ -19,7 +19,7 @@ const RECORD_BYTES: usize = 100;
 #[derive(Default)]
 struct Progress {
     synced: AtomicU64,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 /// One node's writer. All writers share one directory.
@@ -36,7 +36,7 @@ fn content(round: u64) -> Vec<u8> {
 fn write(at: &Path, name: &str, progress: &Progress) -> io::Result<()> {
     let mut log = File::options().append(true).create_new(true).open(at.join(name))?;
     let path = |round: u64| -> PathBuf { at.join(format!("{name}-{round}")) };
-    for round in (0..).take_while(|_| !progress.ends.load(Ordering::Acquire)) {
+    for round in (0..).take_while(|_| !progress.stop.load(Ordering::Acquire)) {
         let mut file = File::create_new(path(round))?;
         file.write_all(&content(round))?;
         log.write_all(&pattern(round, RECORD_BYTES))?;
@@ -53,8 +53,12 @@ impl Writer {
     pub fn start(shared: &Gfs2Cluster<'_>, ids: &[u8], name: &str) -> Result<Vec<Writer>> {
         let start = |id: &u8| {
             let (name, progress, at) = (format!("{name}{id}"), Arc::<Progress>::default(), shared.at(*id));
-            let (own, theirs) = (name.clone(), Arc::clone(&progress));
-            Writer { name, progress, thread: Some(std::thread::spawn(move || write(&at, &own, &theirs))) }
+            let (thread_name, thread_progress) = (name.clone(), Arc::clone(&progress));
+            Writer {
+                name,
+                progress,
+                thread: Some(std::thread::spawn(move || write(&at, &thread_name, &thread_progress))),
+            }
         };
         let mut all: Vec<Writer> = ids.iter().map(start).collect();
         all.iter_mut().try_for_each(|writer| writer.goes_on(RETAINED_FILES + 2))?;
@@ -68,10 +72,10 @@ impl Writer {
     /// Waits until the writer has completed `rounds` more rounds.
     pub fn goes_on(&mut self, rounds: u64) -> Result<()> {
         let end = self.synced() + rounds;
-        comes(&format!("{} goes on", self.name), || {
+        comes(&format!("{} makes progress", self.name), || {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
-                let ended = self.end()?;
-                anyhow::bail!("{} has ended: {ended:?}", self.name);
+                let result = self.end()?;
+                anyhow::bail!("{} has exited: {result:?}", self.name);
             }
             Ok(self.synced() >= end)
         })
@@ -79,7 +83,7 @@ impl Writer {
 
     /// Stops the writer and returns its result.
     pub fn end(&mut self) -> Result<io::Result<()>> {
-        self.progress.ends.store(true, Ordering::Release);
+        self.progress.stop.store(true, Ordering::Release);
         self.thread
             .take()
             .map_or(Ok(Ok(())), |thread| thread.join().map_err(|_| anyhow!("a writer panicked")))
@@ -88,17 +92,22 @@ impl Writer {
     /// Stops the writer and asserts that the mount `at` has everything it synced. Errors are allowed only if it `has_lost` its
     /// mount.
     pub fn is_whole(&mut self, at: &Path, has_lost: bool) -> Result<()> {
-        let ended = self.end()?;
-        ensure!(has_lost || ended.is_ok(), "{}: {ended:?}", self.name);
+        let result = self.end()?;
+        ensure!(has_lost || result.is_ok(), "{}: {result:?}", self.name);
         let (synced, log) = (self.synced(), fs::read(at.join(&self.name)).context(self.name.clone())?);
-        let right: Vec<u8> = (0..=synced).flat_map(|round| pattern(round, RECORD_BYTES)).collect();
-        let has_all = log.len() >= synced as usize * RECORD_BYTES && right.starts_with(&log);
-        ensure!(has_all, "{}: a log of {} bytes is not that of {synced} rounds", self.name, log.len());
+        let expected: Vec<u8> = (0..=synced).flat_map(|round| pattern(round, RECORD_BYTES)).collect();
+        let has_all = log.len() >= synced as usize * RECORD_BYTES && expected.starts_with(&log);
+        ensure!(
+            has_all,
+            "{}: the log of {} bytes does not match {synced} synced rounds",
+            self.name,
+            log.len()
+        );
         for round in synced.saturating_sub(RETAINED_FILES)..synced {
             let name = format!("{}-{round}", self.name);
             ensure!(
                 fs::read(at.join(&name)).context(name.clone())? == content(round),
-                "{name} has other bytes"
+                "{name} has the wrong contents"
             );
         }
         Ok(())
@@ -107,6 +116,6 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.progress.ends.store(true, Ordering::Release);
+        self.progress.stop.store(true, Ordering::Release);
     }
 }

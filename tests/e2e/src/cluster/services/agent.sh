@@ -1,6 +1,6 @@
 #!/bin/sh
-# An OCF agent, an init script and systemctl in one. What runs is a file below the node's /run, and each change goes into the
-# journal: from the beginning of a start to the end of a stop, a resource counts as running.
+# Acts as an OCF agent, an init script and systemctl. A file in the node's /run marks a running resource, and each change is
+# recorded in the journal. A resource counts as running from the beginning of its start to the end of its stop.
 home=${PLINTH_ROOT%/root}
 node=${home##*/}
 all=${home%/*}

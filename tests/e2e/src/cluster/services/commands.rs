@@ -9,18 +9,22 @@ use crate::cluster::fencing::has;
 use crate::cluster::log::now;
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut site = ServiceFixture::start(world, "commands", 3, "")?;
-    site.step("clusvcadm", |site| clusvcadm(site))?;
-    site.step("a move that fails leaves nothing behind", |site| failed_move(site))?;
-    site.step("what a move has left is said on top, and ends by itself", |site| expiring(site))?;
-    site.step("new parameters restart a resource, and one that is taken out stops", |site| changes(site))?;
-    site.step("an instance joins a clone that another one depends on", |site| interleaving(site))?;
-    site.step("the owner of a frozen service dies", frozen)?;
-    site.step("a resource that is not managed holds up no shutdown in silence", unmanaged)
+    let mut fixture = ServiceFixture::start(world, "commands", 3, "")?;
+    fixture.step("clusvcadm", |fixture| clusvcadm(fixture))?;
+    fixture.step("a failed move leaves no constraint behind", |fixture| failed_move(fixture))?;
+    fixture.step("a move's constraint is shown as a notice, and expires automatically", |fixture| {
+        expiring(fixture)
+    })?;
+    fixture.step("new parameters restart a resource, and a removed resource stops", |fixture| {
+        changes(fixture)
+    })?;
+    fixture.step("an instance joins a clone that another one depends on", |fixture| interleaving(fixture))?;
+    fixture.step("the owner of a frozen service dies", frozen)?;
+    fixture.step("an unmanaged resource does not silently block a shutdown", unmanaged)
 }
 
-fn clusvcadm(site: &ServiceFixture) -> Result<()> {
-    site.begin(&(domains(&[1, 2]) + &service("web", "domain=\"back\" autostart=\"0\"")))?;
+fn clusvcadm(fixture: &ServiceFixture) -> Result<()> {
+    fixture.begin(&(domains(&[1, 2]) + &service("web", "domain=\"back\" autostart=\"0\"")))?;
     let (up1, up2, down1, down2) = ("up web 1", "up web 2", "down web 1", "down web 2");
     let calls: [(u8, &str, i32, &str, &[&str]); 20] = [
         (1, "clustat -s web", 119, "(none)", &[]),
@@ -44,66 +48,66 @@ fn clusvcadm(site: &ServiceFixture) -> Result<()> {
         (2, "clusvcadm -e web -F", 0, "service:web is now running on web1\n", &[up1]),
         (2, "clusvcadm -e zork", 252, "Service does not exist", &[]),
     ];
-    for (at, command, code, words, done) in calls {
-        has(&site.ends(at, command, code)?.stdout, &[words])?;
-        site.did(at, done)?;
+    for (at, command, code, expected, actions) in calls {
+        has(&fixture.ends(at, command, code)?.stdout, &[expected])?;
+        fixture.did(at, actions)?;
     }
     Ok(())
 }
 
-fn failed_move(site: &ServiceFixture) -> Result<()> {
-    site.begin(
+fn failed_move(fixture: &ServiceFixture) -> Result<()> {
+    fixture.begin(
         &(primitive("db", "resource-stickiness=\"100\"", "")
             + &prefers("db", &[1])
             + "<node name=\"web3\" standby=\"1\"/>"),
     )?;
-    site.fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
-    let said = site.ends(3, "clusvcadm -r db -m web2", 239)?;
-    has(&said.stderr, &["db start on web2 returned 'error' (no"])?;
-    site.did(3, &["down db 1", "up db 2", "down db 2", "up db 1"])?;
-    let text = site.cluster.show(1, "crm_mon -1f")?;
+    fixture.fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
+    let output = fixture.ends(3, "clusvcadm -r db -m web2", 239)?;
+    has(&output.stderr, &["db start on web2 returned 'error' (no"])?;
+    fixture.did(3, &["down db 1", "up db 2", "down db 2", "up db 1"])?;
+    let text = fixture.cluster.show(1, "crm_mon -1f")?;
     has(&text, &["Started web1", "Failed Resource Actions:\n  * db start on web2"])?;
     ensure!(
-        !text.contains("is kept") && !(text + &said.stderr).contains('\x1b'),
-        "a constraint, or the agent's escape"
+        !text.contains("is kept") && !(text + &output.stderr).contains('\x1b'),
+        "a constraint remains, or the agent's escape sequence was printed"
     );
-    site.mend("db.2.start")?;
-    site.ends(1, "clusvcadm -c db", 0)?;
-    site.did(1, &[])
+    fixture.mend("db.2.start")?;
+    fixture.ends(1, "clusvcadm -c db", 0)?;
+    fixture.did(1, &[])
 }
 
-fn expiring(site: &ServiceFixture) -> Result<()> {
+fn expiring(fixture: &ServiceFixture) -> Result<()> {
     let with = |more: &str| {
         let left =
             format!("<location id=\"cli-prefer-db\" rsc=\"db\" node=\"web2\" score=\"INFINITY\" {more}/>");
         primitive("db", "", "") + &prefers("db", &[1]) + &left
     };
-    site.configure(1, &with(""))?;
-    site.did(1, &["down db 1", "up db 2"])?;
-    let text = site.cluster.show(3, "crm_mon -1")?;
+    fixture.configure(1, &with(""))?;
+    fixture.did(1, &["down db 1", "up db 2"])?;
+    let text = fixture.cluster.show(3, "crm_mon -1")?;
     ensure!(text.starts_with("Notices:\n  * db is kept on web2 by cli-prefer-db"), "{text}");
-    site.configure(1, &with(&format!("expires=\"{}\"", now().as_secs() + 2)))?;
-    site.runs("db", &[1])?;
-    site.did(1, &["down db 2", "up db 1"])
+    fixture.configure(1, &with(&format!("expires=\"{}\"", now().as_secs() + 2)))?;
+    fixture.runs("db", &[1])?;
+    fixture.did(1, &["down db 2", "up db 1"])
 }
 
-fn changes(site: &ServiceFixture) -> Result<()> {
+fn changes(fixture: &ServiceFixture) -> Result<()> {
     let member = |id: &str, value: &str| primitive(id, "", &format!("<params value=\"{value}\"/>"));
     let group = |members: &[String]| {
         format!("<group id=\"all\">{}</group>{}", members.concat(), prefers("all", &[2]))
     };
     let (a, c) = (member("a", "x"), member("c", "x"));
-    site.begin(&group(&[a.clone(), member("b", "old"), c.clone()]))?;
-    site.configure(1, &group(&[a.clone(), member("b", "new"), c.clone()]))?;
-    site.did(1, &["down c 2 x", "down b 2 old", "up b 2 new", "up c 2 x"])?;
-    let mistaken = site.draft(&group(&[a.clone(), member("b", "new"), c.replace("<params", "<parms")]))?;
-    has(&site.ends(1, &format!("ccs_tool update {mistaken}"), 1)?.text(), &["parms"])?;
-    site.did(1, &[])?;
-    site.configure(1, &group(&[a, member("b", "new")]))?;
-    site.did(1, &["down c 2 x"])
+    fixture.begin(&group(&[a.clone(), member("b", "old"), c.clone()]))?;
+    fixture.configure(1, &group(&[a.clone(), member("b", "new"), c.clone()]))?;
+    fixture.did(1, &["down c 2 x", "down b 2 old", "up b 2 new", "up c 2 x"])?;
+    let invalid = fixture.draft(&group(&[a.clone(), member("b", "new"), c.replace("<params", "<parms")]))?;
+    has(&fixture.ends(1, &format!("ccs_tool update {invalid}"), 1)?.text(), &["parms"])?;
+    fixture.did(1, &[])?;
+    fixture.configure(1, &group(&[a, member("b", "new")]))?;
+    fixture.did(1, &["down c 2 x"])
 }
 
-fn interleaving(site: &ServiceFixture) -> Result<()> {
+fn interleaving(fixture: &ServiceFixture) -> Result<()> {
     let clones = |interleave: u8, standby: u8| {
         format!(
             "<node name=\"web3\" standby=\"{standby}\"/><clone id=\"lower\">{}</clone>\
@@ -112,46 +116,46 @@ fn interleaving(site: &ServiceFixture) -> Result<()> {
             primitive("each-upper", "", "")
         )
     };
-    site.begin(&clones(1, 1))?;
-    site.configure(1, &clones(1, 0))?;
-    site.did(1, &["up each-lower 3", "up each-upper 3"])?;
-    site.configure(1, &clones(0, 1))?;
-    site.news()?;
-    let warned = site.cluster.member(1).run(&format!("rg_test test {}", site.draft(&clones(0, 0))?))?;
+    fixture.begin(&clones(1, 1))?;
+    fixture.configure(1, &clones(1, 0))?;
+    fixture.did(1, &["up each-lower 3", "up each-upper 3"])?;
+    fixture.configure(1, &clones(0, 1))?;
+    fixture.news()?;
+    let warned = fixture.cluster.member(1).run(&format!("rg_test test {}", fixture.draft(&clones(0, 0))?))?;
     has(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
-    let steps: Vec<Vec<String>> = site.ask(
+    let steps: Vec<Vec<String>> = fixture.ask(
         2,
         "services.preview",
-        &PreviewRequest { text: Some(site.text(&clones(0, 0))), wish: None },
+        &PreviewRequest { text: Some(fixture.text(&clones(0, 0))), wish: None },
     )?;
-    let foreseen = steps
+    let previewed = steps
         .concat()
         .iter()
         .filter(|step| step.to_lowercase().contains("stop") && step.contains("each-upper"))
         .count();
-    site.did(1, &[])?;
-    site.configure(1, &clones(0, 0))?;
-    let stops = site.news()?.iter().filter(|line| line.starts_with("down each-upper")).count();
-    ensure!((foreseen, stops) == (2, 2), "{stops} instances stopped, and it said beforehand {steps:?}");
+    fixture.did(1, &[])?;
+    fixture.configure(1, &clones(0, 0))?;
+    let stops = fixture.news()?.iter().filter(|line| line.starts_with("down each-upper")).count();
+    ensure!((previewed, stops) == (2, 2), "{stops} instances stopped, and the preview was {steps:?}");
     Ok(())
 }
 
-fn frozen(site: &mut ServiceFixture) -> Result<()> {
-    site.begin(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
-    site.ends(1, "clusvcadm -Z cold", 0)?;
-    let since = site.cluster.kill(3)?.at;
-    site.cluster.settles(&[1, 2])?;
-    site.did(1, &["off - 3"])?;
-    let said = site.cluster.member(1).run("clustat")?;
-    has(&said.text(), &["[Z]", "Notice: service:cold is frozen"])?;
-    site.cluster.member(1).says(since, &["service:cold is frozen"])?;
-    site.ends(2, "clusvcadm -U cold", 0)?;
-    site.did(1, &["up cold 2"])?;
-    site.boot(&[3])?;
-    site.did(3, &[])
+fn frozen(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.begin(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
+    fixture.ends(1, "clusvcadm -Z cold", 0)?;
+    let since = fixture.cluster.kill(3)?.at;
+    fixture.cluster.settles(&[1, 2])?;
+    fixture.did(1, &["off - 3"])?;
+    let output = fixture.cluster.member(1).run("clustat")?;
+    has(&output.text(), &["[Z]", "Notice: service:cold is frozen"])?;
+    fixture.cluster.member(1).says(since, &["service:cold is frozen"])?;
+    fixture.ends(2, "clusvcadm -U cold", 0)?;
+    fixture.did(1, &["up cold 2"])?;
+    fixture.boot(&[3])?;
+    fixture.did(3, &[])
 }
 
-fn unmanaged(site: &mut ServiceFixture) -> Result<()> {
+fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
     let group = |managed: u8| {
         let second = primitive("second", &format!("is-managed=\"{managed}\""), "");
         format!(
@@ -160,29 +164,33 @@ fn unmanaged(site: &mut ServiceFixture) -> Result<()> {
             prefers("pair", &[3, 2])
         )
     };
-    site.begin(&group(1))?;
-    site.configure(1, &group(0))?;
-    let since = site.stop(3)?;
-    site.cluster
-        .member(3)
-        .says(since, &["go on running", "pair", "have them managed", "plinth service release web3"])?;
-    site.did(1, &[])?;
-    has(&site.cluster.show(1, "crm_mon -1")?, &["plinth service release web3", "Started web3 (unmanaged)"])?;
-    site.configure(1, &group(1))?;
-    site.did(1, &[])?;
+    fixture.begin(&group(1))?;
+    fixture.configure(1, &group(0))?;
+    let since = fixture.stop(3)?;
+    fixture.cluster.member(3).says(
+        since,
+        &["these services keep running", "pair", "make them managed again", "plinth service release web3"],
+    )?;
+    fixture.did(1, &[])?;
+    has(
+        &fixture.cluster.show(1, "crm_mon -1")?,
+        &["plinth service release web3", "Started web3 (unmanaged)"],
+    )?;
+    fixture.configure(1, &group(1))?;
+    fixture.did(1, &[])?;
     // The first remedy: restart the node with the resource managed.
-    site.boot(&[3])?;
-    site.stop(3)?;
-    site.runs("second", &[2])?;
-    site.did(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
+    fixture.boot(&[3])?;
+    fixture.stop(3)?;
+    fixture.runs("second", &[2])?;
+    fixture.did(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
     // The second remedy: power the node off and release it.
-    site.boot(&[3])?;
-    site.runs("second", &[3])?;
-    site.configure(1, &group(0))?;
-    site.stop(3)?;
-    site.configure(1, &group(1))?;
-    site.power_off(3)?;
-    site.news()?;
-    site.ends(1, "plinth service release web3", 0)?;
-    site.did(1, &["up first 2", "up second 2"])
+    fixture.boot(&[3])?;
+    fixture.runs("second", &[3])?;
+    fixture.configure(1, &group(0))?;
+    fixture.stop(3)?;
+    fixture.configure(1, &group(1))?;
+    fixture.power_off(3)?;
+    fixture.news()?;
+    fixture.ends(1, "plinth service release web3", 0)?;
+    fixture.did(1, &["up first 2", "up second 2"])
 }

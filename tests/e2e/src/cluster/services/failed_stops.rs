@@ -4,52 +4,55 @@ use anyhow::{Result, ensure};
 
 use super::fixture::{ServiceFixture, prefers, primitive};
 
-pub fn all(site: &mut ServiceFixture) -> Result<()> {
-    site.step("a stop that fails is waited out until the node is off", failed)?;
-    site.step("a stop hangs", |site| unfinished(site, 2, "sleep 600"))?;
-    site.step("a stop is killed, on the node that makes the plans", |site| {
-        unfinished(site, 1, "kill -9 $$")
-    })?;
-    site.step("a stop fails in a shutdown", in_shutdown)
+pub fn all(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.step("after a failed stop, failover waits until the node is powered off", failed)?;
+    fixture.step("a stop hangs", |fixture| unfinished(fixture, 2, "sleep 600"))?;
+    fixture
+        .step("a stop is killed on the coordinator node", |fixture| unfinished(fixture, 1, "kill -9 $$"))?;
+    fixture.step("a stop fails during a shutdown", in_shutdown)
 }
 
 fn disk(nodes: &[u8]) -> String {
     primitive("disk", "", "<op name=\"stop\" timeout=\"2s\"/>") + &prefers("disk", nodes)
 }
 
-fn failed(site: &mut ServiceFixture) -> Result<()> {
-    site.begin(&disk(&[3]))?;
-    site.fault("disk.3.stop", "exit 1")?;
-    site.fault("switch", "")?;
-    site.update(1, &disk(&[2]))?;
-    site.notes("stuck - 3")?;
-    let said = site.cluster.member(1).run("clustat -s disk")?;
-    ensure!(matches!(said.code, Some(114 | 117)), "it is neither failed nor lost: {}", said.text());
-    site.mend("switch")?;
-    taken_over(site, 3, 2)
+fn failed(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.begin(&disk(&[3]))?;
+    fixture.fault("disk.3.stop", "exit 1")?;
+    fixture.fault("switch", "")?;
+    fixture.update(1, &disk(&[2]))?;
+    fixture.notes("stuck - 3")?;
+    let output = fixture.cluster.member(1).run("clustat -s disk")?;
+    ensure!(
+        matches!(output.code, Some(114 | 117)),
+        "the service is neither failed nor lost: {}",
+        output.text()
+    );
+    fixture.mend("switch")?;
+    taken_over(fixture, 3, 2)
 }
 
-fn unfinished(site: &mut ServiceFixture, owner: u8, code: &str) -> Result<()> {
-    site.begin(&disk(&[owner]))?;
-    site.fault(&format!("disk.{owner}.stop"), code)?;
-    site.update(3, &disk(&[3]))?;
-    taken_over(site, owner, 3)
+fn unfinished(fixture: &mut ServiceFixture, owner: u8, code: &str) -> Result<()> {
+    fixture.begin(&disk(&[owner]))?;
+    fixture.fault(&format!("disk.{owner}.stop"), code)?;
+    fixture.update(3, &disk(&[3]))?;
+    taken_over(fixture, owner, 3)
 }
 
-fn in_shutdown(site: &mut ServiceFixture) -> Result<()> {
-    site.begin(&disk(&[3, 2]))?;
-    site.fault("disk.3.stop", "exit 1")?;
-    site.signal(3)?;
-    site.notes("off - 3")?;
-    site.runs("disk", &[2])
+fn in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
+    fixture.begin(&disk(&[3, 2]))?;
+    fixture.fault("disk.3.stop", "exit 1")?;
+    fixture.signal(3)?;
+    fixture.notes("off - 3")?;
+    fixture.runs("disk", &[2])
 }
 
-fn taken_over(site: &mut ServiceFixture, from: u8, to: u8) -> Result<()> {
-    site.notes(&format!("off - {from}"))?;
-    site.runs("disk", &[to])?;
-    site.mend(&format!("disk.{from}.stop"))?;
-    site.cluster.settles(&(1..=3).filter(|id| *id != from).collect::<Vec<_>>())?;
-    site.boot(&[from])?;
-    site.rests(from)?;
-    site.runs("disk", &[to])
+fn taken_over(fixture: &mut ServiceFixture, from: u8, to: u8) -> Result<()> {
+    fixture.notes(&format!("off - {from}"))?;
+    fixture.runs("disk", &[to])?;
+    fixture.mend(&format!("disk.{from}.stop"))?;
+    fixture.cluster.settles(&(1..=3).filter(|id| *id != from).collect::<Vec<_>>())?;
+    fixture.boot(&[from])?;
+    fixture.rests(from)?;
+    fixture.runs("disk", &[to])
 }

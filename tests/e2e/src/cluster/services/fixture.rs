@@ -67,7 +67,7 @@ pub fn domains(nodes: &[u8]) -> String {
 }
 
 fn install(path: &Path, text: &str) -> Result<()> {
-    std::fs::create_dir_all(path.parent().context("a program lies in a folder")?)?;
+    std::fs::create_dir_all(path.parent().context("the program's path has no parent directory")?)?;
     std::fs::write(path, text)?;
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
 }
@@ -101,9 +101,9 @@ impl<'a> ServiceFixture<'a> {
     /// Runs a step of the case, and asserts that no resource ever ran on two nodes at once.
     pub fn step(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         self.cluster.story.mark(format!("== {what}"));
-        let done = step(self).and(never_twice(&self.journal()?));
+        let result = step(self).and(never_twice(&self.journal()?));
         let journal = self.journal()?;
-        done.with_context(|| {
+        result.with_context(|| {
             format!("{what}; the journal ends with {:?}", &journal[journal.len().saturating_sub(20)..])
         })
     }
@@ -154,8 +154,8 @@ impl<'a> ServiceFixture<'a> {
             .with_context(|| format!("{op} on web{at}"))
     }
 
-    fn told(&self, at: u8, status: &ManagerStatus) -> String {
-        format!("{status:?}\nits log:\n{}", tail(self.cluster.member(at).node.log(), 30))
+    fn describe(&self, at: u8, status: &ManagerStatus) -> String {
+        format!("{status:?}\nlog:\n{}", tail(self.cluster.member(at).node.log(), 30))
     }
 
     /// Waits until the service manager has nothing left to do.
@@ -163,20 +163,25 @@ impl<'a> ServiceFixture<'a> {
         let wait =
             WaitRequest { config_version: self.version.get(), limit_ms: WAIT_TIMEOUT.as_millis() as u64 };
         let status: ManagerStatus = self.ask(at, "services.wait", &wait)?;
-        ensure!(status.settled, "web{at} does not come to rest: {}", self.told(at, &status));
+        ensure!(status.settled, "web{at} does not settle: {}", self.describe(at, &status));
         Ok(status)
     }
 
-    /// Waits until a node's status satisfies `is_so`.
-    pub fn shows(&self, at: u8, what: &str, is_so: impl Fn(&ManagerStatus) -> bool) -> Result<ManagerStatus> {
+    /// Waits until a node's status satisfies `condition`.
+    pub fn shows(
+        &self,
+        at: u8,
+        what: &str,
+        condition: impl Fn(&ManagerStatus) -> bool,
+    ) -> Result<ManagerStatus> {
         let mut last = ManagerStatus::default();
         let found = until(WAIT_TIMEOUT, what, || {
             // A daemon that has just started has not joined the cluster yet.
             let Ok(status) = self.ask(at, "services.status", &serde_json::json!({})) else { return Ok(None) };
             last = status;
-            Ok(is_so(&last).then_some(()))
+            Ok(condition(&last).then_some(()))
         });
-        found.with_context(|| self.told(at, &last)).map(|()| last)
+        found.with_context(|| self.describe(at, &last)).map(|()| last)
     }
 
     /// Returns the marker file that exists while a resource runs on a node.
@@ -192,7 +197,7 @@ impl<'a> ServiceFixture<'a> {
             until(WAIT_TIMEOUT, &format!("{name} runs on {nodes:?}"), || Ok((now() == nodes).then_some(())));
         let logs =
             || self.cluster.members.iter().map(|m| format!("\n{}:\n{}", m.name(), tail(m.node.log(), 15)));
-        found.with_context(|| format!("it runs on {:?}{}", now(), logs().collect::<String>()))
+        found.with_context(|| format!("the resource runs on {:?}{}", now(), logs().collect::<String>()))
     }
 
     fn journal(&self) -> Result<JournalLines> {
@@ -207,18 +212,21 @@ impl<'a> ServiceFixture<'a> {
         Ok(all.split_off(before))
     }
 
-    /// Waits until the cluster has settled, and asserts that the new journal lines are exactly `wanted`.
-    pub fn did(&self, at: u8, wanted: &[&str]) -> Result<()> {
+    /// Waits until the cluster has settled, and asserts that the new journal lines are exactly `expected`.
+    pub fn did(&self, at: u8, expected: &[&str]) -> Result<()> {
         self.rests(at)?;
-        let news = self.news()?;
-        ensure!(news == wanted, "agents and the switch did {news:?}, and not {wanted:?}");
+        let actions = self.news()?;
+        ensure!(
+            actions == expected,
+            "the agents and the power switch did {actions:?}, expected {expected:?}"
+        );
         Ok(())
     }
 
     /// Waits until `line` appears among the unconsumed journal lines.
     pub fn notes(&self, line: &str) -> Result<()> {
-        let is_there = || Ok(self.journal()?[self.read.get()..].iter().any(|l| l == line).then_some(()));
-        until(WAIT_TIMEOUT, &format!("the journal has {line:?}"), is_there)
+        let is_logged = || Ok(self.journal()?[self.read.get()..].iter().any(|l| l == line).then_some(()));
+        until(WAIT_TIMEOUT, &format!("the journal contains {line:?}"), is_logged)
     }
 
     /// Makes the agent run the shell `code` first for `NAME.NODE.ACTION`. Any code for `switch` breaks the power switch.
@@ -238,17 +246,18 @@ impl<'a> ServiceFixture<'a> {
 
     /// Runs a command that must exit with `code`.
     pub fn ends(&self, at: u8, command: &str, code: i32) -> Result<Output> {
-        let said = self.cluster.member(at).run(command)?;
-        self.cluster
-            .story
-            .mark(format!("web{at}# {command}\n      | {}", said.text().trim().replace('\n', "\n      | ")));
+        let output = self.cluster.member(at).run(command)?;
+        self.cluster.story.mark(format!(
+            "web{at}# {command}\n      | {}",
+            output.text().trim().replace('\n', "\n      | ")
+        ));
         ensure!(
-            said.code == Some(code),
-            "`{command}` ended with {:?}, not {code}: {}",
-            said.code,
-            said.text()
+            output.code == Some(code),
+            "`{command}` exited with {:?}, expected {code}: {}",
+            output.code,
+            output.text()
         );
-        Ok(said)
+        Ok(output)
     }
 
     /// Sends SIGTERM to a daemon and waits for it to exit.
@@ -261,14 +270,14 @@ impl<'a> ServiceFixture<'a> {
     pub fn signal(&self, id: u8) -> Result<()> {
         self.cluster.story.mark(format!("web{id} is asked to stop"));
         let pid = rustix::process::Pid::from_raw(self.cluster.member(id).node.pid()?.try_into()?);
-        Ok(rustix::process::kill_process(pid.context("no process")?, rustix::process::Signal::TERM)?)
+        Ok(rustix::process::kill_process(pid.context("invalid PID")?, rustix::process::Signal::TERM)?)
     }
 
     /// Starts the daemons of `ids`, and waits until all these nodes can run services.
     pub fn boot(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             let node = &mut self.cluster.member_mut(id).node;
-            until(WAIT_TIMEOUT, "the daemon before has ended", || Ok((!node.runs()).then_some(())))?;
+            until(WAIT_TIMEOUT, "the previous daemon has exited", || Ok((!node.runs()).then_some(())))?;
             self.cluster.launch(id)?;
         }
         ids.iter().try_for_each(|&id| self.is_participating(id))
@@ -278,7 +287,7 @@ impl<'a> ServiceFixture<'a> {
         let is_online = |node: &ha_manager::api::NodeStatus| {
             node.id.0 == u32::from(id) && node.state == NodeState::Online
         };
-        self.shows(id, &format!("web{id} takes services"), |s| s.quorate && s.nodes.iter().any(is_online))
+        self.shows(id, &format!("web{id} can run services"), |s| s.quorate && s.nodes.iter().any(is_online))
             .map(drop)
     }
 

@@ -14,13 +14,14 @@ pub type JournalLines = Vec<String>;
 pub fn never_twice(lines: &[String]) -> Result<()> {
     let mut running: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (n, line) in lines.iter().enumerate() {
-        let words: Vec<&str> = line.split(' ').collect();
-        let &[what, name, node] = words.first_chunk().with_context(|| format!("the journal has {line:?}"))?;
-        match what {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let &[action, name, node] =
+            fields.first_chunk().with_context(|| format!("invalid journal line {line:?}"))?;
+        match action {
             "up" if !name.starts_with(CLONE_PREFIX)
                 && running.iter().any(|&(r, on)| r == name && on != node) =>
             {
-                bail!("{name} runs twice:\n{}", lines[n.saturating_sub(30)..=n].join("\n"))
+                bail!("{name} runs on two nodes:\n{}", lines[n.saturating_sub(30)..=n].join("\n"))
             }
             "up" => drop(running.insert((name, node))),
             "down" => drop(running.remove(&(name, node))),
@@ -37,10 +38,10 @@ mod tests {
 
     #[test]
     fn service_running_on_two_nodes_is_detected() {
-        let judge =
+        let is_valid =
             |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<JournalLines>()).is_ok();
-        assert!(judge("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));
-        assert!(!judge("up a 1, up a 2"));
-        assert!(!judge("up a 1, down a 2, off - 3, stuck - 1, up a 2"));
+        assert!(is_valid("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));
+        assert!(!is_valid("up a 1, up a 2"));
+        assert!(!is_valid("up a 1, down a 2, off - 3, stuck - 1, up a 2"));
     }
 }

@@ -13,25 +13,35 @@ use crate::cluster::fencing::has;
 const AGENT: &str = "ocf:test:Agent --force";
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
-    let mut site = ServiceFixture::start(world, "pcs", 3, "")?;
-    site.step("a group is made, moved and switched", |site| moves(site))?;
-    site.step("cleanup says what has come of it", |site| cleanup(site))?;
-    site.step("a node stops and starts", |site| stop_and_start(site))?;
-    site.step("commands on all nodes at once lose nothing", |site| at_once(site))
+    let mut fixture = ServiceFixture::start(world, "pcs", 3, "")?;
+    fixture.step("a group is created, moved and stopped", |fixture| moves(fixture))?;
+    fixture.step("cleanup reports its result", |fixture| cleanup(fixture))?;
+    fixture.step("a node stops and starts", |fixture| stop_and_start(fixture))?;
+    fixture.step("concurrent commands on all nodes lose no change", |fixture| concurrent_commands(fixture))
 }
 
-/// Asserts that the command exits with `code`, prints `words`, and returns only after the agents have done exactly `done`.
-fn call(site: &ServiceFixture, at: u8, command: &str, code: i32, words: &str, done: &[&str]) -> Result<()> {
-    has(&site.ends(at, command, code)?.text(), &[words])?;
-    let news = site.news()?;
-    ensure!(news == done, "after `{command}` the agents have done {news:?}, and not {done:?}");
+/// Asserts that the command exits with `code`, prints `expected`, and returns only after the agents have done exactly `expected_actions`.
+fn call(
+    fixture: &ServiceFixture,
+    at: u8,
+    command: &str,
+    code: i32,
+    expected: &str,
+    expected_actions: &[&str],
+) -> Result<()> {
+    has(&fixture.ends(at, command, code)?.text(), &[expected])?;
+    let actions = fixture.news()?;
+    ensure!(
+        actions == expected_actions,
+        "after `{command}` the agents did {actions:?}, expected {expected_actions:?}"
+    );
     Ok(())
 }
 
-fn moves(site: &ServiceFixture) -> Result<()> {
+fn moves(fixture: &ServiceFixture) -> Result<()> {
     let create = |id: &str| format!("pcs resource create {id} {AGENT} --group g --wait");
-    call(site, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
-    call(site, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
+    call(fixture, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
+    call(fixture, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
     let to_2 = &["down b 1", "down a 1", "up a 2", "up b 2"];
     let to_1 = &["down b 2", "down a 2", "up a 1", "up b 1"];
     let calls: [(u8, &str, i32, &str, &[&str]); 17] = [
@@ -53,25 +63,25 @@ fn moves(site: &ServiceFixture) -> Result<()> {
         (2, "pcs resource delete b", 0, "Deleting Resource - b", &["down b 1"]),
         (3, "crm -w resource stop g", 0, "resource 'g' is not running on any node", &["down a 1"]),
     ];
-    calls
-        .into_iter()
-        .try_for_each(|(at, command, code, words, done)| call(site, at, command, code, words, done))
+    calls.into_iter().try_for_each(|(at, command, code, expected, expected_actions)| {
+        call(fixture, at, command, code, expected, expected_actions)
+    })
 }
 
-fn cleanup(site: &ServiceFixture) -> Result<()> {
-    site.ends(1, "pcs constraint location g avoids web2 web3", 0)?;
-    site.fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
-    let (tried, why) = (&["up a 1", "down a 1"], "start of a has failed on web1: no disk");
-    call(site, 2, "pcs resource enable g --wait", 1, why, tried)?;
-    call(site, 2, "pcs resource failcount show", 0, "Failcounts for resource 'a'\n  web1: ", &[])?;
-    call(site, 3, "pcs resource cleanup a", 0, why, tried)?;
-    site.mend("a.1.start")?;
-    call(site, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
+fn cleanup(fixture: &ServiceFixture) -> Result<()> {
+    fixture.ends(1, "pcs constraint location g avoids web2 web3", 0)?;
+    fixture.fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
+    let (tried, reason) = (&["up a 1", "down a 1"], "start of a failed on web1: no disk");
+    call(fixture, 2, "pcs resource enable g --wait", 1, reason, tried)?;
+    call(fixture, 2, "pcs resource failcount show", 0, "Failcounts for resource 'a'\n  web1: ", &[])?;
+    call(fixture, 3, "pcs resource cleanup a", 0, reason, tried)?;
+    fixture.mend("a.1.start")?;
+    call(fixture, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
 }
 
 /// Creates a stand-in for ssh, which works because the nodes' control sockets are files below their root directories.
-fn ssh(site: &ServiceFixture, binary: &Path) -> Result<String> {
-    let root = site.cluster.member(1).node.root();
+fn ssh(fixture: &ServiceFixture, binary: &Path) -> Result<String> {
+    let root = fixture.cluster.member(1).node.root();
     let (path, all) = (root.join("ssh"), root.join("../.."));
     let text = format!(
         "#!/bin/sh\nexport PLINTH_ROOT={}/${{1#web}}/root\nshift 2\nexec {} \"$@\"\n",
@@ -83,30 +93,30 @@ fn ssh(site: &ServiceFixture, binary: &Path) -> Result<String> {
     Ok(path.display().to_string())
 }
 
-fn stop_and_start(site: &ServiceFixture) -> Result<()> {
+fn stop_and_start(fixture: &ServiceFixture) -> Result<()> {
     let binary = interop::target::our_binary()?;
-    let ssh = ssh(site, &binary)?;
+    let ssh = ssh(fixture, &binary)?;
     let by =
         |ssh: &str, command: &str| format!("env PLINTH_SSH={ssh} {} pcs cluster {command}", binary.display());
-    call(site, 1, &by("false", "stop --all"), 1, "nothing was stopped", &[])?;
-    call(site, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
-    call(site, 3, "pcs cluster status", 1, "not currently running", &[])?;
-    call(site, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
+    call(fixture, 1, &by("false", "stop --all"), 1, "nothing was stopped", &[])?;
+    call(fixture, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
+    call(fixture, 3, "pcs cluster status", 1, "not currently running", &[])?;
+    call(fixture, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
     // Allow the group on every node, but keep it where it is.
-    site.ends(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
-    call(site, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
-    call(site, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
-    site.ends(2, &by(&ssh, "start web1"), 0)?;
+    fixture.ends(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
+    call(fixture, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
+    call(fixture, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
+    fixture.ends(2, &by(&ssh, "start web1"), 0)?;
     for id in [2, 3] {
-        call(site, id, "pcs cluster status", 1, "not currently running", &[])?;
+        call(fixture, id, "pcs cluster status", 1, "not currently running", &[])?;
     }
-    site.ends(2, &by(&ssh, "start --all --wait=300"), 0)?;
-    site.runs("a", &[1])?;
-    site.did(3, &["up a 1"])?;
-    call(site, 3, "crm status", 0, "Started web1", &[])?;
+    fixture.ends(2, &by(&ssh, "start --all --wait=300"), 0)?;
+    fixture.runs("a", &[1])?;
+    fixture.did(3, &["up a 1"])?;
+    call(fixture, 3, "crm status", 0, "Started web1", &[])?;
     // The `plinth` binary provides this agent's metadata itself.
     call(
-        site,
+        fixture,
         3,
         "pcs resource create r0 ocf:linbit:drbd drbd_resource=r0 promotable --dry-run",
         0,
@@ -115,12 +125,12 @@ fn stop_and_start(site: &ServiceFixture) -> Result<()> {
     )
 }
 
-fn at_once(site: &ServiceFixture) -> Result<()> {
-    let ids = site.cluster.ids();
+fn concurrent_commands(fixture: &ServiceFixture) -> Result<()> {
+    let ids = fixture.cluster.ids();
     let names = |id: u8| (0..3).map(move |n| format!("r{id}-{n}"));
     std::thread::scope(|scope| {
         let create = |&id: &u8| {
-            let member = site.cluster.member(id);
+            let member = fixture.cluster.member(id);
             let line = |name: String| {
                 member.node.command("pcs").args(["resource", "create", &name]).args(AGENT.split(' '))
             };
@@ -130,6 +140,6 @@ fn at_once(site: &ServiceFixture) -> Result<()> {
         let threads: Vec<_> = ids.iter().map(create).collect();
         threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
-    let shown = site.ends(2, "pcs resource config", 0)?.stdout;
-    ids.into_iter().flat_map(names).try_for_each(|name| has(&shown, &[&format!("Resource: {name} ")]))
+    let config = fixture.ends(2, "pcs resource config", 0)?.stdout;
+    ids.into_iter().flat_map(names).try_for_each(|name| has(&config, &[&format!("Resource: {name} ")]))
 }

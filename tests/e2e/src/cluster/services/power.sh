@@ -1,5 +1,5 @@
 #!/bin/sh
-# A power switch: the node's daemon ends, and all that was in its /run is gone. Nothing turns a node on again but the test.
+# A power switch that kills the node's daemon and deletes its /run. Only the test powers a node on again.
 all=@ALL@
 while IFS== read -r key value; do
     case $key in action) action=$value ;; port) node=$value ;; esac

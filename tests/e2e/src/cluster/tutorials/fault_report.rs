@@ -42,7 +42,7 @@ impl fmt::Display for FaultReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "| fault | runs | IO errors | longest stall of IO, s | HTTP requests | failed | longest stall of HTTP, s |"
+            "| fault | runs | I/O errors | longest I/O stall, s | HTTP requests | failed | longest HTTP stall, s |"
         )?;
         writeln!(f, "|---|---:|---:|---:|---:|---|---:|")?;
         for FaultRow { what, runs, io_errors, io_stall, requests, http_errors, http_stall } in &self.0 {

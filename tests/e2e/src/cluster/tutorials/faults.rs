@@ -54,13 +54,17 @@ const FAULTS: &[(&str, FaultKind, FaultVictim)] = &[
     ("no fault", FaultKind::Nothing, FaultVictim::Nobody),
     ("clean stop: other node", FaultKind::Stopped, FaultVictim::Other),
     ("clean stop: director", FaultKind::Stopped, FaultVictim::Director),
-    ("clean stop: master of the quorum disk", FaultKind::Stopped, FaultVictim::Master),
+    ("clean stop: quorum disk master", FaultKind::Stopped, FaultVictim::Master),
     ("daemon killed: other node", FaultKind::Killed, FaultVictim::Other),
     ("daemon killed: director", FaultKind::Killed, FaultVictim::Director),
-    ("daemon killed and restarted at once: director", FaultKind::KilledAndRestarted, FaultVictim::Director),
+    (
+        "daemon killed and restarted immediately: director",
+        FaultKind::KilledAndRestarted,
+        FaultVictim::Director,
+    ),
     ("power off: other node", FaultKind::PowerOff, FaultVictim::Other),
     ("power off: director", FaultKind::PowerOff, FaultVictim::Director),
-    ("power off: master of the quorum disk", FaultKind::PowerOff, FaultVictim::Master),
+    ("power off: quorum disk master", FaultKind::PowerOff, FaultVictim::Master),
     ("cable cut: other node", FaultKind::Cable, FaultVictim::Other),
     ("cable cut: director", FaultKind::Cable, FaultVictim::Director),
     ("frozen: other node", FaultKind::Frozen, FaultVictim::Other),
@@ -78,44 +82,48 @@ struct FaultFixture<'a> {
 }
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
-    let (wanted, means) =
-        (&world.options.faults, |word: &str, fault: &str| word == "all" || fault.starts_with(word));
-    for word in wanted {
+    let (wanted, selects) =
+        (&world.options.faults, |prefix: &str, fault: &str| prefix == "all" || fault.starts_with(prefix));
+    for prefix in wanted {
         let names: Vec<_> = FAULTS.iter().map(|fault| fault.0).collect();
-        ensure!(names.iter().any(|fault| means(word, fault)), "--faults {word}: there are {names:?}");
+        ensure!(
+            names.iter().any(|fault| selects(prefix, fault)),
+            "invalid --faults {prefix}: expected a prefix of one of {names:?}"
+        );
     }
-    let mut site =
+    let mut fixture =
         FaultFixture { machines: SimulatedHosts::start(world, "faults", 4)?, table: FaultReport::default() };
     let mut steps = parser::chapter("Four nodes")?;
     steps.retain(|step| !SKIPPED_SECTIONS.contains(&step.section.as_str()));
-    runner::follow(&site.machines, &steps)?;
-    gfs2_load::prepare(&site.machines)?;
-    let chosen = FAULTS.iter().filter(|fault| wanted.iter().any(|word| means(word, fault.0)));
+    runner::follow(&fixture.machines, &steps)?;
+    gfs2_load::prepare(&fixture.machines)?;
+    let chosen = FAULTS.iter().filter(|fault| wanted.iter().any(|prefix| selects(prefix, fault.0)));
     let mut runs = (0..world.options.runs).flat_map(|_| chosen.clone());
-    let done = runs.try_for_each(|&(what, harm, whom)| site.meet(what, harm, whom).context(what));
-    let done = done.and_then(|()| site.is_clean());
-    world.story.mark(format!("what clients saw:\n\n{}", site.table));
-    done
+    let result =
+        runs.try_for_each(|&(what, kind, victim)| fixture.run_fault(what, kind, victim).context(what));
+    let result = result.and_then(|()| fixture.is_clean());
+    world.story.mark(format!("effects on clients:\n\n{}", fixture.table));
+    result
 }
 
 impl FaultFixture<'_> {
-    fn meet(&mut self, what: &str, harm: FaultKind, whom: FaultVictim) -> Result<()> {
+    fn run_fault(&mut self, what: &str, kind: FaultKind, victim: FaultVictim) -> Result<()> {
         let (all, mut lost) = (self.machines.nodes.clone(), Vec::new());
         let mut left = all.clone();
-        let times = if matches!(whom, FaultVictim::AllButOne) { 3 } else { 1 };
+        let times = if matches!(victim, FaultVictim::AllButOne) { 3 } else { 1 };
         for _ in 0..times {
-            let (victims, before) = (self.choose(whom, &left)?, left.clone());
+            let (victims, before) = (self.choose(victim, &left)?, left.clone());
             left.retain(|host| !victims.contains(host));
             let row = if times == 1 { what.to_owned() } else { format!("{what}: {} left", left.len()) };
-            let after = if harm == FaultKind::KilledAndRestarted { &all } else { &left };
-            self.under_load(&row, (&before, &left, after), |machines| strike(machines, harm, &victims))?;
+            let after = if kind == FaultKind::KilledAndRestarted { &all } else { &left };
+            self.under_load(&row, (&before, &left, after), |hosts| inject_fault(hosts, kind, &victims))?;
             lost.extend(victims);
         }
-        if lost.is_empty() || harm == FaultKind::KilledAndRestarted {
+        if lost.is_empty() || kind == FaultKind::KilledAndRestarted {
             return Ok(());
         }
-        self.under_load(&format!("{what}; the return"), (&left, &left, &all), |machines| {
-            mend(machines, harm, &lost)
+        self.under_load(&format!("{what}; recovery"), (&left, &left, &all), |hosts| {
+            undo_fault(hosts, kind, &lost)
         })
     }
 
@@ -127,34 +135,34 @@ impl FaultFixture<'_> {
         (before, stay, after): (&[Host], &[Host], &[Host]),
         act: impl FnOnce(&SimulatedHosts<'_>) -> Result<()>,
     ) -> Result<()> {
-        let machines = &self.machines;
-        let loads = at_once(before, |host| Gfs2Load::start(machines, *host))?;
+        let hosts = &self.machines;
+        let loads = at_once(before, |host| Gfs2Load::start(hosts, *host))?;
         let (mut loads, mut lost): (Vec<_>, Vec<_>) =
             loads.into_iter().partition(|load| stay.contains(&load.host));
-        let client = HttpClient::start(&machines.world.star)?;
+        let client = HttpClient::start(&hosts.world.star)?;
         client.goes_on()?;
-        machines
+        hosts
             .world
             .story
             .mark(format!("== {row}; {:?} stay", stay.iter().map(|host| host.0).collect::<Vec<_>>()));
-        act(machines)?;
+        act(hosts)?;
         self.settles(after)?;
         loads.iter_mut().try_for_each(Gfs2Load::goes_on)?;
         client.goes_on()?;
-        machines.world.story.mark("all goes on");
-        let (nodes, client) = (at_once(loads, |load| load.end(machines))?, client.end()?);
+        hosts.world.story.mark("all loads are making progress");
+        let (nodes, client) = (at_once(loads, |load| load.end(hosts))?, client.end()?);
         self.table.add(row, &nodes, &client);
         let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
         ensure!(errors.is_empty(), "{row}: {errors:#?}");
         // Processes that hang on a failed node are terminated by that node's own services when it learns that it was fenced.
-        lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(machines))?;
-        gfs2_load::verify(machines, stay[0], before)
+        lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(hosts))?;
+        gfs2_load::verify(hosts, stay[0], before)
     }
 
     /// Waits until exactly these nodes serve, no fencing is pending, and the director forwards to all of them.
     fn settles(&self, nodes: &[Host]) -> Result<()> {
-        let shows = |host, line: &str, answer: &str| {
-            runner::watch(&self.machines, host, line, &["...", answer, "..."].map(String::from)).map(drop)
+        let shows = |host, line: &str, expected: &str| {
+            runner::watch(&self.machines, host, line, &["...", expected, "..."].map(String::from)).map(drop)
         };
         let names: Vec<_> = nodes.iter().map(|host| name(*host)).collect();
         shows(nodes[0], "clustat", &format!("site {} started", names.join(",")))?;
@@ -168,36 +176,36 @@ impl FaultFixture<'_> {
         runner::watch(&self.machines, self.director(nodes[0])?, listed, &servers).map(drop)
     }
 
-    /// Waits until `asked` reports the director as started, and returns the node that runs it.
-    fn director(&self, asked: Host) -> Result<Host> {
-        let answer = ["director web... started".to_owned()];
-        let said = runner::watch(&self.machines, asked, "clustat | grep director", &answer)?;
-        self.machines.called(said.split_whitespace().nth(1).unwrap_or_default())
+    /// Waits until `queried` reports the director as started, and returns the node that runs it.
+    fn director(&self, queried: Host) -> Result<Host> {
+        let expected = ["director web... started".to_owned()];
+        let output = runner::watch(&self.machines, queried, "clustat | grep director", &expected)?;
+        self.machines.called(output.split_whitespace().nth(1).unwrap_or_default())
     }
 
     /// Returns the master of the quorum disk.
     fn master(&self, nodes: &[Host]) -> Result<Host> {
-        let says =
+        let query_status =
             |&host: &Host| Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout));
         until(WAIT_TIMEOUT, "the quorum disk has a master", || {
-            let all = at_once(nodes, says)?;
+            let all = at_once(nodes, query_status)?;
             Ok(all
                 .into_iter()
-                .find(|(_, said)| said.contains("this node is the master"))
+                .find(|(_, output)| output.contains("this node is the master"))
                 .map(|(host, _)| host))
         })
     }
 
-    fn choose(&self, whom: FaultVictim, nodes: &[Host]) -> Result<Vec<Host>> {
+    fn choose(&self, victim: FaultVictim, nodes: &[Host]) -> Result<Vec<Host>> {
         let (mut director, master) = (self.director(nodes[0])?, self.master(nodes)?);
         let mut others: Vec<_> =
             nodes.iter().copied().filter(|host| ![director, master].contains(host)).collect();
         // Separate the director from the master, so that each row shows the loss of only one role.
-        if director == master && !matches!(whom, FaultVictim::AllButOne) {
+        if director == master && !matches!(victim, FaultVictim::AllButOne) {
             director = others.remove(0);
             self.machines.ok(master, &format!("clusvcadm -r director -m {}", name(director)))?;
         }
-        Ok(match whom {
+        Ok(match victim {
             FaultVictim::Nobody => vec![],
             FaultVictim::Director => vec![director],
             FaultVictim::Master | FaultVictim::AllButOne => vec![master],
@@ -208,28 +216,28 @@ impl FaultFixture<'_> {
 
     /// Asserts that the file system has no errors after all the faults.
     fn is_clean(&self) -> Result<()> {
-        let (machines, first) = (&self.machines, self.machines.nodes[0]);
-        machines.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
+        let (hosts, first) = (&self.machines, self.machines.nodes[0]);
+        hosts.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
         // The volume starts after the volume group's metadata.
-        machines.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
-        let copy = machines.home(STORAGE).join("srv/www.img");
+        hosts.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
+        let copy = hosts.home(STORAGE).join("srv/www.img");
         let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
         ensure!(report.is_clean(), "{report:?}");
         Ok(())
     }
 }
 
-fn strike(machines: &SimulatedHosts<'_>, harm: FaultKind, victims: &[Host]) -> Result<()> {
-    let star = &machines.world.star;
-    let each = |line: &str| victims.iter().try_for_each(|host| machines.ok(*host, line).map(drop));
+fn inject_fault(hosts: &SimulatedHosts<'_>, kind: FaultKind, victims: &[Host]) -> Result<()> {
+    let star = &hosts.world.star;
+    let each = |line: &str| victims.iter().try_for_each(|host| hosts.ok(*host, line).map(drop));
     let target =
-        |end: &str| machines.ok(STORAGE, &format!("{end} plinthd && systemctl start plinthd")).map(drop);
-    let others: Vec<_> = machines.nodes.iter().copied().filter(|host| !victims.contains(host)).collect();
-    match harm {
+        |end: &str| hosts.ok(STORAGE, &format!("{end} plinthd && systemctl start plinthd")).map(drop);
+    let others: Vec<_> = hosts.nodes.iter().copied().filter(|host| !victims.contains(host)).collect();
+    match kind {
         FaultKind::Nothing => Ok(()),
         FaultKind::Killed => each("systemctl kill -s KILL plinthd"),
         FaultKind::KilledAndRestarted => each("systemctl kill -s KILL plinthd && systemctl start plinthd"),
-        FaultKind::PowerOff => victims.iter().try_for_each(|host| machines.switch_off(*host)),
+        FaultKind::PowerOff => victims.iter().try_for_each(|host| hosts.switch_off(*host)),
         FaultKind::Cable => victims.iter().try_for_each(|host| star.cable(*host, false)),
         FaultKind::Frozen => each("systemctl kill -s STOP plinthd"),
         FaultKind::StoragePath => star.lose(&between(victims, &[STORAGE])),
@@ -240,13 +248,13 @@ fn strike(machines: &SimulatedHosts<'_>, harm: FaultKind, victims: &[Host]) -> R
     }
 }
 
-fn mend(machines: &SimulatedHosts<'_>, harm: FaultKind, victims: &[Host]) -> Result<()> {
-    let star = &machines.world.star;
-    let back = |&host: &Host| match harm {
-        FaultKind::Killed | FaultKind::Stopped => machines.ok(host, "systemctl start plinthd").map(drop),
-        FaultKind::PowerOff => machines.switch_on(host),
+fn undo_fault(hosts: &SimulatedHosts<'_>, kind: FaultKind, victims: &[Host]) -> Result<()> {
+    let star = &hosts.world.star;
+    let back = |&host: &Host| match kind {
+        FaultKind::Killed | FaultKind::Stopped => hosts.ok(host, "systemctl start plinthd").map(drop),
+        FaultKind::PowerOff => hosts.switch_on(host),
         FaultKind::Cable => star.cable(host, true),
-        FaultKind::Frozen => machines.ok(host, "systemctl kill -s CONT plinthd").map(drop),
+        FaultKind::Frozen => hosts.ok(host, "systemctl kill -s CONT plinthd").map(drop),
         FaultKind::StoragePath | FaultKind::Split => star.lose(&[]),
         FaultKind::Nothing
         | FaultKind::KilledAndRestarted

@@ -51,23 +51,23 @@ fn jobs(host: Host) -> String {
 }
 
 /// Writes each block of fio's files once.
-pub fn prepare(machines: &SimulatedHosts<'_>) -> Result<()> {
-    machines.ok(machines.nodes[0], &format!("mkdir {LOAD_DIR} && truncate -s 1M {LOAD_DIR}/shared.fio"))?;
+pub fn prepare(hosts: &SimulatedHosts<'_>) -> Result<()> {
+    hosts.ok(hosts.nodes[0], &format!("mkdir {LOAD_DIR} && truncate -s 1M {LOAD_DIR}/shared.fio"))?;
     let write =
-        |&host: &Host| machines.ok(host, &format!("cd {LOAD_DIR} && {FIO} --end_fsync=1 {}", jobs(host)));
-    machines.nodes.iter().try_for_each(|host| write(host).map(drop))
+        |&host: &Host| hosts.ok(host, &format!("cd {LOAD_DIR} && {FIO} --end_fsync=1 {}", jobs(host)));
+    hosts.nodes.iter().try_for_each(|host| write(host).map(drop))
 }
 
 /// Verifies on one node the data of all `writers`, including those that failed while writing.
-pub fn verify(machines: &SimulatedHosts<'_>, reader: Host, writers: &[Host]) -> Result<()> {
+pub fn verify(hosts: &SimulatedHosts<'_>, reader: Host, writers: &[Host]) -> Result<()> {
     let (mut synced, mut all) = (String::new(), String::new());
     for &host in writers {
-        synced.extend(ledger(&machines.home(host))?.into_iter().map(|(file, _)| file + "\n"));
+        synced.extend(ledger(&hosts.home(host))?.into_iter().map(|(file, _)| file + "\n"));
         all += &format!(" {}", jobs(host));
     }
-    let found = machines.ok(reader, &format!("cd {LOAD_DIR} && cat {}", synced.replace('\n', " ")))?;
-    ensure!(found == synced, "files that were synced have other bytes:\n{found}");
-    machines.ok(reader, &format!("cd {LOAD_DIR} && {FIO} --rw=read {all} && rm web?-*")).map(drop)
+    let found = hosts.ok(reader, &format!("cd {LOAD_DIR} && cat {}", synced.replace('\n', " ")))?;
+    ensure!(found == synced, "synced files have the wrong contents:\n{found}");
+    hosts.ok(reader, &format!("cd {LOAD_DIR} && {FIO} --rw=read {all} && rm web?-*")).map(drop)
 }
 
 fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
@@ -77,13 +77,13 @@ fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
 }
 
 impl Gfs2Load {
-    pub fn start(machines: &SimulatedHosts<'_>, host: Host) -> Result<Gfs2Load> {
-        let home = machines.home(host);
+    pub fn start(hosts: &SimulatedHosts<'_>, host: Host) -> Result<Gfs2Load> {
+        let home = hosts.home(host);
         ["ledger", "ledger.log", "fio.log", "fio.json"]
             .iter()
             .try_for_each(|file| std::fs::write(home.join(file), ""))?;
         let begin = |line: &str, log: &str| {
-            machines.shell(host, &format!("cd {LOAD_DIR} || exit 1\n{line}"))?.background(&home.join(log))
+            hosts.shell(host, &format!("cd {LOAD_DIR} || exit 1\n{line}"))?.background(&home.join(log))
         };
         let fio = format!(
             "echo $$ > /run/fio.pid; exec {FIO} {FIO_STEADY_OPTIONS} --output=/var/log/fio.json {}",
@@ -93,15 +93,15 @@ impl Gfs2Load {
             (begin(&fio, "fio.log")?, begin(&format!("rm -f /run/enough; {LEDGER_SCRIPT}"), "ledger.log")?);
         let mut load = Gfs2Load { host, home, fio, ledger };
         let opened = "ls -l /proc/$(cat /run/fio.pid)/fd | grep -c '[.]fio$'";
-        comes("fio has its files", || {
-            ensure!(load.fio.runs(), "fio on {}: {}", name(host), load.said("fio.log"));
-            Ok(machines.shell(host, opened)?.output()?.stdout.trim() == "2")
+        comes("fio has opened its files", || {
+            ensure!(load.fio.runs(), "fio on {}: {}", name(host), load.log_tail("fio.log"));
+            Ok(hosts.shell(host, opened)?.output()?.stdout.trim() == "2")
         })?;
         load.goes_on()?;
         Ok(load)
     }
 
-    fn said(&self, log: &str) -> String {
+    fn log_tail(&self, log: &str) -> String {
         interop::target::tail(&self.home.join(log), 5)
     }
 
@@ -113,43 +113,45 @@ impl Gfs2Load {
     }
 
     /// Stops the load on a surviving node and returns its results.
-    pub fn end(mut self, machines: &SimulatedHosts<'_>) -> Result<IoStats> {
-        let (mut seen, who) = (IoStats::default(), name(self.host));
+    pub fn end(mut self, hosts: &SimulatedHosts<'_>) -> Result<IoStats> {
+        let (mut stats, host_name) = (IoStats::default(), name(self.host));
         if !self.fio.runs() {
-            seen.errors.push(format!("fio on {who}: {}", self.said("fio.log")));
+            stats.errors.push(format!("fio on {host_name}: {}", self.log_tail("fio.log")));
         }
-        self.stop(machines)?;
+        self.stop(hosts)?;
         if !self.ledger.wait(WAIT_TIMEOUT)?.0.success() {
-            seen.errors.push(format!("the ledger of {who}: {}", self.said("ledger.log")));
+            stats.errors.push(format!("the ledger of {host_name}: {}", self.log_tail("ledger.log")));
         }
         let text = std::fs::read_to_string(self.home.join("fio.json"))?;
         let report: Value =
             serde_json::from_str(&text[text.find('{').unwrap_or(0)..]).with_context(|| text.clone())?;
         for job in report["jobs"].as_array().context("fio reports no jobs")? {
             if job["error"] != 0 || job["write"]["total_ios"] == 0 {
-                seen.errors.push(format!("fio's job {} on {who}: error {}", job["jobname"], job["error"]));
+                stats
+                    .errors
+                    .push(format!("fio's job {} on {host_name}: error {}", job["jobname"], job["error"]));
             }
             for kind in ["read", "write", "sync"] {
                 let longest = job[kind]["lat_ns"]["max"].as_u64().context("fio reports no latency")?;
-                seen.stall = seen.stall.max(Duration::from_nanos(longest));
+                stats.stall = stats.stall.max(Duration::from_nanos(longest));
             }
         }
         let gaps = ledger(&self.home)?.windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
-        seen.stall = seen.stall.max(Duration::from_secs_f64(gaps));
-        Ok(seen)
+        stats.stall = stats.stall.max(Duration::from_secs_f64(gaps));
+        Ok(stats)
     }
 
     /// Stops what is left of the load, ignoring its errors.
-    pub fn stop(&mut self, machines: &SimulatedHosts<'_>) -> Result<()> {
+    pub fn stop(&mut self, hosts: &SimulatedHosts<'_>) -> Result<()> {
         if self.fio.runs() {
             // fio may be exiting at this moment, so the kill may fail.
-            machines.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
+            hosts.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
         }
         if self.ledger.runs() {
-            std::fs::write(machines.file(self.host, "/run/enough")?, "")?;
+            std::fs::write(hosts.file(self.host, "/run/enough")?, "")?;
         }
         let killed = self.fio.wait(WAIT_TIMEOUT)?.1 || self.ledger.wait(WAIT_TIMEOUT)?.1;
-        ensure!(!killed, "the load of {} has no end{}", name(self.host), machines.log(self.host));
+        ensure!(!killed, "the load on {} did not stop{}", name(self.host), hosts.log(self.host));
         Ok(())
     }
 }

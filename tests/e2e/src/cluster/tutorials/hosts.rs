@@ -48,25 +48,25 @@ pub struct SimulatedHosts<'a> {
 
 impl<'a> SimulatedHosts<'a> {
     /// Boots all hosts, unconfigured.
-    pub fn start(world: &'a ClusterEnv, folder: &str, nodes: u8) -> Result<Self> {
+    pub fn start(world: &'a ClusterEnv, dir_name: &str, nodes: u8) -> Result<Self> {
         apt::require(&[("busybox", "busybox"), ("curl", "curl")])?;
-        let (dir, nodes) = (world.scratch.at().join(folder), (1..=nodes).map(Host).collect());
-        let machines = Self { world, nodes, dir, running: Mutex::default() };
-        let (power, mut hosts) = (machines.dir.join("power"), String::from("127.0.0.1 localhost\n"));
+        let (dir, nodes) = (world.scratch.at().join(dir_name), (1..=nodes).map(Host).collect());
+        let fixture = Self { world, nodes, dir, running: Mutex::default() };
+        let (power, mut hosts) = (fixture.dir.join("power"), String::from("127.0.0.1 localhost\n"));
         std::fs::create_dir_all(&power)?;
-        for host in machines.all() {
+        for host in fixture.all() {
             hosts += &format!("{} {}\n", host.address(), name(host));
             mknodat(CWD, power.join(name(host) + ".button"), FileType::Fifo, Mode::RWXU, 0)?;
         }
         std::fs::write(power.join("hosts"), hosts)?;
         // The log collector looks for the storage server's log here.
         std::os::unix::fs::symlink(
-            machines.home(STORAGE).join("plinthd.log"),
-            machines.dir.join("plinthd.log"),
+            fixture.home(STORAGE).join("plinthd.log"),
+            fixture.dir.join("plinthd.log"),
         )?;
         world.star.lose(&[])?;
-        at_once(machines.all(), |host| machines.switch_on(host))?;
-        Ok(machines)
+        at_once(fixture.all(), |host| fixture.switch_on(host))?;
+        Ok(fixture)
     }
 
     fn all(&self) -> Vec<Host> {
@@ -78,11 +78,11 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     /// Returns the host with the given name.
-    pub fn called(&self, word: &str) -> Result<Host> {
+    pub fn called(&self, host_name: &str) -> Result<Host> {
         self.all()
             .into_iter()
-            .find(|host| name(*host) == word)
-            .with_context(|| format!("no machine is called {word:?}"))
+            .find(|host| name(*host) == host_name)
+            .with_context(|| format!("unknown host {host_name:?}"))
     }
 
     /// Returns the host's /var/log, which also exists while the host is off.
@@ -91,7 +91,7 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     fn init(&self, host: Host) -> Result<i32> {
-        Ok(self.running().get(&host).with_context(|| format!("{} is off", name(host)))?.init)
+        Ok(self.running().get(&host).with_context(|| format!("{} is powered off", name(host)))?.init)
     }
 
     /// Returns the path of a file on a running host.
@@ -107,11 +107,11 @@ impl<'a> SimulatedHosts<'a> {
 
     /// Boots a host without starting any units.
     pub fn boot(&self, host: Host) -> Result<()> {
-        ensure!(!self.running().contains_key(&host), "{} is on", name(host));
+        ensure!(!self.running().contains_key(&host), "{} is already powered on", name(host));
         let (home, star) = (self.home(host), &self.world.star);
-        let (log, told) = (home.join("boot.log"), home.join("init"));
+        let (log, pid_file) = (home.join("boot.log"), home.join("init"));
         std::fs::create_dir_all(&home)?;
-        std::fs::write(&told, "")?;
+        std::fs::write(&pid_file, "")?;
         star.renew(host)?;
         let mut outside = TestCommand::new("flock")
             .arg("-o")
@@ -122,9 +122,9 @@ impl<'a> SimulatedHosts<'a> {
             .args([our_binary()?.canonicalize()?, source("packaging/systemd")])
             .env("PATH", PATH)
             .background(&log)?;
-        let init = until(WAIT_TIMEOUT, "a machine boots", || {
-            ensure!(outside.runs(), "{} does not boot: {}", name(host), tail(&log, 10));
-            Ok(std::fs::read_to_string(&told)?.trim().parse().ok())
+        let init = until(WAIT_TIMEOUT, "a host boots", || {
+            ensure!(outside.runs(), "{} failed to boot: {}", name(host), tail(&log, 10));
+            Ok(std::fs::read_to_string(&pid_file)?.trim().parse().ok())
         })?;
         self.running().insert(host, RunningHost { outside, init });
         Ok(())
@@ -132,7 +132,7 @@ impl<'a> SimulatedHosts<'a> {
 
     /// Kills all of a host's processes without waiting for them.
     pub fn kill(&self, host: Host) -> Result<()> {
-        Ok(kill_process(Pid::from_raw(self.init(host)?).context("no process")?, Signal::KILL)?)
+        Ok(kill_process(Pid::from_raw(self.init(host)?).context("invalid PID")?, Signal::KILL)?)
     }
 
     /// Powers a host off, so that it falls silent instantly.
@@ -141,12 +141,12 @@ impl<'a> SimulatedHosts<'a> {
         let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
         // A fence agent may have powered it off already.
         if running.outside.runs() {
-            match kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL) {
+            match kill_process(Pid::from_raw(running.init).context("invalid PID")?, Signal::KILL) {
                 Ok(()) | Err(rustix::io::Errno::SRCH) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        ensure!(!running.outside.wait(WAIT_TIMEOUT)?.1, "a process of {} cannot be ended", name(host));
+        ensure!(!running.outside.wait(WAIT_TIMEOUT)?.1, "cannot kill all processes on {}", name(host));
         Ok(())
     }
 
@@ -167,16 +167,16 @@ impl<'a> SimulatedHosts<'a> {
 
     /// Runs a shell line that must succeed on the host, and returns its output.
     pub fn ok(&self, host: Host, line: &str) -> Result<String> {
-        let said = self.shell(host, line)?.output()?;
+        let output = self.shell(host, line)?.output()?;
         ensure!(
-            said.ok(),
+            output.ok(),
             "{}# {line}\nexit code {:?}: {}{}",
             name(host),
-            said.code,
-            said.text(),
+            output.code,
+            output.text(),
             self.log(host)
         );
-        Ok(said.stdout)
+        Ok(output.stdout)
     }
 
     /// Returns the tail of the host's daemon log, for error messages.
@@ -190,9 +190,9 @@ const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 impl Drop for SimulatedHosts<'_> {
     fn drop(&mut self) {
         let star = &self.world.star;
-        let ended = at_once(self.all(), |host| self.switch_off(host).and(star.renew(host)));
-        if let Err(error) = ended.and(star.lose(&[])) {
-            eprintln!("cannot end the machines: {error:#}");
+        let result = at_once(self.all(), |host| self.switch_off(host).and(star.renew(host)));
+        if let Err(error) = result.and(star.lose(&[])) {
+            eprintln!("cannot power off the hosts: {error:#}");
         }
     }
 }

@@ -42,21 +42,21 @@ pub struct HttpClient {
     worker: Worker<Vec<JoinHandle<RequestOutcome>>>,
 }
 
-fn ask() -> RequestOutcome {
-    let words = |error: std::io::Error| match error.kind() {
+fn request_page() -> RequestOutcome {
+    let describe = |error: std::io::Error| match error.kind() {
         ErrorKind::WouldBlock => "no answer".to_owned(),
         ErrorKind::TimedOut => "no connection".to_owned(),
         kind => kind.to_string(),
     };
     let mut server =
-        TcpStream::connect_timeout(&SocketAddr::from(ADDRESS), CONNECT_TIMEOUT).map_err(words)?;
-    server.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(words)?;
-    server.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").map_err(words)?;
-    let mut answer = String::new();
-    server.read_to_string(&mut answer).map_err(words)?;
-    match answer.split(' ').nth(1) {
-        Some("200") if answer.ends_with(EXPECTED_BODY) => Ok(Instant::now()),
-        Some("200") | None => Err("a part of the answer".into()),
+        TcpStream::connect_timeout(&SocketAddr::from(ADDRESS), CONNECT_TIMEOUT).map_err(describe)?;
+    server.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(describe)?;
+    server.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").map_err(describe)?;
+    let mut response = String::new();
+    server.read_to_string(&mut response).map_err(describe)?;
+    match response.split(' ').nth(1) {
+        Some("200") if response.ends_with(EXPECTED_BODY) => Ok(Instant::now()),
+        Some("200") | None => Err("incomplete response".into()),
         Some(status) => Err(format!("status {status}")),
     }
 }
@@ -68,7 +68,7 @@ impl HttpClient {
         let step = move |all: &mut Vec<JoinHandle<RequestOutcome>>| {
             let count = count.clone();
             all.push(std::thread::spawn(move || {
-                ask()
+                request_page()
                     .inspect(|_| _ = count.fetch_add(1, Ordering::Relaxed))
                     .inspect_err(|_| count.store(0, Ordering::Relaxed))
             }));
@@ -90,16 +90,16 @@ impl HttpClient {
     /// Stops sending requests and waits for those in flight.
     pub fn end(mut self) -> Result<HttpStats> {
         let (all, ended) = (self.worker.finish()?, Instant::now());
-        let (mut seen, mut times) =
+        let (mut stats, mut times) =
             (HttpStats { requests: all.len(), ..HttpStats::default() }, vec![self.began, ended]);
         for request in all {
             match request.join().map_err(|_| anyhow!("a request panicked"))? {
                 Ok(at) => times.push(at.min(ended)),
-                Err(error) => seen.errors.push(error),
+                Err(error) => stats.errors.push(error),
             }
         }
         times.sort();
-        seen.stall = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-        Ok(seen)
+        stats.stall = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Ok(stats)
     }
 }

@@ -55,7 +55,7 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
             all.push(step("", event.into()));
         } else {
             all.last_mut()
-                .with_context(|| format!("line {line}: an answer to nothing"))?
+                .with_context(|| format!("line {line}: output without a command"))?
                 .answer
                 .push(text.into());
         }
@@ -64,31 +64,31 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
     Ok(all)
 }
 
-/// Whether `said` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
+/// Whether `output` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
 /// stands alone.
-pub fn fits(answer: &[String], said: &str) -> bool {
+pub fn fits(answer: &[String], output: &str) -> bool {
     fn plain<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         lines
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .filter(|line| !line.is_empty())
             .collect()
     }
-    lines_fit(&plain(answer.iter().map(String::as_str)), &plain(said.lines()))
+    lines_fit(&plain(answer.iter().map(String::as_str)), &plain(output.lines()))
 }
 
-fn lines_fit(answer: &[String], said: &[String]) -> bool {
+fn lines_fit(answer: &[String], output: &[String]) -> bool {
     match answer {
-        [] => said.is_empty(),
-        [any, rest @ ..] if any == "..." => (0..=said.len()).any(|n| lines_fit(rest, &said[n..])),
+        [] => output.is_empty(),
+        [any, rest @ ..] if any == "..." => (0..=output.len()).any(|n| lines_fit(rest, &output[n..])),
         [line, rest @ ..] => {
-            said.first().is_some_and(|first| line_fits(line, first)) && lines_fit(rest, &said[1..])
+            output.first().is_some_and(|first| line_fits(line, first)) && lines_fit(rest, &output[1..])
         }
     }
 }
 
-fn line_fits(line: &str, said: &str) -> bool {
-    let Some((before, after)) = line.split_once("...") else { return line == said };
-    let Some(rest) = said.strip_prefix(before) else { return false };
+fn line_fits(line: &str, output: &str) -> bool {
+    let Some((before, after)) = line.split_once("...") else { return line == output };
+    let Some(rest) = output.strip_prefix(before) else { return false };
     (0..=rest.len()).filter_map(|n| rest.get(n..)).any(|rest| line_fits(after, rest))
 }
 

@@ -17,77 +17,82 @@ const TOKEN_SETTING: &str = "token=\"1000\"";
 const WATCH_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Runs all steps. A failing command aborts the tutorial, and output mismatches are reported together at the end.
-pub fn follow(machines: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result<()> {
-    let mut wrong = String::new();
+pub fn follow(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result<()> {
+    let mut mismatches = String::new();
     for step in steps {
         let first = step.typed.lines().next().unwrap_or_default();
-        machines.world.story.mark(if step.on.is_empty() {
+        simulation.world.story.mark(if step.on.is_empty() {
             first.into()
         } else {
             format!("{}# {first}", step.on)
         });
-        let place = format!("docs/start/cluster-tutorials.md:{}", step.line);
-        for (host, said) in take(machines, step).with_context(|| format!("{wrong}\n{place}"))? {
-            if !fits(&step.answer, &said) {
-                wrong += &format!("\n{place}: another answer:\n{}# {first}\n{said}", name(host));
+        let location = format!("docs/start/cluster-tutorials.md:{}", step.line);
+        for (host, output) in
+            run_step(simulation, step).with_context(|| format!("{mismatches}\n{location}"))?
+        {
+            if !fits(&step.answer, &output) {
+                mismatches += &format!("\n{location}: unexpected output:\n{}# {first}\n{output}", name(host));
             }
         }
     }
-    ensure!(wrong.is_empty(), "{wrong}");
+    ensure!(mismatches.is_empty(), "{mismatches}");
     Ok(())
 }
 
 /// Runs a step and returns each host's output.
-fn take(machines: &SimulatedHosts<'_>, step: &TutorialStep) -> Result<Vec<(Host, String)>> {
+fn run_step(simulation: &SimulatedHosts<'_>, step: &TutorialStep) -> Result<Vec<(Host, String)>> {
     let hosts = match (step.on.as_str(), step.typed.split_once(' ')) {
-        ("", Some((who, "loses its power"))) => {
-            return machines.switch_off(machines.called(who)?).map(|()| vec![]);
+        ("", Some((host_name, "loses its power"))) => {
+            return simulation.switch_off(simulation.called(host_name)?).map(|()| vec![]);
         }
-        ("", Some((who, "is switched on"))) => {
-            return machines.switch_on(machines.called(who)?).map(|()| vec![]);
+        ("", Some((host_name, "is switched on"))) => {
+            return simulation.switch_on(simulation.called(host_name)?).map(|()| vec![]);
         }
-        ("", _) => bail!("({}) cannot happen here", step.typed),
-        ("all", _) => machines.nodes.clone(),
-        (names, _) => names.split(',').map(|word| machines.called(word)).collect::<Result<_>>()?,
+        ("", _) => bail!("unsupported event ({})", step.typed),
+        ("all", _) => simulation.nodes.clone(),
+        (names, _) => names.split(',').map(|word| simulation.called(word)).collect::<Result<_>>()?,
     };
-    at_once(hosts, |host| Ok((host, enter(machines, host, step)?)))
+    at_once(hosts, |host| Ok((host, run_command(simulation, host, step)?)))
 }
 
-fn enter(machines: &SimulatedHosts<'_>, host: Host, step: &TutorialStep) -> Result<String> {
+fn run_command(simulation: &SimulatedHosts<'_>, host: Host, step: &TutorialStep) -> Result<String> {
     let nothing = |()| String::new();
     match step.typed.split_once(' ').unwrap_or((&step.typed, "")) {
-        ("poweroff", "") => machines.shut_down(host).map(nothing),
-        ("reboot", "") => machines.shut_down(host).and_then(|()| machines.switch_on(host)).map(nothing),
-        ("scp", words) => copy(machines, host, words).map(nothing),
-        ("watch", line) => watch(machines, host, line, &step.answer),
-        _ => machines.ok(
+        ("poweroff", "") => simulation.shut_down(host).map(nothing),
+        ("reboot", "") => simulation.shut_down(host).and_then(|()| simulation.switch_on(host)).map(nothing),
+        ("scp", arguments) => copy(simulation, host, arguments).map(nothing),
+        ("watch", line) => watch(simulation, host, line, &step.answer),
+        _ => simulation.ok(
             host,
-            &step.typed.replace(TOKEN_SETTING, &format!("token=\"{}\"", machines.world.options.token)),
+            &step.typed.replace(TOKEN_SETTING, &format!("token=\"{}\"", simulation.world.options.token)),
         ),
     }
 }
 
-/// Repeats a command until its output matches `answer`.
-pub fn watch(machines: &SimulatedHosts<'_>, host: Host, line: &str, answer: &[String]) -> Result<String> {
-    let mut said = String::new();
-    let seen = until(WAIT_TIMEOUT, &format!("{}# {line}\n{}\n", name(host), answer.join("\n")), || {
-        said = machines.shell(host, line)?.output()?.text();
-        if fits(answer, &said) {
+/// Repeats a command until its output matches `expected`.
+pub fn watch(simulation: &SimulatedHosts<'_>, host: Host, line: &str, expected: &[String]) -> Result<String> {
+    let mut output = String::new();
+    let result = until(WAIT_TIMEOUT, &format!("{}# {line}\n{}\n", name(host), expected.join("\n")), || {
+        output = simulation.shell(host, line)?.output()?.text();
+        if fits(expected, &output) {
             return Ok(Some(()));
         }
         std::thread::sleep(WATCH_INTERVAL);
         Ok(None)
     });
-    seen.with_context(|| format!("the last answer:\n{said}{}\n", machines.log(host)))?;
-    Ok(said)
+    result.with_context(|| format!("last output:\n{output}{}\n", simulation.log(host)))?;
+    Ok(output)
 }
 
 /// Emulates `scp -p MACHINE:FILE FILE`, because the hosts have no sshd.
-fn copy(machines: &SimulatedHosts<'_>, host: Host, words: &str) -> Result<()> {
+fn copy(simulation: &SimulatedHosts<'_>, host: Host, arguments: &str) -> Result<()> {
     let read = || {
-        words.strip_prefix("-p ")?.split_once(' ').and_then(|(from, to)| Some((from.split_once(':')?, to)))
+        arguments
+            .strip_prefix("-p ")?
+            .split_once(' ')
+            .and_then(|(from, to)| Some((from.split_once(':')?, to)))
     };
-    let ((other, from), to) = read().context("the form is: scp -p MACHINE:FILE FILE")?;
-    std::fs::copy(machines.file(machines.called(other)?, from)?, machines.file(host, to)?)?;
+    let ((other, from), to) = read().context("usage: scp -p HOST:FILE FILE")?;
+    std::fs::copy(simulation.file(simulation.called(other)?, from)?, simulation.file(host, to)?)?;
     Ok(())
 }

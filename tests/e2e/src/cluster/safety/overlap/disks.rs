@@ -142,8 +142,8 @@ impl DataDisk {
             server
                 .add(connection, false, |_, _| Ok::<_, std::io::Error>(Rc::new(served) as Rc<dyn FileSystem>))
         };
-        let resident = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))?;
-        resident.ask(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
+        let handler = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))?;
+        handler.ask(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
         File::create(path)?;
         move_mount(&*mounted.root, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         Ok(DataDisk { file, mounted, server })

@@ -46,14 +46,14 @@ impl<'a> OverlapFixture<'a> {
     pub fn start(world: &'a ClusterEnv, primaries: u8) -> Result<OverlapFixture<'a>> {
         let (mut data, mut roots) = (BTreeMap::new(), BTreeMap::new());
         for host in SERVERS {
-            let home = world.scratch.at().join("overlap").join(host.0.to_string());
-            std::fs::create_dir_all(&home)?;
-            roots.insert(host, RootDisk::create(&home.join("rootdisk"))?);
+            let host_dir = world.scratch.at().join("overlap").join(host.0.to_string());
+            std::fs::create_dir_all(&host_dir)?;
+            roots.insert(host, RootDisk::create(&host_dir.join("rootdisk"))?);
             if NODES.contains(&host) {
-                data.insert(host, DataDisk::mount(&home.join("sdb1"))?);
+                data.insert(host, DataDisk::mount(&host_dir.join("sdb1"))?);
             }
         }
-        let site = OverlapFixture {
+        let fixture = OverlapFixture {
             machines: SimulatedHosts::start(world, "overlap", 2)?,
             data,
             roots,
@@ -64,18 +64,18 @@ impl<'a> OverlapFixture<'a> {
             "{}; touch /etc/tgt/targets.conf; systemctl enable plinthd",
             key("/etc/cluster/keys/pair")
         );
-        site.machines.ok(WITNESS, &witness)?;
+        fixture.machines.ok(WITNESS, &witness)?;
         let node = format!(
             "set -e; {}\n{}\ndrbdadm create-md r0; lvmconf --enable-cluster; systemctl enable plinthd
              cman_tool join -w -q -t 60; drbdadm up r0",
             key("/etc/cluster/key"),
             configuration(world.options.token, primaries)
         );
-        at_once(NODES.to_vec(), |host| site.machines.ok(host, &node))?;
+        at_once(NODES.to_vec(), |host| fixture.machines.ok(host, &node))?;
         let start =
             "drbdadm wait-connect r0 && drbdadm new-current-uuid --clear-bitmap r0 && drbdadm primary r0";
-        site.machines.ok(NODES[0], start)?;
-        Ok(site)
+        fixture.machines.ok(NODES[0], start)?;
+        Ok(fixture)
     }
 
     /// Makes the configuration survive a power loss.
@@ -100,11 +100,10 @@ impl<'a> OverlapFixture<'a> {
 
     /// Ends `fault`. `active` lists the remaining faults.
     pub fn end(&self, fault: Fault, active: &[Fault]) -> Result<()> {
-        let reason_to_skip_on = |host: &Host| {
+        let stays_off = |host: &Host| {
             active.iter().any(|&other| other == Fault::PowerLossOfAll || other == Fault::PowerLoss(*host))
         };
-        let booting: Vec<Host> =
-            lock(&self.off).iter().copied().filter(|host| !reason_to_skip_on(host)).collect();
+        let booting: Vec<Host> = lock(&self.off).iter().copied().filter(|host| !stays_off(host)).collect();
         for host in booting {
             self.roots[&host].recover()?;
             self.machines.boot(host)?;

@@ -57,44 +57,44 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 trait StackUnderTest: Default + Sync {
     const PRIMARIES: u8;
 
-    fn configure(&self, site: &OverlapFixture<'_>) -> Result<()>;
+    fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()>;
     /// Runs the part of the workload that is in the test process, until `stop` is set.
-    fn load(&self, site: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()>;
+    fn load(&self, fixture: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()>;
     /// The number of acknowledged durable writes of each writer.
-    fn progress(&self, site: &OverlapFixture<'_>) -> Result<Vec<u64>>;
+    fn progress(&self, fixture: &OverlapFixture<'_>) -> Result<Vec<u64>>;
     /// Checks that all acknowledged writes are present. Called while the cluster is healthy.
-    fn verify(&self, site: &OverlapFixture<'_>) -> Result<()>;
+    fn verify(&self, fixture: &OverlapFixture<'_>) -> Result<()>;
 }
 
 fn run<S: StackUnderTest>(world: &ClusterEnv) -> Result<()> {
-    let (site, stack, stop) =
+    let (fixture, stack, stop) =
         (OverlapFixture::start(world, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
-    stack.configure(&site)?;
-    site.sync()?;
+    stack.configure(&fixture)?;
+    fixture.sync()?;
     std::thread::scope(|scope| {
-        let load = scope.spawn(|| stack.load(&site, &stop));
-        let result = rounds(&site, &stack);
+        let load = scope.spawn(|| stack.load(&fixture, &stop));
+        let result = rounds(&fixture, &stack);
         stop.store(true, Ordering::Relaxed);
         result.and(load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
 
-fn rounds(site: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<()> {
-    let options = &site.machines.world.options;
-    recover(site, stack).context("before the first round")?;
+fn rounds(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<()> {
+    let options = &fixture.machines.world.options;
+    recover(fixture, stack).context("before the first round")?;
     let mut repaired = 0;
     for seed in options.seed..options.seed + u64::from(options.runs) {
         let mut random = SeededRandom::new(seed);
         let schedule = schedule(&mut random, Duration::from_millis(options.token.into()));
         println!("seed {seed}: {schedule:?}");
         let mut round = || {
-            inject(site, &schedule, &mut random)?;
-            repaired += u32::from(recover(site, stack)?);
-            stack.verify(site)
+            inject(fixture, &schedule, &mut random)?;
+            repaired += u32::from(recover(fixture, stack)?);
+            stack.verify(fixture)
         };
         round().with_context(|| format!("seed {seed}: {schedule:?}"))?;
     }
-    let writes: u64 = stack.progress(site)?.iter().sum();
+    let writes: u64 = stack.progress(fixture)?.iter().sum();
     println!("{} rounds, {repaired} of them with a repair; {writes} durable writes, none lost", options.runs);
     Ok(())
 }
@@ -128,7 +128,7 @@ fn schedule(random: &mut SeededRandom, token: Duration) -> FaultSchedule {
     faults.collect()
 }
 
-fn inject(site: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut SeededRandom) -> Result<()> {
+fn inject(fixture: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut SeededRandom) -> Result<()> {
     let mut events: Vec<_> = schedule
         .iter()
         .flat_map(|&(fault, begin, end)| [(begin, fault, true), (end, fault, false)])
@@ -139,38 +139,40 @@ fn inject(site: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut Seed
         std::thread::sleep(at.saturating_sub(started.elapsed()));
         if begins {
             active.push(fault);
-            site.begin(fault, &active, random)?;
+            fixture.begin(fault, &active, random)?;
         } else {
             active.remove(
                 active.iter().position(|&other| other == fault).context("a fault ends before it begins")?,
             );
-            site.end(fault, &active)?;
+            fixture.end(fault, &active)?;
         }
     }
     Ok(())
 }
 
 /// Waits until every writer makes progress and both nodes are healthy and in sync. Returns whether that took a repair.
-fn recover(site: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<bool> {
+fn recover(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<bool> {
     const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
-    let on_nodes = |line: &str| NODES.map(|host| site.machines.shell(host, line)?.output());
+    let on_nodes = |line: &str| NODES.map(|host| fixture.machines.shell(host, line)?.output());
     let mut is_repaired = false;
     for _ in 0..OPERATOR_VISITS_MAX {
         let (started, mut before) = (Instant::now(), None);
         while started.elapsed() < OPERATOR_DELAY {
             std::thread::sleep(Duration::from_secs(1));
-            let progress = stack.progress(site)?;
+            let progress = stack.progress(fixture)?;
             let advances = before
                 .replace(progress.clone())
                 .is_some_and(|old| old.iter().zip(&progress).all(|(a, b)| a < b));
-            if advances && on_nodes(IS_HEALTHY).iter().all(|said| said.as_ref().is_ok_and(|said| said.ok())) {
+            if advances
+                && on_nodes(IS_HEALTHY).iter().all(|output| output.as_ref().is_ok_and(|output| output.ok()))
+            {
                 return Ok(is_repaired);
             }
         }
-        is_repaired |= intervene(site)?;
+        is_repaired |= intervene(fixture)?;
     }
     let state = on_nodes("plinth status; drbdadm status; pcs status")
-        .map(|said| said.map_or_else(|error| format!("{error:#}"), |said| said.text()));
+        .map(|output| output.map_or_else(|error| format!("{error:#}"), |output| output.text()));
     bail!(
         "the cluster does not recover, and `plinth status` names no command that helps:\n{}",
         state.join("\n")
@@ -178,21 +180,21 @@ fn recover(site: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<boo
 }
 
 /// Runs the repair commands that `plinth status` suggests. Returns whether there were any.
-fn intervene(site: &OverlapFixture<'_>) -> Result<bool> {
-    let mut has_typed = false;
+fn intervene(fixture: &OverlapFixture<'_>) -> Result<bool> {
+    let mut has_run = false;
     for host in NODES {
-        let status = site.machines.shell(host, "plinth status --json")?.output()?;
+        let status = fixture.machines.shell(host, "plinth status --json")?.output()?;
         let status: serde_json::Value = serde_json::from_str(&status.stdout).unwrap_or_default();
         for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
             let mut commands = problem.split('`').skip(1).step_by(2);
             if let Some(command) =
                 commands.find(|command| REPAIR_COMMANDS.iter().any(|repair| command.starts_with(repair)))
             {
-                let said = site.machines.shell(host, command)?.output()?;
-                println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), said.text());
-                has_typed = true;
+                let output = fixture.machines.shell(host, command)?.output()?;
+                println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), output.text());
+                has_run = true;
             }
         }
     }
-    Ok(has_typed)
+    Ok(has_run)
 }

@@ -11,15 +11,15 @@ use crate::cluster::{Case, ClusterEnv};
 pub const CASES: &[Case] =
     &[("e2e::replica_service::secondary_always_knows_that_it_is_stale", 2, secondary_knows_that_it_is_stale)];
 
-fn wait_for_disks(site: &OverlapFixture<'_>, host: Host, expected: &str) -> Result<()> {
+fn wait_for_disks(fixture: &OverlapFixture<'_>, host: Host, expected: &str) -> Result<()> {
     until(DEFAULT_TIMEOUT, &format!("the disk states {expected}"), || {
-        Ok((site.machines.ok(host, "drbdadm dstate r0")?.trim() == expected).then_some(()))
+        Ok((fixture.machines.ok(host, "drbdadm dstate r0")?.trim() == expected).then_some(()))
     })
 }
 
 fn secondary_knows_that_it_is_stale(world: &ClusterEnv) -> Result<()> {
-    let (site, [primary, secondary]) = (OverlapFixture::start(world, 1)?, NODES);
-    let run = |commands: &str| site.machines.ok(primary, &format!("set -e; {commands}"));
+    let (fixture, [primary, secondary]) = (OverlapFixture::start(world, 1)?, NODES);
+    let run = |commands: &str| fixture.machines.ok(primary, &format!("set -e; {commands}"));
     run("cd /tmp; pcs cluster cib new
          pcs -f new resource create r0 ocf:plinth:drbd drbd_resource=r0 attach_devices=false op monitor interval=1h promotable
          pcs cluster cib-push new --config --wait=60")?;
@@ -27,11 +27,11 @@ fn secondary_knows_that_it_is_stale(world: &ClusterEnv) -> Result<()> {
     for commands in ["drbdadm adjust r0", recreate] {
         run(commands)?;
         let fault = Fault::ClosedPort(REPLICA_PORT);
-        site.begin(fault, &[fault], &mut SeededRandom::new(1))?;
-        wait_for_disks(&site, secondary, "Consistent/DUnknown")?;
-        wait_for_disks(&site, primary, "UpToDate/Outdated")?;
-        site.end(fault, &[])?;
-        NODES.iter().try_for_each(|&host| wait_for_disks(&site, host, "UpToDate/UpToDate"))?;
+        fixture.begin(fault, &[fault], &mut SeededRandom::new(1))?;
+        wait_for_disks(&fixture, secondary, "Consistent/DUnknown")?;
+        wait_for_disks(&fixture, primary, "UpToDate/Outdated")?;
+        fixture.end(fault, &[])?;
+        NODES.iter().try_for_each(|&host| wait_for_disks(&fixture, host, "UpToDate/UpToDate"))?;
     }
 
     // Without a connection, the peer would not learn that it misses writes.

@@ -96,7 +96,7 @@ impl TargetStack {
 impl StackUnderTest for TargetStack {
     const PRIMARIES: u8 = 1;
 
-    fn configure(&self, site: &OverlapFixture<'_>) -> Result<()> {
+    fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let (create, monitor) = ("pcs -f new resource create", "op monitor interval=2s");
         let commands = format!(
             "set -e; cd /tmp; pcs cluster cib new
@@ -108,11 +108,11 @@ impl StackUnderTest for TargetStack {
             pcs -f new constraint order promote r0-clone then start san
             pcs cluster cib-push new --config --wait=60"
         );
-        site.machines.ok(NODES[0], &commands).map(drop)
+        fixture.machines.ok(NODES[0], &commands).map(drop)
     }
 
-    fn load(&self, site: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()> {
-        site.machines.world.star.inside(NON_MEMBER, || {
+    fn load(&self, fixture: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()> {
+        fixture.machines.world.star.inside(NON_MEMBER, || {
             let mut random = SeededRandom::new(1);
             // Sessions fail with every fault; `progress` shows whether they work again.
             while self.session(&mut random, stop).is_err() && !stop.load(Ordering::Relaxed) {
@@ -126,9 +126,9 @@ impl StackUnderTest for TargetStack {
         Ok(vec![self.progress.load(Ordering::Relaxed)])
     }
 
-    fn verify(&self, site: &OverlapFixture<'_>) -> Result<()> {
+    fn verify(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let model = lock(&self.model);
-        let disks = || NODES.map(|host| site.data[&host].content(BLOCKS * STRIDE_BYTES));
+        let disks = || NODES.map(|host| fixture.data[&host].content(BLOCKS * STRIDE_BYTES));
         // A write from a session that has timed out may still be in flight.
         let content = until(DEFAULT_TIMEOUT, "both disks to be identical", || {
             let [one, other] = disks();

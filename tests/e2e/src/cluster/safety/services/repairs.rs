@@ -15,7 +15,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let options = format!("--witness {} --token 2000", WITNESS_HOST.address());
     pair.made(1, &options)?;
     replace_disk(&pair, &dir, &options).context("a replaced disk")?;
-    start_alone(&mut pair).context("one node after a power cut of both")
+    start_alone(&mut pair).context("starting one node after both lost power")
 }
 
 fn plinth(pair: &HaPair<'_>, id: u8, line: &str) -> Result<testkit::command::Output> {
@@ -23,8 +23,8 @@ fn plinth(pair: &HaPair<'_>, id: u8, line: &str) -> Result<testkit::command::Out
 }
 
 fn succeeds(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
-    let said = plinth(pair, id, line)?;
-    ensure!(said.ok(), "`{line}` on node {id}: {}\n{}", said.text(), pair.logs());
+    let output = plinth(pair, id, line)?;
+    ensure!(output.ok(), "`{line}` on node {id}: {}\n{}", output.text(), pair.logs());
     Ok(())
 }
 
@@ -43,8 +43,8 @@ fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
     pair.power_on(owner)?;
-    let shows = |what: &str, line: &str, is_so: &dyn Fn(&str) -> bool| {
-        until(EVENT_TIMEOUT, what, || Ok(is_so(&plinth(pair, owner, line)?.stdout).then_some(())))
+    let shows = |what: &str, line: &str, condition: &dyn Fn(&str) -> bool| {
+        until(EVENT_TIMEOUT, what, || Ok(condition(&plinth(pair, owner, line)?.stdout).then_some(())))
             .with_context(|| pair.logs())
     };
     shows("the replica is up", "drbdadm dstate san", &|state| {
