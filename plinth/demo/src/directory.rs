@@ -154,14 +154,14 @@ mod tests {
     #[test]
     fn existing_directory_is_made_private_and_symlink_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let (folder, other) = (DemoDir::of(dir.path()), dir.path().join("other"));
+        let (demo_dir, other) = (DemoDir::of(dir.path()), dir.path().join("other"));
         fs::create_dir(&other).unwrap();
-        std::os::unix::fs::symlink(&other, &folder.own).unwrap();
-        assert!(folder.take().unwrap_err().to_string().contains("is a link"));
-        fs::remove_file(&folder.own).unwrap();
-        fs::rename(&other, &folder.own).unwrap();
-        fs::set_permissions(&folder.own, PermissionsExt::from_mode(0o777)).unwrap();
-        let _taken = folder.take().unwrap();
-        assert_eq!(folder.own.metadata().unwrap().mode() & 0o777, 0o700);
+        std::os::unix::fs::symlink(&other, &demo_dir.own).unwrap();
+        assert!(demo_dir.take().unwrap_err().to_string().contains("is a link"));
+        fs::remove_file(&demo_dir.own).unwrap();
+        fs::rename(&other, &demo_dir.own).unwrap();
+        fs::set_permissions(&demo_dir.own, PermissionsExt::from_mode(0o777)).unwrap();
+        let _taken = demo_dir.take().unwrap();
+        assert_eq!(demo_dir.own.metadata().unwrap().mode() & 0o777, 0o700);
     }
 }

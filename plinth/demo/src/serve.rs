@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn only_files_inside_the_directory_are_served() {
         let dir = tempfile::tempdir().unwrap();
-        let (www, outside) = (dir.path().join("www"), dir.path().join("beside"));
+        let (www, outside) = (dir.path().join("www"), dir.path().join("outside"));
         std::fs::create_dir(&www).unwrap();
         std::fs::write(www.join("index.html"), "from {node}").unwrap();
         std::fs::write(&outside, "not served").unwrap();
@@ -134,7 +134,7 @@ mod tests {
         File::create(www.join("large")).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
         let site = Site { node: "web7".into(), ..site(&www).unwrap() };
         assert_eq!(site.read("").unwrap().1, b"from web7");
-        for name in ["../beside", "link", outside.to_str().unwrap(), "none"] {
+        for name in ["../outside", "link", outside.to_str().unwrap(), "none"] {
             assert_eq!(site.read(name).unwrap_err().kind(), ErrorKind::NotFound, "{name}");
         }
         assert!(site.read("large").unwrap_err().to_string().contains("8 MiB"));

@@ -223,9 +223,9 @@ mod tests {
         };
         let lines = explain_device(&status(disk("active")), "/dev/loop7").unwrap();
         assert_eq!(lines[0], "/dev/loop7 is /dev/disk/by-id/scsi-3600");
-        assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");
+        assert_eq!(lines.last().unwrap(), "The disk is available; 3 commands are in flight.");
         let lines = explain_device(&status(disk("failed")), "3600").unwrap();
-        assert!(lines.last().unwrap().starts_with("No path works. Requests wait"), "{lines:?}");
+        assert!(lines.last().unwrap().starts_with("All paths are down. Requests wait"), "{lines:?}");
         assert!(
             explain_device(&status(disk("failed")), "/dev/sda")
                 .unwrap_err()
@@ -237,6 +237,9 @@ mod tests {
             Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why: reason, has_rejoined: true });
         let lines =
             explain_device(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
-        assert!(lines[1].contains("was evicted") && lines[1].contains("It is back"), "{lines:?}");
+        assert!(
+            lines[1].contains("was evicted") && lines[1].contains("It has rejoined the cluster"),
+            "{lines:?}"
+        );
     }
 }

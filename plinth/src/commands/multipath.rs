@@ -86,8 +86,8 @@ mod tests {
         };
         let lines = "3600 /dev/disk/by-id/scsi-3600 IET,VIRTUAL-DISK\n\
                      size=1.0 GiB paths=1/2\n\
-                     |- session 1 lun 1 10.0.0.1:3260 active active/optimized: 2 in flight, 7 done, 0 tried again\n\
-                     `- session 2 lun 1 10.0.0.2:3260 failed active/optimized: 2 in flight, 7 done, 0 tried again\n";
+                     |- session 1 lun 1 10.0.0.1:3260 active active/optimized: 2 in flight, 7 done, 0 retried\n\
+                     `- session 2 lun 1 10.0.0.2:3260 failed active/optimized: 2 in flight, 7 done, 0 retried\n";
         assert_eq!(show(&disk), lines);
     }
 }

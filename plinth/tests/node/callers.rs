@@ -30,16 +30,17 @@ fn closed_or_full_output_does_not_panic() {
         [&["--help"][..], &["--version"], &["status", "--help"], &["plinthd", "--help"], &["iscsi-iname"]]
     {
         let full = rig.command(args).stdout(File::create("/dev/full").unwrap()).output().unwrap();
-        let said = text(&full);
-        assert_eq!(full.status.code(), Some(1), "{args:?}: {said}");
-        assert!(said.contains("could not be written: No space left"), "{args:?}: {said}");
+        let output = text(&full);
+        assert_eq!(full.status.code(), Some(1), "{args:?}: {output}");
+        assert!(output.contains("could not write the output: No space left"), "{args:?}: {output}");
         let (reader, writer): (PipeReader, _) = std::io::pipe().unwrap();
         drop(reader);
         let closed = rig.command(args).stdout(writer).output().unwrap();
         assert_eq!((closed.status.code(), text(&closed)), (Some(0), String::new()), "{args:?}");
     }
-    let unheard = rig.command(&["frobnicate"]).stderr(File::create("/dev/full").unwrap()).status().unwrap();
-    assert_eq!(unheard.code(), Some(2));
+    let usage_error =
+        rig.command(&["frobnicate"]).stderr(File::create("/dev/full").unwrap()).status().unwrap();
+    assert_eq!(usage_error.code(), Some(2));
 }
 
 #[test]
@@ -47,13 +48,13 @@ fn background_daemon_closes_inherited_descriptors() {
     let rig = Rig::new();
     // The command substitution ends only when stdout and stderr are both closed. The lock is free only when no process holds the
     // inherited descriptor.
-    let line = "cd \"$PLINTH_ROOT\"; exec 9>caller; flock 9; said=$(node 2>&1); echo \"$? $said\"";
+    let line = "cd \"$PLINTH_ROOT\"; exec 9>caller; flock 9; output=$(node 2>&1); echo \"$? $output\"";
     let done = shell(&rig, &format!("{line}; exec 9>&-; flock -n caller echo free; plinth status"));
     end(&rig);
-    let said = text(&done);
+    let output = text(&done);
     assert!(
-        done.status.success() && said.starts_with('0') && said.contains("free\n"),
-        "{}: {said}",
+        done.status.success() && output.starts_with('0') && output.contains("free\n"),
+        "{}: {output}",
         done.status
     );
     let refused = shell(&rig, "node --view-group no-such-group");
@@ -69,16 +70,16 @@ fn end(rig: &Rig) {
     let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
     let program = Path::new("/proc").join(pid.trim()).join("exe");
-    wait_for_value("its end", || std::fs::read_link(&program).is_err().then_some(()));
+    wait_for_value("the daemon to exit", || std::fs::read_link(&program).is_err().then_some(()));
 }
 
 /// Lists the files and directories under `dir` that are group- or world-writable.
-fn open_to_others(dir: &Path) -> Vec<String> {
+fn writable_by_others(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap().flatten() {
         let file = entry.metadata().unwrap();
         if file.is_dir() {
-            found.extend(open_to_others(&entry.path()));
+            found.extend(writable_by_others(&entry.path()));
         }
         if (file.is_dir() || file.is_file()) && file.mode() & 0o022 != 0 {
             found.push(format!("{:o} {}", file.mode(), entry.path().display()));
@@ -94,7 +95,7 @@ fn daemon_files_are_not_writable_by_others_with_any_umask_needs_root() {
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o600)).unwrap();
     let line = format!("umask 0; node && plinth attach {image} && plinth detach {image}");
     let done = shell(&rig, &line);
-    let found = open_to_others(rig.root.dir());
+    let found = writable_by_others(rig.root.dir());
     end(&rig);
     assert!(done.status.success(), "{}", text(&done));
     assert_eq!(found, Vec::<String>::new());
@@ -110,7 +111,7 @@ fn view_group_has_read_only_access_needs_root() {
     let program = rig.at("plinth");
     // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
     tool("cp", &[PLINTH, program.to_str().unwrap()]);
-    let ask = |group: u32, args: &[&str]| {
+    let run_as = |group: u32, args: &[&str]| {
         let mut command = Command::new(&program);
         command
             .args(args)
@@ -121,15 +122,19 @@ fn view_group_has_read_only_access_needs_root() {
         command.output().unwrap()
     };
     for args in [&["status"][..], &["devices"], &["explain", "/dev/loop99999"], &["attach", &image]] {
-        let refused = ask(UNPRIVILEGED_ID + 1, args);
+        let refused = run_as(UNPRIVILEGED_ID + 1, args);
         assert_eq!(refused.status.code(), Some(1), "{args:?}: {}", text(&refused));
-        assert!(text(&refused).contains("this user may not ask"), "{args:?}: {}", text(&refused));
+        assert!(text(&refused).contains("this user may not access"), "{args:?}: {}", text(&refused));
     }
-    let seen = ask(UNPRIVILEGED_ID, &["status"]);
-    assert!(seen.status.success() && text(&seen).contains("target     running"), "{}", text(&seen));
-    assert!(ask(UNPRIVILEGED_ID, &["devices"]).status.success());
-    let refused = ask(UNPRIVILEGED_ID, &["attach", &image]);
-    assert!(refused.status.code() == Some(1) && text(&refused).contains("may not ask"), "{}", text(&refused));
+    let allowed = run_as(UNPRIVILEGED_ID, &["status"]);
+    assert!(allowed.status.success() && text(&allowed).contains("target     running"), "{}", text(&allowed));
+    assert!(run_as(UNPRIVILEGED_ID, &["devices"]).status.success());
+    let refused = run_as(UNPRIVILEGED_ID, &["attach", &image]);
+    assert!(
+        refused.status.code() == Some(1) && text(&refused).contains("may not access"),
+        "{}",
+        text(&refused)
+    );
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
 

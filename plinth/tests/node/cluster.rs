@@ -12,9 +12,9 @@ use crate::rig::{Rig, text};
 fn scrape(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
-    let mut serve_request = String::new();
-    stream.read_to_string(&mut serve_request).ok()?;
-    Some(serve_request)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn single_node_cluster_supports_metrics_drill_and_explain() {
     rig.run(&["keygen"]);
     rig.start(&["--metrics", &format!("127.0.0.1:{metrics_port}")]);
     let quorate = "\nplinth_cluster_quorate 1.0\n";
-    let said =
+    let output =
         wait_for_value("quorum in the metrics", || scrape(metrics_port).filter(|s| s.contains(quorate)));
     for line in [
         "plinth_cluster_votes{kind=\"expected\"} 1.0",
@@ -47,37 +47,41 @@ fn single_node_cluster_supports_metrics_drill_and_explain() {
         "plinth_cluster_fence_attempts_total 0",
         "plinth_cluster_foreign_datagrams_total 0",
     ] {
-        assert!(said.lines().any(|l| l == line), "no {line} in\n{said}");
+        assert!(output.lines().any(|l| l == line), "no {line} in\n{output}");
     }
-    let of = |name: &str| {
-        let said = scrape(metrics_port).unwrap();
-        let line = said.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')).unwrap();
+    let metric = |name: &str| {
+        let output = scrape(metrics_port).unwrap();
+        let line = output.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')).unwrap();
         line.parse::<f64>().unwrap()
     };
-    assert!(of("plinth_cluster_epoch") >= 1.0 && of("plinth_cluster_view_changes_total") >= 1.0);
+    assert!(metric("plinth_cluster_epoch") >= 1.0 && metric("plinth_cluster_view_changes_total") >= 1.0);
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"noise", ("127.0.0.1", cluster_port)).unwrap();
     wait_for_value("noise in the metrics", || {
-        (of("plinth_cluster_foreign_datagrams_total") == 1.0).then_some(())
+        (metric("plinth_cluster_foreign_datagrams_total") == 1.0).then_some(())
     });
 
     rig.run(&["cman_tool", "debug"]);
     rig.run(&["cman_tool", "expected", "-e", "1"]);
-    for words in [" asks cluster.expected", "[TOTEM] state ", "[TOTEM] the view is being replaced"] {
-        wait_for_value(words, || rig.log().contains(words).then_some(()));
+    for expected in [" op=\"cluster.expected\"", "[TOTEM] state ", "[TOTEM] the view is being replaced"] {
+        wait_for_value(expected, || rig.log().contains(expected).then_some(()));
     }
     rig.run(&["cman_tool", "debug", "-d", "0"]);
     rig.run(&["cman_tool", "status"]);
-    assert!(!rig.log().contains(" asks cluster.status"), "{}", rig.log());
+    assert!(!rig.log().contains(" op=\"cluster.status\""), "{}", rig.log());
     assert!(rig.run(&["fence_tool", "dump"]).contains(" unfence \"127.0.0.1\" success"));
 
     let drill = rig.try_run(&["fence", "--drill"]);
     assert_eq!(drill.status.code(), Some(3), "{}", text(&drill));
-    assert!(text(&drill).contains("FAILED: there is no fence agent fence_of_nobody"), "{}", text(&drill));
-    assert_eq!(of("plinth_cluster_fence_attempts_total"), 0.0, "a drill hurts nobody");
-    let said = rig.run(&["cluster", "explain", "127.0.0.1"]);
     assert!(
-        said.contains("There is quorum: 1 of 1 votes") && said.contains("nobody would be left"),
-        "{said}"
+        text(&drill).contains("FAILED: fence agent fence_of_nobody is not installed"),
+        "{}",
+        text(&drill)
+    );
+    assert_eq!(metric("plinth_cluster_fence_attempts_total"), 0.0, "a drill must not fence any node");
+    let output = rig.run(&["cluster", "explain", "127.0.0.1"]);
+    assert!(
+        output.contains("This node has quorum: 1 of 1 votes") && output.contains("no member would be left"),
+        "{output}"
     );
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }

@@ -35,9 +35,13 @@ fn file_can_be_attached_and_back_a_lun_concurrently_needs_root() {
     }
     let wrong = rig.try_run(&["attach", "nothing"]);
     assert!(text(&wrong).contains("plinth devices"), "{}", text(&wrong));
-    let folder = rig.try_run(&["attach", rig.root.dir().to_str().unwrap()]);
-    assert_eq!(folder.status.code(), Some(1), "{}", text(&folder));
-    assert_eq!(rig.json(&["status"])["degraded"].as_array().unwrap().len(), 0, "who asked was told");
+    let directory = rig.try_run(&["attach", rig.root.dir().to_str().unwrap()]);
+    assert_eq!(directory.status.code(), Some(1), "{}", text(&directory));
+    assert_eq!(
+        rig.json(&["status"])["degraded"].as_array().unwrap().len(),
+        0,
+        "a rejected attach must not degrade the node"
+    );
     rig.run(&["detach", device]);
     let image = rig.image("other.img", 16);
     let read_only = rig.run(&["attach", &image, "--read-only"]);
@@ -99,9 +103,11 @@ fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
         host.run(&["iscsiadm", "-m", "session", "--rescan"]);
     };
     unit(&["delete"]);
-    wait_for_value("the loss", || text(&host.try_run(&["status"])).contains("has lost").then_some(()));
+    wait_for_value("the report of the missing LUN", || {
+        text(&host.try_run(&["status"])).contains("has lost").then_some(())
+    });
     unit(&["new", "-b", &image]);
-    wait_for_value("the disk again", || {
+    wait_for_value("the disk to return", || {
         (!text(&host.try_run(&["status"])).contains("has lost")).then_some(())
     });
     tool("e2fsck", &["-fn", &device]);
@@ -110,7 +116,7 @@ fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
     assert_eq!(host.json(&["status"])["attachments"].as_array().unwrap().len(), 0);
     assert_eq!(host.end("TERM"), Some(0), "{}", host.log());
     host.start(&[]);
-    assert_eq!(host.json(&["status"])["sessions"], serde_json::json!([]), "one that was ended stays so");
+    assert_eq!(host.json(&["status"])["sessions"], serde_json::json!([]), "a logout must survive a restart");
     assert_eq!(host.end("TERM"), Some(0), "{}", host.log());
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }

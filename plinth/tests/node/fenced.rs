@@ -62,33 +62,33 @@ fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
     rig.run(&["iscsiadm", "-m", "node", "-T", IQN, "-o", "update", "-n", "node.startup", "-v", "automatic"]);
     rig.run(&["iscsiadm", "-m", "node", "-T", IQN, "--login"]);
     let status = rig.json(&["status"]);
-    let life = life(&status).unwrap();
-    assert!(life.starts_with("mycluster/3/") && !life.ends_with("/0"), "{status}");
-    (life, status["attachments"][0]["path"].as_str().unwrap().to_owned())
+    let current = incarnation(&status).unwrap();
+    assert!(current.starts_with("mycluster/3/") && !current.ends_with("/0"), "{status}");
+    (current, status["attachments"][0]["path"].as_str().unwrap().to_owned())
 }
 
 /// Waits until the node has rejoined the cluster as a new incarnation and has a session.
-fn is_back(rig: &Rig, first: &str) -> Value {
-    let status = wait_for_value("its return", || {
+fn wait_for_rejoin(rig: &Rig, first: &str) -> Value {
+    let status = wait_for_value("the node to rejoin", || {
         let status = rig.json(&["status"]);
-        let news = life(&status).filter(|life| life != first);
-        (status["evicted"]["back"] == true && news.is_some()).then_some(status)
+        let new_incarnation = incarnation(&status).filter(|current| current != first);
+        (status["evicted"]["back"] == true && new_incarnation.is_some()).then_some(status)
     });
     assert_eq!(status["evicted"]["life"], first, "{status}");
     status
 }
 
 /// Waits until the node sees `count` members and has quorum.
-fn members(rig: &Rig, count: usize) {
+fn wait_for_members(rig: &Rig, count: usize) {
     wait_for_value(&format!("{count} members"), || {
         let status = rig.json(&["cluster", "status"])["cluster"].take();
         let nodes = status["nodes"].as_array()?;
-        let there = nodes.iter().filter(|n| n["standing"] == "member" && n["usable"] == true).count();
-        (there == count && status["quorum"]["quorate"] == true).then_some(())
+        let active = nodes.iter().filter(|n| n["standing"] == "member" && n["usable"] == true).count();
+        (active == count && status["quorum"]["quorate"] == true).then_some(())
     });
 }
 
-fn life(status: &Value) -> Option<String> {
+fn incarnation(status: &Value) -> Option<String> {
     status["sessions"][0]["life"].as_str().map(str::to_owned)
 }
 
@@ -96,7 +96,7 @@ fn life(status: &Value) -> Option<String> {
 fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     let (storage, _) = storage();
     let [one, two, three] = cluster(reserve_port(), None);
-    members(&three, 3);
+    wait_for_members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     let mount = mount_point(&three);
     let mount = mount.to_str().unwrap();
@@ -106,22 +106,25 @@ fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     tool("sync", &["-f", mount]);
 
     three.signal("STOP");
-    members(&one, 2);
+    wait_for_members(&one, 2);
     three.signal("CONT");
-    is_back(&three, &first);
-    members(&one, 3);
+    wait_for_rejoin(&three, &first);
+    wait_for_members(&one, 3);
     // The old mount can no longer write. The disk reappears as a different device.
-    let lost = std::fs::write(format!("{mount}/file"), "after")
+    let stale_write = std::fs::write(format!("{mount}/file"), "after")
         .and_then(|()| std::fs::File::open(mount)?.sync_all());
-    assert!(lost.is_err(), "the file system of the old life still writes");
+    assert!(stale_write.is_err(), "the previous incarnation's mount can still write");
     tool("umount", &["-l", mount]);
     let path = || three.json(&["status"])["attachments"][0]["path"].as_str().map(str::to_owned);
     let again = wait_for_value("the disk", path);
     tool("mount", &[&again, mount]);
     assert_eq!(std::fs::read_to_string(format!("{mount}/file")).unwrap(), "before");
     unmount(mount);
-    let said = three.run(&["status"]);
-    assert!(said.contains("This node was evicted") && said.contains("It is back"), "{said}");
+    let output = three.run(&["status"]);
+    assert!(
+        output.contains("This node was evicted") && output.contains("It has rejoined the cluster"),
+        "{output}"
+    );
     for mut rig in [three, two, one, storage] {
         assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
     }
@@ -133,7 +136,7 @@ fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     let service = format!("127.0.0.4:{}", storage.port);
     let port = reserve_port();
     let [one, two, three] = cluster(port, Some(&service));
-    members(&three, 3);
+    wait_for_members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     // Write in a loop until a write fails.
     let write = "while dd if=/dev/urandom of=$0 bs=64k count=4 oflag=direct conv=notrunc; do :; done";
@@ -143,16 +146,16 @@ fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     wait_for_value("the first writes", || (content() != before).then_some(()));
 
     three.signal("STOP");
-    members(&one, 2);
+    wait_for_members(&one, 2);
     let log = || one.log() + &two.log();
     let success = format!("fence \"{}\" success", node_address(port, 3));
     wait_for_value("the fence", || log().contains(&success).then_some(()));
     let fenced = content();
     three.signal("CONT");
     assert!(writer.wait().unwrap().success());
-    let status = is_back(&three, &first);
-    assert_eq!(content(), fenced, "a life that was fenced has written: {status}");
-    members(&one, 3);
+    let status = wait_for_rejoin(&three, &first);
+    assert_eq!(content(), fenced, "a fenced incarnation wrote to the disk: {status}");
+    wait_for_members(&one, 3);
     for mut rig in [three, two, one, storage] {
         assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
     }

@@ -38,7 +38,7 @@ fn portal_that_another_program_has_is_reported_with_its_repair() {
     let other_program = wait_for_value("the port", || TcpListener::bind(&portal).ok());
     rig.start(&["--engines", "target"]);
     let problem = problems(&rig).pop().unwrap();
-    assert!(problem.contains(&format!("does not listen at {portal}")), "{problem}");
+    assert!(problem.contains(&format!("cannot listen on {portal}")), "{problem}");
     drop(other_program);
     let repair: Vec<&str> = problem.rsplit('`').nth(1).unwrap().split(' ').collect();
     // A child that another test has forked may hold the socket for a moment.

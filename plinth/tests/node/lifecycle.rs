@@ -12,9 +12,9 @@ use crate::rig::{Rig, exists, text};
 #[test]
 fn daemon_starts_stops_and_restarts_after_a_kill() {
     let mut rig = Rig::new();
-    let asked = rig.try_run(&["status"]);
-    assert_eq!(asked.status.code(), Some(20), "{}", text(&asked));
-    assert!(text(&asked).contains("no node daemon answers"), "{}", text(&asked));
+    let no_daemon = rig.try_run(&["status"]);
+    assert_eq!(no_daemon.status.code(), Some(20), "{}", text(&no_daemon));
+    assert!(text(&no_daemon).contains("cannot connect to the node daemon"), "{}", text(&no_daemon));
     rig.start(&[]);
     let status = rig.json(&["status"]);
     for (engine, file) in
@@ -28,7 +28,7 @@ fn daemon_starts_stops_and_restarts_after_a_kill() {
     assert_eq!(status["degraded"].as_array().unwrap().len(), 0, "{status}");
     let second = rig.try_run(&["plinthd", "--foreground"]);
     assert_eq!(second.status.code(), Some(1));
-    assert!(text(&second).contains("another daemon runs (pid"), "{}", text(&second));
+    assert!(text(&second).contains("another daemon is already running (pid"), "{}", text(&second));
     let refused = rig.try_run(&["iscsiadm", "-m", "session"]);
     assert!(!refused.status.success() && !text(&refused).is_empty());
 
@@ -45,8 +45,8 @@ fn subsystems_start_when_their_config_appears() {
     let mut rig = Rig::new();
     rig.start(&[]);
     let image = rig.image("disk.img", 16);
-    let conf = |sections: &str| {
-        format!("<target iqn.2026-01.com.example:t>\n backing-store {image}\n{sections}</target>\n")
+    let conf = |extra_lines: &str| {
+        format!("<target iqn.2026-01.com.example:t>\n backing-store {image}\n{extra_lines}</target>\n")
     };
     rig.write("/etc/tgt/targets.conf", &conf(""));
     rig.signal("HUP");
@@ -59,11 +59,12 @@ fn subsystems_start_when_their_config_appears() {
     // tgtadm stops the target but not the daemon. SIGHUP restarts the target.
     rig.run(&["tgtadm", "--mode", "target", "--op", "delete", "--tid", "1", "--force"]);
     rig.run(&["tgtadm", "--mode", "system", "--op", "delete"]);
-    let status =
-        wait_for_value("the target's end", || Some(rig.json(&["status"])).filter(|s| s["target"].is_null()));
-    assert!(status["degraded"][0].as_str().unwrap().contains("tgtadm ended it"), "{status}");
+    let status = wait_for_value("the target to stop", || {
+        Some(rig.json(&["status"])).filter(|s| s["target"].is_null())
+    });
+    assert!(status["degraded"][0].as_str().unwrap().contains("stopped by tgtadm"), "{status}");
     rig.signal("HUP");
-    wait_for_value("the target again", || {
+    wait_for_value("the target to restart", || {
         (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(())
     });
     // If a backing file is missing at startup, its LUN uses it again once it reappears.
@@ -73,7 +74,7 @@ fn subsystems_start_when_their_config_appears() {
     let missing = || rig.json(&["status"])["target"]["targets"][0]["units"][0]["missing"].as_bool();
     assert_eq!(missing(), Some(true));
     std::fs::rename(rig.at("away.img"), &image).unwrap();
-    wait_for_value("the unit's medium", || (missing() == Some(false)).then_some(()));
+    wait_for_value("the LUN to come online", || (missing() == Some(false)).then_some(()));
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
 
@@ -86,7 +87,7 @@ fn daemon_forks_to_the_background_once_ready() {
     let pid = rig.json(&["status"])["pid"].as_u64().unwrap().to_string();
     assert_eq!(std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap().trim(), pid);
     crate::rig::tool("kill", &[&pid]);
-    wait_for_value("its end", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
+    wait_for_value("the daemon to exit", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
 }
 
 /// Imitates what systemd does for a unit with Type=notify, WatchdogSec= and socket activation.
@@ -96,8 +97,8 @@ fn socket_activation_and_sd_notify_work() {
     rig.write("/etc/tgt/targets.conf", "");
     std::fs::create_dir_all(rig.at("run/plinth")).unwrap();
     let socket = UnixListener::bind(rig.at("run/plinth/control")).unwrap();
-    let told = UnixDatagram::bind(rig.at("notify")).unwrap();
-    told.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
+    let notify_socket = UnixDatagram::bind(rig.at("notify")).unwrap();
+    notify_socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
     // A command issued before the daemon starts waits for its reply instead of failing.
     let early = rig.command(&["status", "--json"]).stdout(Stdio::piped()).spawn().unwrap();
     // The shell passes the socket on the descriptor that a supervisor would use, then execs the daemon.
@@ -115,7 +116,7 @@ fn socket_activation_and_sd_notify_work() {
     let wait_for = |what: &str| {
         let mut buf = [0; 4096];
         loop {
-            match told.recv(&mut buf) {
+            match notify_socket.recv(&mut buf) {
                 Ok(len) if buf[..len].starts_with(what.as_bytes()) => return,
                 Ok(_) => {}
                 // The kernel does not restart a receive that has a timeout after the process was briefly stopped.
@@ -143,5 +144,5 @@ fn socket_activation_and_sd_notify_work() {
     crate::rig::tool("kill", &[&daemon.id().to_string()]);
     wait_for("STOPPING=1");
     assert!(daemon.wait().unwrap().success());
-    assert!(exists(&rig.at("run/plinth/control")), "the supervisor's socket is not the daemon's to remove");
+    assert!(exists(&rig.at("run/plinth/control")), "the daemon must not remove the supervisor's socket");
 }

@@ -11,8 +11,8 @@ fn text(output: &Output) -> String {
 #[test]
 fn command_behaves_the_same_as_symlink_and_subcommand() {
     let dir = tempfile::tempdir().unwrap();
-    let made = Command::new(PLINTH).args(["links"]).arg(dir.path()).output().unwrap();
-    assert!(made.status.success(), "{}", text(&made));
+    let linked = Command::new(PLINTH).args(["links"]).arg(dir.path()).output().unwrap();
+    assert!(linked.status.success(), "{}", text(&linked));
     for name in ["tgtd", "tgtadm", "tgt-admin", "tgtimg", "plinthd", "iscsiadm", "iscsi-iname", "cman_tool"] {
         for args in [&["--version"][..], &["-V"], &["--no-such-option", "7"]] {
             let by_link = Command::new(dir.path().join(name)).args(args).output().unwrap();
@@ -37,8 +37,8 @@ fn links_adds_a_plinth_link_only_outside_its_own_directory() {
     let elsewhere = dir.path().join("bin");
     let path = std::env::join_paths([&elsewhere, dir.path()]).unwrap();
     for at in [&elsewhere, dir.path(), &elsewhere] {
-        let made = Command::new(&own).env("PATH", &path).arg("links").arg(at).output().unwrap();
-        assert!(made.status.success(), "{}", text(&made));
+        let linked = Command::new(&own).env("PATH", &path).arg("links").arg(at).output().unwrap();
+        assert!(linked.status.success(), "{}", text(&linked));
         let help = Command::new(at.join("plinth")).args(["links", "--help"]).output().unwrap();
         assert!(text(&help).starts_with("Usage: plinth links DIR"), "{}", text(&help));
     }
@@ -65,8 +65,8 @@ fn usage_line_starts_with_the_full_command() {
         "plinthd",
     ] {
         let help = Command::new(PLINTH).args(name.split(' ')).arg("--help").output().unwrap();
-        let said = text(&help);
-        let usage = said.lines().find_map(|line| line.strip_prefix("Usage: ")).unwrap_or_default();
+        let printed = text(&help);
+        let usage = printed.lines().find_map(|line| line.strip_prefix("Usage: ")).unwrap_or_default();
         let typed = if name == "plinthd" { name.to_owned() } else { format!("plinth {name}") };
         assert!(help.status.success() && usage.starts_with(&typed), "{usage}");
     }
@@ -84,16 +84,20 @@ fn an_unknown_command_is_named_and_a_file_is_not_replaced_by_a_link() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("tgtd"), "somebody's").unwrap();
     let refused = Command::new(PLINTH).arg("links").arg(dir.path()).output().unwrap();
-    assert!(!refused.status.success() && text(&refused).contains("is not a link"), "{}", text(&refused));
+    assert!(
+        !refused.status.success() && text(&refused).contains("is not a symbolic link"),
+        "{}",
+        text(&refused)
+    );
     assert_eq!(std::fs::read_to_string(dir.path().join("tgtd")).unwrap(), "somebody's");
 }
 
 #[test]
 fn lvs_dispatches_to_load_balancer_or_lvm_by_subcommand() {
-    let said = |args: &[&str]| text(&Command::new(PLINTH).args(args).output().unwrap());
-    assert!(said(&["lvs", "help"]).contains("The load balancer"));
-    assert_eq!(said(&["lvs", "--json", "drain", "--help"]), said(&["balancer", "drain", "--help"]));
-    assert!(said(&["lvs", "--help"]).contains("--noheadings"));
+    let printed = |args: &[&str]| text(&Command::new(PLINTH).args(args).output().unwrap());
+    assert!(printed(&["lvs", "help"]).contains("Manage the load balancer"));
+    assert_eq!(printed(&["lvs", "--json", "drain", "--help"]), printed(&["balancer", "drain", "--help"]));
+    assert!(printed(&["lvs", "--help"]).contains("--noheadings"));
 }
 
 #[test]

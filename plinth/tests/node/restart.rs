@@ -6,9 +6,13 @@ use testkit::wait::wait_for_value;
 
 use crate::rig::{Rig, node_address, text};
 
-fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
-    let said = rig.try_run(args);
-    assert!(said.status.code() == Some(code) && text(&said).contains(words), "{args:?}: {}", text(&said));
+fn assert_output(rig: &Rig, args: &[&str], code: i32, expected: &str) {
+    let output = rig.try_run(args);
+    assert!(
+        output.status.code() == Some(code) && text(&output).contains(expected),
+        "{args:?}: {}",
+        text(&output)
+    );
 }
 
 /// Starts the first `N` nodes of a cluster of `nodes` nodes and waits until they have quorum.
@@ -44,21 +48,26 @@ fn open_disk_or_held_lock_blocks_restart_needs_root() {
     let [mut rig] = cluster(1, "");
     let device = rig.run(&["attach", &rig.image("disk", 1)]);
     let open = std::fs::File::open(device.trim()).unwrap();
-    says(&rig, &["restart"], 28, "gives up the disks that it had");
+    assert_output(&rig, &["restart"], 28, "detaches its previous disks");
     drop(open);
     rig.run(&["detach", device.trim()]);
-    says(&rig, &["lock", "job", "--", crate::rig::PLINTH, "restart"], 28, "would lose the lock \"job\"");
-    wait_for_value("nothing in the way", || {
+    assert_output(
+        &rig,
+        &["lock", "job", "--", crate::rig::PLINTH, "restart"],
+        28,
+        "would lose the lock \"job\"",
+    );
+    wait_for_value("nothing to block a restart", || {
         rig.try_run(&["restart", "--check"]).status.success().then_some(())
     });
-    says(&rig, &["restart"], 1, "is not systemd's");
+    assert_output(&rig, &["restart"], 1, "is not managed by systemd");
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
 fn a_node_whose_vote_is_needed_is_not_restarted() {
     let rigs: [Rig; 2] = cluster(3, "");
-    says(&rigs[0], &["restart", "--check"], 28, "would have 1 of the 2 votes");
+    assert_output(&rigs[0], &["restart", "--check"], 28, "would have only 1 of the 2 votes");
 }
 
 #[test]
@@ -68,7 +77,7 @@ fn clustered_target_service_blocks_restart() {
     let port = reserve_port();
     let [rig] = cluster(1, &target.replace("PORT", &port.to_string()));
     wait_for_value("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
-    says(&rig, &["restart", "--check"], 28, "the target san is a service");
+    assert_output(&rig, &["restart", "--check"], 28, "target san is a service");
 }
 
 #[test]
@@ -77,13 +86,13 @@ fn provide_waits_for_a_volume_and_activates_it_needs_root() {
     rig.write("disks/none", "");
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));
     rig.start(&[]);
-    says(&rig, &["provide", "--timeout", "0", "/dev/my-vg/db"], 1, "\"my-vg\" not found");
-    let mut waits = rig.command(&["provide", "/dev/mapper/my--vg-db"]).spawn().unwrap();
+    assert_output(&rig, &["provide", "--timeout", "0", "/dev/my-vg/db"], 1, "\"my-vg\" not found");
+    let mut provide = rig.command(&["provide", "/dev/mapper/my--vg-db"]).spawn().unwrap();
     rig.run(&["vgcreate", "my-vg", &rig.image("disks/a", 16)]);
     for name in ["other", "db"] {
         rig.run(&["lvcreate", "-an", "-Zn", "-n", name, "-L", "4M", "my-vg"]);
     }
-    assert!(waits.wait().unwrap().success());
+    assert!(provide.wait().unwrap().success());
     let names = rig.run(&["devices"]);
     assert!(names.contains("/dev/my-vg/db") && !names.contains("/dev/my-vg/other"), "{names}");
     let device = rig.run(&["provide", "--attach", "/dev/my-vg/other"]);

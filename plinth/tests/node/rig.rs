@@ -99,18 +99,18 @@ impl Rig {
     }
 
     /// Starts the daemon and waits until it responds.
-    pub fn start(&mut self, sections: &[&str]) {
+    pub fn start(&mut self, extra_args: &[&str]) {
         let log = std::fs::File::options().create(true).append(true).open(self.at("log")).unwrap();
         let portal = format!("portal=127.0.0.1:{}", self.port);
         let mut command = self.command(&["plinthd", "--foreground", "--iscsi", &portal]);
-        let daemon = command.args(sections).stdin(Stdio::null()).stderr(log).spawn().unwrap();
+        let daemon = command.args(extra_args).stdin(Stdio::null()).stderr(log).spawn().unwrap();
         self.adopt(daemon);
     }
 
     /// Takes ownership of a running daemon and waits until it responds.
     pub fn adopt(&mut self, daemon: Child) {
         self.daemon = Some(daemon);
-        wait_for_value("the daemon's answer", || {
+        wait_for_value("the daemon to respond", || {
             let status = self.try_run(&["status"]);
             matches!(status.status.code(), Some(0 | 3)).then_some(())
         });

@@ -29,9 +29,9 @@ fn pair() -> [Rig; 2] {
         drbdadm(rig, "up r0");
     }
     let [alice, bob] = &rigs;
-    waits_for(alice, "peer-disk:Inconsistent");
+    wait_for_status(alice, "peer-disk:Inconsistent");
     drbdadm(alice, "-- --clear-bitmap new-current-uuid r0");
-    waits_for(bob, "peer-disk:UpToDate");
+    wait_for_status(bob, "peer-disk:UpToDate");
     drbdadm(alice, "primary r0");
     let device = attach(alice, &["attach", "/dev/drbd0"]);
     tool("mkfs.ext4", &["-q", device.to_str().unwrap()]);
@@ -44,7 +44,7 @@ fn drbdadm(rig: &Rig, line: &str) -> String {
     rig.run(&std::iter::once("drbdadm").chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-fn waits_for(rig: &Rig, what: &str) {
+fn wait_for_status(rig: &Rig, what: &str) {
     wait_for_value(what, || drbdadm(rig, "status r0").contains(what).then_some(()));
 }
 
@@ -62,14 +62,14 @@ fn mounted<T>(rig: &Rig, device: &Path, options: &str, what: impl FnOnce(&Path) 
 }
 
 /// Returns a checksum of the device's contents, bypassing the page cache.
-fn sum_of(device: &Path) -> String {
+fn checksum(device: &Path) -> String {
     let read =
         format!("set -o pipefail; timeout 60 dd if={} bs=1M iflag=direct | sha256sum", device.display());
     tool("bash", &["-c", &read])
 }
 
 /// Writes a file while disconnected from the peer.
-fn goes_on_alone(rig: &Rig, name: &str, content: &[u8]) {
+fn write_while_disconnected(rig: &Rig, name: &str, content: &[u8]) {
     drbdadm(rig, "disconnect r0");
     drbdadm(rig, "primary r0");
     let device = attach(rig, &["attach", "/dev/drbd0"]);
@@ -79,27 +79,29 @@ fn goes_on_alone(rig: &Rig, name: &str, content: &[u8]) {
 }
 
 /// Resolves the split brain by discarding Bob's data.
-fn end_it(alice: &Rig, bob: &Rig) {
+fn resolve_split_brain(alice: &Rig, bob: &Rig) {
     for rig in [alice, bob] {
         drbdadm(rig, "connect r0");
     }
     for rig in [alice, bob] {
-        wait_for_value("nothing is merged", || (drbdadm(rig, "cstate r0") == "StandAlone\n").then_some(()));
+        wait_for_value("the split brain to be detected", || {
+            (drbdadm(rig, "cstate r0") == "StandAlone\n").then_some(())
+        });
     }
     drbdadm(bob, "-- --discard-my-data connect r0");
     drbdadm(alice, "connect r0");
-    waits_for(alice, "peer-disk:UpToDate");
+    wait_for_status(alice, "peer-disk:UpToDate");
 }
 
-fn versions(rig: &Rig) -> Vec<Value> {
+fn snapshots(rig: &Rig) -> Vec<Value> {
     rig.json(&["replica", "kept"])["versions"].as_array().unwrap().clone()
 }
 
 #[test]
 fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     let [alice, mut bob] = pair();
-    goes_on_alone(&alice, "invoices", &vec![1; 3 << 20]);
-    goes_on_alone(&bob, "orders", &vec![2; 5 << 20]);
+    write_while_disconnected(&alice, "invoices", &vec![1; 3 << 20]);
+    write_while_disconnected(&bob, "orders", &vec![2; 5 << 20]);
 
     // List the differences while both nodes are StandAlone.
     let on_bob = bob.run(&["replica", "diff", "r0", "--json"]);
@@ -111,31 +113,34 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
         ranges.map(|range| range["bytes"].as_u64().unwrap()).sum()
     };
     assert!(sum("other-node") >= 2 * MIB && sum("both") >= 3 * MIB, "{both}");
-    let said = alice.run(&["replica", "diff", "r0"]);
-    assert!(said.contains("written on this node since both had the same data"), "{said}");
+    let output = alice.run(&["replica", "diff", "r0"]);
+    assert!(output.contains("written on this node since the nodes diverged"), "{output}");
 
-    end_it(&alice, &bob);
+    resolve_split_brain(&alice, &bob);
     let explained = bob.run(&["replica", "explain", "r0"]);
-    assert!(explained.contains("kept as version 1") && explained.contains("kept attach 1"), "{explained}");
-    assert!(bob.log().contains("`plinth replica kept` lists them as version 1"), "{}", bob.log());
-    assert_eq!((versions(&alice).len(), versions(&bob).len()), (0, 1));
+    assert!(
+        explained.contains("retained as divergence snapshot 1") && explained.contains("kept attach 1"),
+        "{explained}"
+    );
+    assert!(bob.log().contains("`plinth replica kept` lists it minor=0 snapshot=1"), "{}", bob.log());
+    assert_eq!((snapshots(&alice).len(), snapshots(&bob).len()), (0, 1));
 
     // A process that has the snapshot open can still read it after the daemon is stopped or killed.
     let device = attach(&bob, &["replica", "kept", "attach", "1"]);
     let in_use = std::fs::File::open(&device).unwrap();
-    let before = sum_of(&device);
+    let before = checksum(&device);
     for signal in ["TERM", "KILL"] {
         bob.end(signal);
         bob.start(&[]);
-        assert_eq!(sum_of(&device), before, "after {signal}");
+        assert_eq!(checksum(&device), before, "after {signal}");
     }
     drop(in_use);
     // The snapshot survives recreating the disk's metadata, although that causes a full resync.
     drbdadm(&bob, "down r0");
     drbdadm(&bob, "-- --force create-md r0");
     drbdadm(&bob, "up r0");
-    waits_for(&alice, "peer-disk:UpToDate");
-    assert_eq!((sum_of(&device), &versions(&bob)[0]["is_whole"]), (before, &Value::Bool(true)));
+    wait_for_status(&alice, "peer-disk:UpToDate");
+    assert_eq!((checksum(&device), &snapshots(&bob)[0]["is_whole"]), (before, &Value::Bool(true)));
     mounted(&bob, &device, "ro,noload", |at| {
         assert!(std::fs::read(at.join("orders")).unwrap() == vec![2; 5 << 20]);
         assert!(!at.join("invoices").exists());
@@ -144,7 +149,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     assert!(!refused.status.success() && text(&refused).contains("is attached"), "{}", text(&refused));
     bob.run(&["detach", "/dev/drbd0-kept-1"]);
     bob.run(&["replica", "kept", "drop", "1"]);
-    assert_eq!(versions(&bob).len(), 0);
+    assert_eq!(snapshots(&bob).len(), 0);
     assert_eq!(std::fs::read_dir(bob.at("var/lib/plinth/kept")).unwrap().count(), 0);
     // Bob now has Alice's data.
     drbdadm(&bob, "primary r0");
@@ -155,21 +160,21 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
 #[test]
 fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
     let [alice, bob] = pair();
-    goes_on_alone(&alice, "invoices", &vec![1; 20 << 20]);
-    goes_on_alone(&bob, "orders", &vec![2; 20 << 20]);
-    let folder = bob.at("var/lib/plinth/kept");
-    std::fs::create_dir_all(&folder).unwrap();
-    tool("mount", &["-t", "tmpfs", "-o", "size=8m", "plinth-test", folder.to_str().unwrap()]);
-    end_it(&alice, &bob);
-    let version = &versions(&bob)[0];
-    let [copied, missing] = ["copied_bytes", "missing_bytes"].map(|name| version[name].as_u64().unwrap());
-    assert!((5 * MIB..8 * MIB).contains(&copied) && missing > 10 * MIB, "{version}");
-    let said = bob.run(&["replica", "kept"]) + &bob.run(&["replica", "explain", "r0"]) + &bob.log();
+    write_while_disconnected(&alice, "invoices", &vec![1; 20 << 20]);
+    write_while_disconnected(&bob, "orders", &vec![2; 20 << 20]);
+    let dir = bob.at("var/lib/plinth/kept");
+    std::fs::create_dir_all(&dir).unwrap();
+    tool("mount", &["-t", "tmpfs", "-o", "size=8m", "plinth-test", dir.to_str().unwrap()]);
+    resolve_split_brain(&alice, &bob);
+    let snapshot = &snapshots(&bob)[0];
+    let [copied, missing] = ["copied_bytes", "missing_bytes"].map(|name| snapshot[name].as_u64().unwrap());
+    assert!((5 * MIB..8 * MIB).contains(&copied) && missing > 10 * MIB, "{snapshot}");
+    let output = bob.run(&["replica", "kept"]) + &bob.run(&["replica", "explain", "r0"]) + &bob.log();
     assert!(
-        said.contains("MiB missing")
-            && said.contains("not whole")
-            && said.contains("is incomplete from now on: there is no room for it in /"),
-        "{said}"
+        output.contains("MiB missing")
+            && output.contains("It is incomplete")
+            && output.contains("now incomplete: no free space; reads of the missing data will fail minor=0 snapshot=1 directory=/"),
+        "{output}"
     );
     // Reading a block that is missing from the snapshot must fail, not return newer data.
     let device = attach(&bob, &["replica", "kept", "attach", "1"]);

@@ -13,8 +13,8 @@ fn start() -> (Rig, [String; 2]) {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
     let disks = ["disks/a", "disks/b"].map(|name| rig.image(name, 96));
-    let folder = rig.at("disks");
-    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", folder.display()));
+    let dir = rig.at("disks");
+    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", dir.display()));
     rig.start(&["--engines", "target"]);
     rig.run(&["pvcreate", &disks[0], &disks[1]]);
     rig.run(&["vgcreate", "vgx", &disks[0], &disks[1]]);
@@ -39,7 +39,7 @@ fn file_system_stays_mounted_through_pvmove_and_daemon_kill_needs_root() {
     rig.end("KILL");
     rig.start(&["--engines", "target"]);
     let left = || rig.run(&["pvs", "--noheadings", "-o", "pv_used", &disks[0]]);
-    wait_for_value("the move, which goes on", || (left().trim() == "0").then_some(()));
+    wait_for_value("the resumed move to finish", || (left().trim() == "0").then_some(()));
     tool("cmp", &[&format!("{mount}/before"), rig.at("before").to_str().unwrap()]);
     tool("dd", &["if=/dev/urandom", &format!("of={mount}/after"), "bs=1M", "count=4", "conv=fsync"]);
     let status = rig.json(&["status"]);
@@ -70,7 +70,7 @@ fn idle_volume_attached_by_mapper_name_releases_moved_pv_needs_root() {
     assert!(!is_free());
     rig.run(&["pvmove", &disks[0], &disks[1]]);
     assert_eq!(deps(), "1 dependencies\t: (b)\n");
-    wait_for_value("the end of the old disk's lock", || is_free().then_some(()));
+    wait_for_value("the old disk to be unlocked", || is_free().then_some(()));
     rig.run(&["detach", "/dev/mapper/vgx-at--rest"]);
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
@@ -89,9 +89,9 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
     const FIRST_EXTENT: u64 = 1 << 20;
     let mut rig = Rig::new();
     let image = rig.image("lun", 32);
-    let made =
+    let losetup =
         testkit::command::TestCommand::new("losetup").args(["--find", "--show", &image]).success().unwrap();
-    let disk = LoopDevice(made.stdout.trim().to_owned());
+    let disk = LoopDevice(losetup.stdout.trim().to_owned());
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.0));
     rig.start(&["--engines", "target"]);
     let check = |name: &str, offset: u64| {
@@ -143,11 +143,11 @@ fn lun_reopens_its_volume_after_restart() {
         rig.end(signal);
         rig.start(&["--engines", "target"]);
         let unit = || rig.json(&["status"])["target"]["targets"][0]["units"][0].clone();
-        wait_for_value("the unit's medium", || (unit()["missing"] == false).then_some(()));
+        wait_for_value("the LUN to come online", || (unit()["missing"] == false).then_some(()));
     }
     rig.run(&["lvextend", "-L", "24M", "vgx/unit"]);
     let synced = || rig.run(&["lvs", "--noheadings", "-o", "copy_percent", "vgx/unit"]);
-    wait_for_value("the images", || (synced().trim() == "100.00").then_some(()));
+    wait_for_value("the images to sync", || (synced().trim() == "100.00").then_some(()));
     rig.run(&["tgtadm", "--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]);
     rig.run(&["lvremove", "-y", "vgx/unit"]);
     assert_eq!(rig.json(&["status"])["more"]["Volumes"], serde_json::Value::Null);
@@ -168,7 +168,7 @@ fn gfs2_tools_work_on_attached_or_detached_unused_volume_needs_root() {
     let busy = rig.try_run(&["fsck.gfs2", "-y", "/dev/vgx/shared"]);
     assert!(busy.status.code() == Some(8) && text(&busy).contains("busy"), "{}", text(&busy));
     drop(user);
-    wait_for_value("the block device's end", || {
+    wait_for_value("the detach to succeed", || {
         rig.try_run(&["detach", "/dev/vgx/shared"]).status.success().then_some(())
     });
     assert_eq!(rig.run(&["gfs2_edit", "-p", "sb", "field", "sb_locktable", "/dev/vgx/shared"]), "c:g\n");

@@ -104,12 +104,12 @@ fn act(ann: &Browser, action: &Value) -> (Value, Value) {
     let plan = ann.post("plan", action).json();
     let token = json!({ "token": plan["token"] });
     let id = ann.post("confirm", &token).json()["id"].clone();
-    assert_eq!(ann.post("confirm", &token).status, 409, "it is valid once");
+    assert_eq!(ann.post("confirm", &token).status, 409, "a plan token must be valid only once");
     let all = ann.until("overview", |all| all["jobs"][0]["id"] == id && all["jobs"][0]["state"] != "running");
     (plan, all["jobs"][0].clone())
 }
 
-fn act_well(ann: &Browser, action: &Value) -> Value {
+fn act_successfully(ann: &Browser, action: &Value) -> Value {
     let (plan, job) = act(ann, action);
     assert_eq!(job["state"], "done", "{job}");
     plan
@@ -119,15 +119,18 @@ fn act_well(ann: &Browser, action: &Value) -> Value {
 fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
     if let Some(topic) = value.get("explain").filter(|topic| topic.is_object()) {
         // On a busy host, a subsystem may respond slowly, in which case the server does not query it. Retry.
-        let told = wait_for_value("an explanation", || {
-            Some(ann.post("explain", topic)).filter(|told| !told.body.contains("no answer"))
+        let response = wait_for_value("an explanation", || {
+            Some(ann.post("explain", topic)).filter(|response| !response.body.contains("no reply"))
         })
         .json();
-        assert!(told["text"].as_str().unwrap().len() > 20 && !told.to_string().contains(SECRET), "{told}");
+        assert!(
+            response["text"].as_str().unwrap().len() > 20 && !response.to_string().contains(SECRET),
+            "{response}"
+        );
         commands.push(format!(
             "{}: {}",
-            told["machine"].as_str().unwrap(),
-            told["command"].as_str().unwrap()
+            response["machine"].as_str().unwrap(),
+            response["command"].as_str().unwrap()
         ));
     }
     let inner = value
@@ -138,7 +141,7 @@ fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
     inner.for_each(|inner| explain_all(ann, inner, commands));
 }
 
-fn shows_everything(san: &San, ann: &Browser) {
+fn check_overview(san: &San, ann: &Browser) {
     for rig in &san.rigs[..2] {
         rig.run(&["drbdadm", "--", "--force", "create-md", "r0"]);
         rig.run(&["drbdadm", "up", "r0"]);
@@ -147,13 +150,15 @@ fn shows_everything(san: &San, ann: &Browser) {
         |all: &Value, disk: &str| (0..2).all(|at| all["replicas"][0]["sides"][at]["peer_disk"] == disk);
     let all = ann.until("overview", |all| sides(all, "Inconsistent"));
     assert!(
-        all["level"] == "bad" && find(&all["problems"], "text", "no data that are up to date").is_object()
+        all["level"] == "bad" && find(&all["problems"], "text", "no access to up-to-date data").is_object()
     );
     san.rigs[0].run(&["drbdadm", "--", "--clear-bitmap", "new-current-uuid", "r0"]);
     let all = ann.until("overview", |all| {
-        let is_whole =
+        let is_complete =
             all["cluster"]["votes"] == 3 && all["targets"][0].is_object() && sides(all, "UpToDate");
-        is_whole && all["level"] == "ok" && find(&all["services"][0]["places"], "node", B)["allowed"] == true
+        is_complete
+            && all["level"] == "ok"
+            && find(&all["services"][0]["places"], "node", B)["allowed"] == true
     });
     assert_eq!((&all["cluster"]["may_lose"], &all["targets"][0]["machine"]), (&json!(1), &json!(SAN)));
     assert_eq!(
@@ -172,7 +177,7 @@ fn shows_everything(san: &San, ann: &Browser) {
     }
 }
 
-fn draws_what_the_storage_does(san: &San, ann: &Browser) {
+fn check_graphs(san: &San, ann: &Browser) {
     ann.until("history", |all| find(&all["series"], "name", IQN).is_object());
     let url = format!("iscsi://{SECRET}-user%{SECRET}-chap-secret@127.0.0.1:{}/{IQN}/1", san.rigs[2].port);
     san.rigs[0].run(&["iscsi", "copy", &url, san.rigs[0].at("copy").to_str().unwrap()]);
@@ -184,12 +189,12 @@ fn draws_what_the_storage_does(san: &San, ann: &Browser) {
     });
 }
 
-fn steers(san: &San, ann: &Browser) {
+fn check_actions(san: &San, ann: &Browser) {
     let all = ann.until("overview", |all| owner(all).is_some());
     let (from, to) = if owner(&all) == Some(A) { (A, B) } else { (B, A) };
     let drain = json!({ "kind": "drain", "node": to });
     let old = ann.post("plan", &drain).json();
-    let plan = act_well(ann, &json!({ "kind": "move", "service": "service:www", "to": to }));
+    let plan = act_successfully(ann, &json!({ "kind": "move", "service": "service:www", "to": to }));
     assert!(
         plan["steps"][0].as_str().unwrap().contains(from) && plan["steps"][3].as_str().unwrap().contains(to),
         "{plan}"
@@ -197,37 +202,37 @@ fn steers(san: &San, ann: &Browser) {
     let runs = |node: &str| san.rigs[usize::from(node == B)].at("runs").exists();
     assert!(runs(to) && !runs(from));
     let stale = ann.post("confirm", &json!({ "token": old["token"] }));
-    assert!(stale.status == 409 && stale.body.contains("something else would happen"), "{stale:?}");
+    assert!(stale.status == 409 && stale.body.contains("the plan has changed"), "{stale:?}");
 
     let of_another = ann.login("ann").post("plan", &drain).json();
     assert_eq!(ann.post("confirm", &json!({ "token": of_another["token"] })).status, 409);
     assert!(runs(to), "a plan changes nothing");
-    assert_eq!(act_well(ann, &drain)["steps"].as_array().unwrap().len(), 5);
+    assert_eq!(act_successfully(ann, &drain)["steps"].as_array().unwrap().len(), 5);
     assert!(runs(from) && !runs(to));
     ann.until("overview", |all| find(&all["machines"], "name", to)["drained"] == true);
     assert_eq!(ann.post("plan", &drain).status, 409);
-    act_well(ann, &json!({ "kind": "undrain", "node": to }));
+    act_successfully(ann, &json!({ "kind": "undrain", "node": to }));
     assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": "--all" })).status, 409);
-    act_well(ann, &json!({ "kind": "drill" }));
+    act_successfully(ann, &json!({ "kind": "drill" }));
 
     let verify = json!({ "kind": "verify", "machine": B, "resource": "r0" });
     let mut disk = std::fs::File::options().write(true).open(san.rigs[0].at("disk")).unwrap();
     disk.write_all(b"rot").and_then(|()| disk.sync_all()).unwrap();
     let (_, job) = act(ann, &verify);
     assert!(
-        job["state"] == "failed" && job["result"].as_str().unwrap().starts_with("4.0 KiB differ"),
+        job["state"] == "failed" && job["result"].as_str().unwrap().starts_with("4.0 KiB out of sync"),
         "{job}"
     );
-    assert!(san.rigs[0].log().contains(&format!("web: ann: Drain {to}: done")));
+    assert!(san.rigs[0].log().contains(&format!("web UI action user=ann action=Drain {to}: done")));
 }
 
 #[test]
 fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     let mut san = San::new();
     let ann = san.login(0);
-    shows_everything(&san, &ann);
-    draws_what_the_storage_does(&san, &ann);
-    steers(&san, &ann);
+    check_overview(&san, &ann);
+    check_graphs(&san, &ann);
+    check_actions(&san, &ann);
 
     let hold = |rig: &Rig| {
         let mut command = rig.command(&["lock", "door", "--", "cat"]);
@@ -256,19 +261,13 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     san.start(0);
     let ann = san.login(0);
     let all = ann.until("overview", |all| all["cluster"]["quorate"] == false);
-    assert!(
-        all["level"] == "bad" && find(&all["problems"], "text", "there is no quorum").is_object(),
-        "{all}"
-    );
+    assert!(all["level"] == "bad" && find(&all["problems"], "text", "no quorum: ").is_object(), "{all}");
     assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": A })).status, 409);
 
     let events = &ann.get("events").json()["events"];
-    for text in [
-        &format!("{B} has left the cluster"),
-        &format!("{B} was fenced"),
-        "service:www is started on",
-        "r0: ",
-    ] {
+    for text in
+        [&format!("{B} left the cluster"), &format!("{B} was fenced"), "service:www is started on", "r0: "]
+    {
         assert!(find(events, "text", text).is_object(), "no {text} in {events:#}");
     }
     assert_eq!(find(events, "text", "Fence drill from 127.0.19.1: done")["user"], "ann");
@@ -281,10 +280,13 @@ fn web_ui_bind_failure_leaves_the_node_running() {
     let mut rig = Rig::new();
     rig.start(&["--web", &taken.local_addr().unwrap().port().to_string()]);
     let degraded = rig.json(&["status"])["degraded"].to_string();
-    assert!(degraded.contains("the page does not run") && degraded.contains("in use"), "{degraded}");
+    assert!(
+        degraded.contains("the web UI subsystem is not running") && degraded.contains("in use"),
+        "{degraded}"
+    );
     drop(taken);
     // A child process of another test holds the listener until it execs.
-    wait_for_value("the page", || {
+    wait_for_value("the web UI", || {
         rig.signal("HUP");
         rig.try_run(&["web"]).status.success().then_some(())
     });

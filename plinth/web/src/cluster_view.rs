@@ -314,11 +314,14 @@ mod tests {
 
     #[test]
     fn cluster_that_needs_the_quorum_disk_waits_if_its_master_dies() {
-        assert_eq!(failure_effect(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
-        assert_eq!(failure_effect(1, 1, 2, 3, false), "the cluster goes on");
+        assert_eq!(
+            failure_effect(1, 1, 2, 3, true),
+            "the cluster blocks until the tie-breaker has a new master"
+        );
+        assert_eq!(failure_effect(1, 1, 2, 3, false), "the cluster keeps running");
         assert_eq!(
             failure_effect(1, 2, 3, 3, true),
-            "the cluster goes on",
+            "the cluster keeps running",
             "four nodes do not need the quorum disk"
         );
         assert_eq!(failure_effect(1, 0, 1, 2, false), "quorum is lost");
@@ -353,6 +356,10 @@ mod tests {
         assert_eq!(state(&alone, &service), (UNKNOWN, HealthLevel::Warn));
         assert_eq!(state(&together, &service), ("stopped", HealthLevel::Bad));
         assert_eq!(crate::events::services(&alone, &together)[0].text, "db is stopped");
-        assert!(crate::events::services(&together, &alone)[0].text.starts_with("it is not known here"));
+        assert!(
+            crate::events::services(&together, &alone)[0]
+                .text
+                .starts_with("this node cannot tell whether db is running")
+        );
     }
 }

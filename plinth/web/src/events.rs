@@ -259,7 +259,7 @@ mod tests {
         let peer = "name:r0 peer-node-id:0 conn-name:peer";
         assert_eq!(
             parse(&format!("change connection {peer} connection:Connected role:Secondary")),
-            Some((HealthLevel::Ok, "r0: connection Connected, the peer's role Secondary".into()))
+            Some((HealthLevel::Ok, "r0: connection Connected, peer role Secondary".into()))
         );
         assert_eq!(
             parse(&format!("change peer-device {peer} volume:1 replication:SyncSource")),

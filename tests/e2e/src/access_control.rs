@@ -58,10 +58,13 @@ fn stopped_writers(world: &TargetEnv) -> Result<()> {
             }
             stopped.push(client);
         }
-        let mut proper = RawInitiator::login(portal(TARGET), 399, IQN)?;
-        proper.settle(1)?;
-        proper.read(1, 0, 512)?;
-        proper.write(1, 0, &data[..1 << 20])?.good().context("a write beside them")?;
+        let mut well_behaved = RawInitiator::login(portal(TARGET), 399, IQN)?;
+        well_behaved.settle(1)?;
+        well_behaved.read(1, 0, 512)?;
+        well_behaved
+            .write(1, 0, &data[..1 << 20])?
+            .good()
+            .context("a write while other writers are stalled")?;
         Ok(())
     })
 }
@@ -82,8 +85,8 @@ fn login(to: SocketAddr, keys: &[(&str, &str)]) -> Result<(RawInitiator, [u8; 2]
     let keys = keys.iter().chain(&rest).chain(&more);
     pdu.data = keys.flat_map(|(key, value)| format!("{key}={value}\0").into_bytes()).collect();
     client.send(&pdu)?;
-    let answer = client.receive()?;
-    Ok((client, [answer.head[36], answer.head[37]]))
+    let response = client.receive()?;
+    Ok((client, [response.head[36], response.head[37]]))
 }
 
 fn names(world: &TargetEnv) -> Result<()> {
@@ -97,9 +100,12 @@ fn names(world: &TargetEnv) -> Result<()> {
         };
         ensure!(
             status("iqn.1998-01.com.vmware:esx01", &OTHER_INITIATOR.to_lowercase())? == [0, 0],
-            "in any letter case"
+            "names must be case-insensitive"
         );
-        ensure!(status("iqn.2008-11.org.linux-kvm:Windows (1)", IQN)? == [0, 0], "a name of no form");
+        ensure!(
+            status("iqn.2008-11.org.linux-kvm:Windows (1)", IQN)? == [0, 0],
+            "a non-standard initiator name must be accepted"
+        );
         let (hidden, none) =
             (status("host1", OTHER_INITIATOR)?, status("host1", "iqn.2026-11.org.plinth.e2e:none")?);
         ensure!(hidden == [2, 3] && none == hidden, "a hidden target: {hidden:?}, none: {none:?}");
@@ -146,7 +152,7 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     let disk = world.scratch.join("reservations/lun1.img");
     target.add_target(2, OTHER_INITIATOR)?;
     let second = ["--mode", "logicalunit", "--tid", "2", "--lun", "1", "--op"];
-    let path = disk.to_str().context("a path")?;
+    let path = disk.to_str().context("non-UTF-8 path")?;
     target.admin(&[&second[..], &["new", "-b", path, "--bsopts", "allow-in-use"]].concat())?;
     target.admin(&[&second[..], &["update", "--params", same]].concat())?;
     let mut holder = world.net.inside(|| hold(500))?;
@@ -156,7 +162,7 @@ fn reservations(world: &TargetEnv) -> Result<()> {
             one == RESERVATION_CONFLICT && two == RESERVATION_CONFLICT,
             "status {one:#x} by one path, {two:#x} by the other"
         );
-        ensure!(holder.write(1, 0, &[2; 512])?.status == 0, "the holder itself");
+        ensure!(holder.write(1, 0, &[2; 512])?.status == 0, "the reservation holder cannot write");
         Ok(())
     })?;
     drop(holder);
@@ -169,7 +175,7 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     unit(&mut target, 1, &disk, same)?;
     ensure!(
         world.net.inside(|| write_by(502, IQN))? == RESERVATION_CONFLICT,
-        "the disk is not reserved any more"
+        "the recreated LUN lost its reservation"
     );
     delete(&mut target, "1")?;
     std::fs::remove_file(&disk)?;
@@ -182,18 +188,18 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     sparse_file(&other, 64 * MIB)?;
     unit(&mut target, 2, &other, "")?;
     target.kill()?;
-    let kept = world.scratch.join("reservations/root/var/lib/plinth/reservations");
-    for file in std::fs::read_dir(&kept)? {
+    let state_dir = world.scratch.join("reservations/root/var/lib/plinth/reservations");
+    for file in std::fs::read_dir(&state_dir)? {
         std::fs::write(file?.path(), "{\"version\":1,")?;
     }
     target.restart()?;
-    ensure!(world.net.inside(|| write_by(504, OTHER_INITIATOR))? == 0, "the unit beside it");
-    let log = std::fs::read_to_string(target.log())?;
-    ensure!(log.contains("move the file away"), "the log does not say why the unit is offline");
     ensure!(
-        world.net.inside(|| write_by(505, IQN)).is_err(),
-        "a unit is served whose reservations are not known"
+        world.net.inside(|| write_by(504, OTHER_INITIATOR))? == 0,
+        "a corrupt reservation file affected another LUN"
     );
+    let log = std::fs::read_to_string(target.log())?;
+    ensure!(log.contains("move the file away"), "the log does not explain why the LUN is offline");
+    ensure!(world.net.inside(|| write_by(505, IQN)).is_err(), "a LUN with unknown reservations is served");
     Ok(())
 }
 

@@ -32,8 +32,8 @@ struct LoopDevice(PathBuf, String);
 
 impl LoopDevice {
     fn on(file: &Path) -> Result<Self> {
-        let made = TestCommand::new("losetup").args(["-f", "--show"]).arg(file).success()?;
-        let mut device = LoopDevice(PathBuf::from(made.stdout.trim()), String::new());
+        let losetup = TestCommand::new("losetup").args(["-f", "--show"]).arg(file).success()?;
+        let mut device = LoopDevice(PathBuf::from(losetup.stdout.trim()), String::new());
         device.1 = std::fs::read_to_string(device.limit_file())?;
         Ok(device)
     }
@@ -49,7 +49,7 @@ impl Drop for LoopDevice {
         if let Err(error) =
             TestCommand::new("losetup").arg("-d").arg(&self.0).success().and_then(|_| Ok(restored?))
         {
-            eprintln!("cannot take {} away: {error:#}", self.0.display());
+            eprintln!("cannot detach {}: {error:#}", self.0.display());
         }
     }
 }
@@ -84,17 +84,21 @@ impl FreezableFs {
 impl Drop for FreezableFs {
     fn drop(&mut self) {
         let thawed = if self.frozen { self.thaw() } else { Ok(()) };
-        let gone = TestCommand::new("umount").arg("-l").arg(&self.at).success().map(drop);
-        if let Err(error) = thawed.and(gone) {
+        let unmounted = TestCommand::new("umount").arg("-l").arg(&self.at).success().map(drop);
+        if let Err(error) = thawed.and(unmounted) {
             eprintln!("cannot unmount {}: {error:#}", self.at.display());
         }
     }
 }
 
-/// Creates a 64 MiB disk with only `room_mib` of space behind it. Returns the device, its backing file and that file's file
+/// Creates a 64 MiB disk with only `capacity_mib` of space behind it. Returns the device, its backing file and that file's file
 /// system.
-fn cramped(world: &TargetEnv, name: &str, room_mib: u32) -> Result<(LoopDevice, PathBuf, Tmpfs)> {
-    let small = Tmpfs::mount(&world.scratch.join(name).join("small"), room_mib)?;
+fn overcommitted_disk(
+    world: &TargetEnv,
+    name: &str,
+    capacity_mib: u32,
+) -> Result<(LoopDevice, PathBuf, Tmpfs)> {
+    let small = Tmpfs::mount(&world.scratch.join(name).join("small"), capacity_mib)?;
     let file = small.at().join("disk");
     sparse_file(&file, 64 * MIB as u64)?;
     let device = LoopDevice::on(&file)?;
@@ -110,36 +114,39 @@ fn login(world: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
 }
 
 fn full_for_many(world: &TargetEnv) -> Result<()> {
-    let (device, file, _small) = cramped(world, "full-for-many", 12)?;
+    let (device, file, _small) = overcommitted_disk(world, "full-for-many", 12)?;
     let _target = world.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
     let mut clients = (0..8).map(|n| login(world, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
-    let medium = File::open(&file)?;
-    let (block, mut told) = (vec![0x5a; 128 << 10], [0; 2]);
+    let backing_file = File::open(&file)?;
+    let (block, mut outcomes) = (vec![0x5a; 128 << 10], [0; 2]);
     for round in 0..20 {
-        let place = |n: usize| (round * 8 + n) * block.len();
+        let offset = |n: usize| (round * 8 + n) * block.len();
         let write = |n: usize, client: &mut RawInitiator| -> Result<CommandResult> {
-            let cdb = rw(0x2a, u32::try_from(place(n) / 512)?, u16::try_from(block.len() / 512)?, FUA);
+            let cdb = rw(0x2a, u32::try_from(offset(n) / 512)?, u16::try_from(block.len() / 512)?, FUA);
             client.command(1, &cdb, &block, 0)
         };
-        let answers = std::thread::scope(|scope| {
+        let results = std::thread::scope(|scope| {
             let writers: Vec<_> = (clients.iter_mut().enumerate())
                 .map(|(n, client)| scope.spawn(move || write(n, client)))
                 .collect();
             writers.into_iter().map(|w| w.join().expect("a writer panicked")).collect::<Result<Vec<_>>>()
         })?;
-        for (n, answer) in answers.into_iter().enumerate() {
+        for (n, response) in results.into_iter().enumerate() {
             let mut found = vec![0; block.len()];
-            medium.read_exact_at(&mut found, place(n) as u64)?;
-            ensure!(answer.status != 0 || found == block, "round {round}, writer {n}: GOOD, and no data");
-            told[usize::from(answer.status == 0)] += 1;
+            backing_file.read_exact_at(&mut found, offset(n) as u64)?;
+            ensure!(
+                response.status != 0 || found == block,
+                "round {round}, writer {n}: status GOOD, but the data was not written"
+            );
+            outcomes[usize::from(response.status == 0)] += 1;
         }
     }
-    ensure!(told[0] > 0 && told[1] > 0, "{told:?}: the disk was never full, or always");
+    ensure!(outcomes[0] > 0 && outcomes[1] > 0, "{outcomes:?}: expected both failed and successful writes");
     Ok(())
 }
 
 fn full(world: &TargetEnv) -> Result<()> {
-    let (device, file, small) = cramped(world, "full-below", 8)?;
+    let (device, file, small) = overcommitted_disk(world, "full-below", 8)?;
     let mut target = world.target_on("full-below", &[portal(TARGET)], &device.0, "")?;
     let mut client = login(world, 410, 1)?;
     let data = vec![0x5a; MIB];
@@ -147,28 +154,28 @@ fn full(world: &TargetEnv) -> Result<()> {
         (0..16).try_for_each(|n| client.write(1, n * 2048, &data)?.good().map(drop))
     };
     let fails = |client: &mut RawInitiator, when: &str| -> Result<()> {
-        ensure!(client.sync(1)?.status != 0, "a flush {when} says that all is well");
+        ensure!(client.sync(1)?.status != 0, "a flush succeeded {when}");
         Ok(())
     };
     write_all(&mut client)?;
-    (0..3).try_for_each(|_| fails(&mut client, "of data that are lost"))?;
+    (0..3).try_for_each(|_| fails(&mut client, "after writes were lost"))?;
     // Taking the LUN offline and back online acknowledges the loss.
     let update = ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params"];
     for state in ["online=0", "online=1"] {
         target.admin(&[&update[..], &[state]].concat())?;
     }
     client.settle(1)?;
-    client.sync(1)?.good().context("a unit that came back")?;
+    client.sync(1)?.good().context("a flush after the LUN came back online")?;
 
     write_all(&mut client)?;
-    fails(&mut client, "of data that are lost again")?;
+    fails(&mut client, "after writes were lost again")?;
     TestCommand::new("mount").args(["-o", "remount,size=64m"]).arg(small.at()).success()?;
-    fails(&mut client, "with room, but without the data")?;
+    fails(&mut client, "with free space, but before the data was rewritten")?;
     write_all(&mut client)?;
-    client.sync(1)?.good().context("everything was written again")?;
+    client.sync(1)?.good().context("a flush after all data was rewritten")?;
     let mut found = vec![0; 16 * MIB];
     File::open(&file)?.read_exact_at(&mut found, 0)?;
-    ensure!(found.iter().all(|b| *b == 0x5a), "a flush succeeded, and data are missing");
+    ensure!(found.iter().all(|b| *b == 0x5a), "a flush succeeded, but data is missing");
     Ok(())
 }
 
@@ -176,9 +183,9 @@ fn full(world: &TargetEnv) -> Result<()> {
 fn hangs(world: &TargetEnv) -> Result<()> {
     let dir = world.scratch.join("hangs");
     let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
-    let (image, well) = (memory.at().join("image"), memory.at().join("well"));
+    let (image, healthy) = (memory.at().join("image"), memory.at().join("well"));
     sparse_file(&image, 96 * MIB as u64)?;
-    sparse_file(&well, 16 * MIB as u64)?;
+    sparse_file(&healthy, 16 * MIB as u64)?;
     let below = LoopDevice::on(&image)?;
     let mut freezer = FreezableFs::mount(&below.0, &dir.join("freezer"))?;
     let (plain, backing) = (freezer.at.join("plain"), freezer.at.join("backing"));
@@ -193,7 +200,7 @@ fn hangs(world: &TargetEnv) -> Result<()> {
     };
     let mut target = Target::start(&world.programs, &dir, options)?;
     target.add_target(1, IQN)?;
-    for (number, path) in [(1, plain), (2, device.0.clone()), (3, well)] {
+    for (number, path) in [(1, plain), (2, device.0.clone()), (3, healthy)] {
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
     let (mut stuck, mut client) = (login(world, 420, 2)?, login(world, 421, 3)?);
@@ -206,19 +213,19 @@ fn hangs(world: &TargetEnv) -> Result<()> {
         tags.push(stuck.start(lun, &rw(0x2a, n * 8, 8, flags), &block, 0)?);
     }
     for n in 0..20 {
-        client.write(3, n * 8, &block).context("a write beside a disk that hangs")?.good()?;
-        ensure!(client.read(3, n * 8, 8)? == block, "other data");
-        client.sync(3).context("a flush beside a disk that hangs")?.good()?;
+        client.write(3, n * 8, &block).context("a write while another disk hangs")?.good()?;
+        ensure!(client.read(3, n * 8, 8)? == block, "data mismatch");
+        client.sync(3).context("a flush while another disk hangs")?.good()?;
     }
     freezer.thaw()?;
     for _ in 0..tags.len() {
-        let answer = stuck.receive().context("a write, once the disk answers again")?;
-        ensure!(answer.head[3] == 0 && tags.contains(&answer.get(16)), "{answer:02x?}");
-        tags.retain(|tag| *tag != answer.get(16));
+        let response = stuck.receive().context("a write after the disk has recovered")?;
+        ensure!(response.head[3] == 0 && tags.contains(&response.get(16)), "{response:02x?}");
+        tags.retain(|tag| *tag != response.get(16));
     }
     (0..24).try_for_each(|n| {
         let found = client.read(1 + (n % 2) as u8, n * 8, 8)?;
-        ensure!(found == block, "write {n} was answered GOOD and is not there");
+        ensure!(found == block, "write {n} returned GOOD, but its data is missing");
         Ok(())
     })
 }
@@ -233,7 +240,10 @@ fn zeroes(world: &TargetEnv) -> Result<()> {
     client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.good()?;
     let found = std::fs::read(&file)?;
     let (head, rest) = found.split_at(MIB);
-    ensure!(head.iter().all(|b| *b == 0x5a) && rest.iter().all(|b| *b == 0), "other bytes than asked for");
+    ensure!(
+        head.iter().all(|b| *b == 0x5a) && rest.iter().all(|b| *b == 0),
+        "WRITE SAME zeroed the wrong range"
+    );
     Ok(())
 }
 
@@ -241,9 +251,9 @@ fn zeroes(world: &TargetEnv) -> Result<()> {
 fn on_itself(world: &TargetEnv) -> Result<()> {
     let node = world.node("on-itself")?;
     let attach = |path: &Path| -> Result<PathBuf> {
-        let path = path.to_str().context("a path in UTF-8")?;
-        let said = node.plinth(&["attach", path])?.success()?.stdout;
-        Ok(PathBuf::from(said.lines().last().context("attach names no device")?.trim()))
+        let path = path.to_str().context("non-UTF-8 path")?;
+        let stdout = node.plinth(&["attach", path])?.success()?.stdout;
+        Ok(PathBuf::from(stdout.lines().last().context("attach printed no device")?.trim()))
     };
     let dir = world.scratch.join("on-itself");
     sparse_file(&dir.join("outer"), 128 * MIB as u64)?;
@@ -266,7 +276,7 @@ fn on_itself(world: &TargetEnv) -> Result<()> {
         .args(["of=/dev/null", "bs=1M"])
         .arg(format!("if={}", inner.display()))
         .success()?;
-    let inner = inner.to_str().context("a path in UTF-8")?;
+    let inner = inner.to_str().context("non-UTF-8 path")?;
     node.plinth(&["detach", inner])?.success()?;
     Ok(())
 }

@@ -31,12 +31,12 @@ pub struct BackupStream {
 }
 
 impl BackupStream {
-    /// Starts `plinth backup WORDS -`, with its files in `dir`.
-    pub fn start(node: &Node, dir: &Path, words: &str) -> Result<BackupStream> {
+    /// Starts `plinth backup ARGS -`, with its files in `dir`.
+    pub fn start(node: &Node, dir: &Path, args: &str) -> Result<BackupStream> {
         let (fifo, log) = (dir.join("stream"), dir.join("stream.log"));
         rustix::fs::mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
         File::create(&log)?;
-        let script = format!("exec \"$0\" backup {words} - > \"$1\"");
+        let script = format!("exec \"$0\" backup {args} - > \"$1\"");
         let command = node
             .command("sh")
             .args(["-c", &script])
@@ -78,16 +78,16 @@ impl BackupStream {
     }
 
     pub fn image(self) -> Result<Vec<u8>> {
-        let (is_made, said, image) = self.end()?;
-        ensure!(is_made, "{said}");
+        let (succeeded, output, image) = self.end()?;
+        ensure!(succeeded, "{output}");
         Ok(image)
     }
 
-    /// Asserts that the backup fails with a message containing `words`, and writes fewer than `bytes` bytes.
-    pub fn fails(self, words: &str, bytes: usize) -> Result<()> {
-        let (is_made, said, image) = self.end()?;
-        ensure!(!is_made && said.contains(words), "no failure with {words:?}: {said}");
-        ensure!(image.len() < bytes, "the image of a failed backup looks whole");
+    /// Asserts that the backup fails with a message containing `expected`, and writes fewer than `bytes` bytes.
+    pub fn fails(self, expected: &str, bytes: usize) -> Result<()> {
+        let (succeeded, output, image) = self.end()?;
+        ensure!(!succeeded && output.contains(expected), "no failure with {expected:?}: {output}");
+        ensure!(image.len() < bytes, "the image of a failed backup looks complete");
         Ok(())
     }
 }
@@ -102,16 +102,16 @@ impl BackupHost {
     fn start(world: &TargetEnv, name: &str) -> Result<BackupHost> {
         let dir = world.scratch.join(name);
         let (etc, disks) = (dir.join("root/etc"), dir.join("disks"));
-        for folder in [&etc.join("lvm"), &etc.join("tgt"), &disks, &dir.join("mnt")] {
-            fs::create_dir_all(folder)?;
+        for subdir in [&etc.join("lvm"), &etc.join("tgt"), &disks, &dir.join("mnt")] {
+            fs::create_dir_all(subdir)?;
         }
         fs::write(etc.join("tgt/targets.conf"), "")?;
         fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
         sparse_file(&disks.join("one"), 1 << 30)?;
-        let machine =
+        let host =
             BackupHost { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, dir };
-        machine.ok(&format!("vgcreate data {}/one", disks.display()))?;
-        Ok(machine)
+        host.ok(&format!("vgcreate data {}/one", disks.display()))?;
+        Ok(host)
     }
 
     /// Runs a shell command line in which `$0` is the Plinth binary.
@@ -126,21 +126,21 @@ impl BackupHost {
     }
 
     fn sh(&self, line: &str) -> Result<String> {
-        let said = self.run(line)?;
-        ensure!(said.ok(), "`{line}`: {}", said.text());
-        Ok(said.stdout)
+        let output = self.run(line)?;
+        ensure!(output.ok(), "`{line}`: {}", output.text());
+        Ok(output.stdout)
     }
 
-    fn ok(&self, words: &str) -> Result<String> {
-        self.sh(&format!("\"$0\" {words}"))
+    fn ok(&self, args: &str) -> Result<String> {
+        self.sh(&format!("\"$0\" {args}"))
     }
 
-    fn refuses(&self, words: &str, why: &str) -> Result<()> {
-        let said = self.run(&format!("\"$0\" {words}"))?;
+    fn refuses(&self, args: &str, expected: &str) -> Result<()> {
+        let output = self.run(&format!("\"$0\" {args}"))?;
         ensure!(
-            !said.ok() && said.text().contains(why),
-            "`{words}`: no refusal with {why:?}: {}",
-            said.text()
+            !output.ok() && output.text().contains(expected),
+            "`{args}`: no refusal with {expected:?}: {}",
+            output.text()
         );
         Ok(())
     }
@@ -149,12 +149,12 @@ impl BackupHost {
         Ok(self.ok(&format!("attach /dev/data/{volume}"))?.trim().to_owned())
     }
 
-    fn stream(&self, words: &str) -> Result<BackupStream> {
-        BackupStream::start(&self.node, &self.dir, words)
+    fn stream(&self, args: &str) -> Result<BackupStream> {
+        BackupStream::start(&self.node, &self.dir, args)
     }
 
-    fn is_cleared(&self) -> Result<()> {
-        until(WAIT_TIMEOUT, "the snapshot's room is gone", || {
+    fn wait_for_cleanup(&self) -> Result<()> {
+        until(WAIT_TIMEOUT, "the snapshot store is removed", || {
             Ok((!self.ok("lvs")?.contains("backup_")).then_some(()))
         })
     }
@@ -164,8 +164,8 @@ impl BackupHost {
 struct MountGuard(PathBuf);
 
 impl MountGuard {
-    fn new(machine: &BackupHost, device: &str) -> Result<MountGuard> {
-        machine.sh(&format!("mount {device} mnt")).map(|_| MountGuard(machine.dir.join("mnt")))
+    fn new(host: &BackupHost, device: &str) -> Result<MountGuard> {
+        host.sh(&format!("mount {device} mnt")).map(|_| MountGuard(host.dir.join("mnt")))
     }
 }
 
@@ -181,129 +181,132 @@ impl Drop for MountGuard {
 
 /// Checks that the image contains unsynced data but no later writes, and that a freeze never outlives its command.
 fn file_system(world: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
-    let machine = BackupHost::start(world, &format!("backup-{kind}"))?;
-    machine.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
-    let device = machine.attach("home")?;
-    machine.sh(&format!("mkfs.{kind} -q {device}"))?;
-    let mounted = MountGuard::new(&machine, &device)?;
-    machine.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
-    machine.refuses("backup mnt mnt/image", "is on the volume")?;
-    machine.refuses(
-        "restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home",
-        "is mounted at",
-    )?;
-    machine.sh("fsfreeze -f mnt")?;
-    machine.refuses("backup data/home image", "frozen already")?;
-    machine.sh("fsfreeze -u mnt")?;
-    machine.stream("mnt")?.kill_at_freeze()?;
-    machine.is_cleared()?;
-    machine.sh("echo unsynced > mnt/last")?;
+    let host = BackupHost::start(world, &format!("backup-{kind}"))?;
+    host.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
+    let device = host.attach("home")?;
+    host.sh(&format!("mkfs.{kind} -q {device}"))?;
+    let mounted = MountGuard::new(&host, &device)?;
+    host.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
+    host.refuses("backup mnt mnt/image", "is on the volume")?;
+    host.refuses("restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home", "is mounted at")?;
+    host.sh("fsfreeze -f mnt")?;
+    host.refuses("backup data/home image", "already frozen")?;
+    host.sh("fsfreeze -u mnt")?;
+    host.stream("mnt")?.kill_at_freeze()?;
+    host.wait_for_cleanup()?;
+    host.sh("echo unsynced > mnt/last")?;
 
-    let stream = machine.stream("--description image.json mnt")?.taken()?;
-    machine
-        .sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
-    ensure!(machine.ok("status")?.contains("% copied"), "the status does not show the backup");
-    fs::write(machine.dir.join("image"), stream.image()?)?;
+    let stream = host.stream("--description image.json mnt")?.taken()?;
+    host.sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
+    ensure!(host.ok("status")?.contains("% copied"), "the status does not show the backup");
+    fs::write(host.dir.join("image"), stream.image()?)?;
     drop(mounted);
-    machine.ok("restore --create --verify image data/again")?;
-    let device = machine.attach("again")?;
-    let mounted = MountGuard::new(&machine, &device)?;
-    machine.sh("cmp first mnt/file && grep -q unsynced mnt/last")?;
+    host.ok("restore --create --verify image data/again")?;
+    let device = host.attach("again")?;
+    let mounted = MountGuard::new(&host, &device)?;
+    host.sh("cmp first mnt/file && grep -q unsynced mnt/last")?;
     drop(mounted);
-    machine.sh(&check.replace("DEVICE", &device))?;
-    machine.ok("vgchange -an data")?;
-    Ok(fs::remove_file(machine.dir.join("image"))?)
+    host.sh(&check.replace("DEVICE", &device))?;
+    host.ok("vgchange -an data")?;
+    Ok(fs::remove_file(host.dir.join("image"))?)
 }
 
 /// Backs up a LUN while an initiator overwrites it, and while its volume is extended and snapshotted.
-fn unit(machine: &BackupHost) -> Result<()> {
-    for words in [
+fn unit(host: &BackupHost) -> Result<()> {
+    for args in [
         "lvcreate -y -L 16M -n lun data",
         &format!("tgtadm --lld iscsi --mode target --op new --tid 1 -T {IQN}"),
         "tgtadm --lld iscsi --mode target --op bind --tid 1 -I ALL",
         "tgtadm --lld iscsi --mode logicalunit --op new --tid 1 --lun 1 -b /dev/data/lun",
     ] {
-        machine.ok(words)?;
+        host.ok(args)?;
     }
-    machine.sh("head -c 12M /dev/urandom > old && head -c 16M /dev/urandom > new && truncate -s 16M old")?;
-    let write = |file: &str| machine.ok(&format!("iscsi copy --verify {file} iscsi://127.0.0.1/{IQN}/1"));
+    host.sh("head -c 12M /dev/urandom > old && head -c 16M /dev/urandom > new && truncate -s 16M old")?;
+    let write = |file: &str| host.ok(&format!("iscsi copy --verify {file} iscsi://127.0.0.1/{IQN}/1"));
     write("old")?;
-    let stream = machine.stream("data/lun")?.taken()?;
-    machine.refuses("backup data/lun second", "is under way")?;
-    machine.ok("lvextend -L +4M data/lun")?;
-    machine.ok("lvcreate -s -L 20M -n before data/lun")?;
+    let stream = host.stream("data/lun")?.taken()?;
+    host.refuses("backup data/lun second", "of this volume is already running")?;
+    host.ok("lvextend -L +4M data/lun")?;
+    host.ok("lvcreate -s -L 20M -n before data/lun")?;
     write("new")?;
-    ensure!(stream.image()? == fs::read(machine.dir.join("old"))?, "the image is not what the unit was");
-    machine.ok("lvremove -f data/before")?;
+    ensure!(
+        stream.image()? == fs::read(host.dir.join("old"))?,
+        "the image differs from the LUN at the start of the backup"
+    );
+    host.ok("lvremove -f data/before")?;
 
-    let stream = machine.stream("--room 4M data/lun")?.taken()?;
+    let stream = host.stream("--room 4M data/lun")?.taken()?;
     write("old")?;
-    stream.fails("has room for", 20 * MIB)?;
-    machine.ok("backup --verify --json data/lun image")?;
-    machine.sh("sha256sum -c image.sha256 && cmp -n 16M image old")?;
-    ensure!(machine.dir.join("image").metadata()?.blocks() * 512 < 14 * MIB as u64, "the image has no holes");
-    machine.refuses("restore --yes image data/lun", "is used by")?;
-    machine.is_cleared()
+    stream.fails("the snapshot store is full", 20 * MIB)?;
+    host.ok("backup --verify --json data/lun image")?;
+    host.sh("sha256sum -c image.sha256 && cmp -n 16M image old")?;
+    ensure!(host.dir.join("image").metadata()?.blocks() * 512 < 14 * MIB as u64, "the image has no holes");
+    host.refuses("restore --yes image data/lun", "is used by")?;
+    host.wait_for_cleanup()
 }
 
 /// A restore client disconnects after 2 MiB. The volume must be unavailable until then, and must not look complete afterwards.
-fn broken_off(machine: &BackupHost) -> Result<()> {
+fn interrupted_restore(host: &BackupHost) -> Result<()> {
     let name = json!({ "group": "data", "volume": "idle" });
-    let wish = json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
+    let request =
+        json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
     let half = |socket: &Value| {
         let mut socket = UnixStream::connect(socket.as_str().context("no socket")?)?;
         socket.read_exact(&mut [0])?;
         socket.write_all(&vec![1; 2 * MIB])?;
-        machine.refuses("attach /dev/data/idle", "/dev/data/idle")
+        host.refuses("attach /dev/data/idle", "/dev/data/idle")
     };
     let (mut client, mut sent) =
-        (control::ControlClient::connect(&base::Root::new(machine.node.root()))?, Ok(()));
-    let answer =
-        client.call_with::<Value>("volumes.restore", &wish, WAIT_TIMEOUT, |socket| sent = half(&socket));
+        (control::ControlClient::connect(&base::Root::new(host.node.root()))?, Ok(()));
+    let reply =
+        client.call_with::<Value>("volumes.restore", &request, WAIT_TIMEOUT, |socket| sent = half(&socket));
     sent?;
-    ensure!(answer.as_ref().is_err_and(|e| e.to_string().contains("written in part")), "{answer:?}");
-    machine.ok("backup data/idle half")?;
-    machine.sh("cmp -n 1M half /dev/zero && ! cmp -n 2M half /dev/zero").map(drop)
+    ensure!(reply.as_ref().is_err_and(|e| e.to_string().contains("partially written")), "{reply:?}");
+    host.ok("backup data/idle half")?;
+    host.sh("cmp -n 1M half /dev/zero && ! cmp -n 2M half /dev/zero").map(drop)
 }
 
 /// Checks the refusals, using the image created by [`unit`].
-fn refusals(machine: &BackupHost) -> Result<()> {
-    let _small = Tmpfs::mount(&machine.dir.join("small"), 1)?;
-    machine.ok("lvcreate -an -Zn -L 20M -n idle data")?;
-    machine.ok("lvcreate -an -Zn -L 4M -n short data")?;
-    machine.sh("cp image bad && cp image.sha256 bad.sha256 && head -c 8M image > cut")?;
-    File::options().write(true).open(machine.dir.join("bad"))?.write_all_at(b"x", 19 * MIB as u64)?;
-    machine.ok("backup data/idle idle")?;
-    for (words, why) in [
+fn refusals(host: &BackupHost) -> Result<()> {
+    let _small = Tmpfs::mount(&host.dir.join("small"), 1)?;
+    host.ok("lvcreate -an -Zn -L 20M -n idle data")?;
+    host.ok("lvcreate -an -Zn -L 4M -n short data")?;
+    host.sh("cp image bad && cp image.sha256 bad.sha256 && head -c 8M image > cut")?;
+    File::options().write(true).open(host.dir.join("bad"))?.write_all_at(b"x", 19 * MIB as u64)?;
+    host.ok("backup data/idle idle")?;
+    for (args, expected) in [
         ("backup data/lun image", "--force"),
         ("backup data/lun small/image", "No space left"),
         ("backup data/lun - > /dev/full", "No space left"),
-        ("backup --room 1T data/lun other", "no room for the snapshot"),
+        ("backup --room 1T data/lun other", "cannot create the snapshot store"),
         ("backup data/none other", "none"),
         ("backup none/lun other", "not found"),
-        ("backup small other", "no logical volume"),
+        ("backup small other", "not a logical volume"),
         ("restore image data/idle", "--yes"),
         ("restore --yes image data/short", "lvextend"),
         ("restore --yes image data/none", "--create"),
-        ("restore --create image data/idle", "there already"),
-        ("restore --yes bad data/idle", "is damaged"),
-        ("restore --create bad data/none", "is damaged"),
+        ("restore --create image data/idle", "already exists"),
+        ("restore --yes bad data/idle", "is corrupt"),
+        ("restore --create bad data/none", "is corrupt"),
         ("restore --yes - data/idle < image", "--sha256"),
-        ("restore --yes --spool . --description image.json - data/idle < cut", "bytes of its description"),
+        (
+            "restore --yes --spool . --description image.json - data/idle < cut",
+            "does not match the size in its description",
+        ),
         ("restore --yes --spool small --description image.json - data/idle < image", "No space left"),
     ] {
-        machine.refuses(words, why)?;
+        host.refuses(args, expected)?;
     }
-    machine.sh("test -z \"$(ls -A small)\" && test ! -e other")?;
-    machine.ok("backup data/idle - | cmp - idle")?;
-    machine.ok("restore --yes --spool . --description image.json - data/idle < image")?;
-    machine.ok("backup data/idle - | cmp - image")?;
-    broken_off(machine).context("a restore that is broken off")?;
-    machine.ok("restore --yes image data/idle")?;
-    machine.ok("lvcreate -an -Zn -l 100%FREE -n rest data")?;
-    machine.ok("backup --force data/idle idle")?;
-    machine.sh("cmp idle image")?;
-    let (volumes, devices) = (machine.ok("lvs")?, machine.ok("devices")?);
+    host.sh("test -z \"$(ls -A small)\" && test ! -e other")?;
+    host.ok("backup data/idle - | cmp - idle")?;
+    host.ok("restore --yes --spool . --description image.json - data/idle < image")?;
+    host.ok("backup data/idle - | cmp - image")?;
+    interrupted_restore(host).context("an interrupted restore")?;
+    host.ok("restore --yes image data/idle")?;
+    host.ok("lvcreate -an -Zn -l 100%FREE -n rest data")?;
+    host.ok("backup --force data/idle idle")?;
+    host.sh("cmp idle image")?;
+    let (volumes, devices) = (host.ok("lvs")?, host.ok("devices")?);
     ensure!(!volumes.contains("backup_") && !volumes.contains("none"), "{volumes}");
     ensure!(!devices.contains("/dev/data/idle"), "a volume stays active: {devices}");
     Ok(())
@@ -316,9 +319,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         file_system(world, "ext4", (32, is_clean))
     });
     registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |world| {
-        let machine = BackupHost::start(world, "backup-unit")?;
-        unit(&machine).context("a unit")?;
-        refusals(&machine)
+        let host = BackupHost::start(world, "backup-unit")?;
+        unit(&host).context("an exported LUN")?;
+        refusals(&host)
     });
     registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |world| {
         interop::apt::require(&[("xfsprogs", "mkfs.xfs")])?;

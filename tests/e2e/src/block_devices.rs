@@ -22,7 +22,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 }
 
 /// Returns the target of a symbolic link, if the link exists.
-fn leads_to(link: &Path) -> Option<PathBuf> {
+fn link_target(link: &Path) -> Option<PathBuf> {
     std::fs::read_link(link).ok().and_then(|_| std::fs::canonicalize(link).ok())
 }
 
@@ -31,7 +31,7 @@ fn names(world: &TargetEnv) -> Result<()> {
     let mut node = world.node("attached-names")?;
     let disk = world.login(&node, PORTAL, &[])?;
     let by_path = PathBuf::from(format!("/dev/disk/by-path/ip-{PORTAL}-iscsi-{IQN}-lun-1"));
-    ensure!(leads_to(&by_path).as_ref() == Some(&disk.device), "{} is not {disk:?}", by_path.display());
+    ensure!(link_target(&by_path).as_ref() == Some(&disk.device), "{} is not {disk:?}", by_path.display());
     let shown = node.plinth(&["devices"])?.success()?.stdout;
     let printed: Vec<&str> = shown.split_whitespace().filter(|word| word.starts_with("/dev/disk/")).collect();
     ensure!(
@@ -39,19 +39,19 @@ fn names(world: &TargetEnv) -> Result<()> {
         "names are missing:\n{shown}"
     );
     for name in &printed {
-        ensure!(leads_to(Path::new(name)).as_ref() == Some(&disk.device), "{name} is not {disk:?}");
+        ensure!(link_target(Path::new(name)).as_ref() == Some(&disk.device), "{name} is not {disk:?}");
     }
 
     // A partition created later also gets links. Kernels differ in the partition tables they support, so add it explicitly.
     TestCommand::new("addpart").arg(&disk.device).args(["1", "2048", "2048"]).success()?;
     let part = PathBuf::from(format!("{}-part1", by_path.display()));
-    until(UEVENT_TIMEOUT, "the partition's name", || Ok(leads_to(&part)))?;
+    until(UEVENT_TIMEOUT, "the partition's name", || Ok(link_target(&part)))?;
 
     node.kill()?;
-    ensure!(leads_to(&by_path).is_some(), "the disk is there without its daemon, and its name is not");
+    ensure!(link_target(&by_path).is_some(), "the link disappeared when the daemon was killed");
     node.launch()?;
     node.session_again(IQN)?;
-    ensure!(leads_to(&part).is_some(), "the next daemon took the name of a partition away");
+    ensure!(link_target(&part).is_some(), "the restarted daemon removed the partition's link");
     node.logout(IQN, PORTAL)?;
     for name in printed.iter().map(Path::new).chain([&*part]) {
         ensure!(std::fs::symlink_metadata(name).is_err(), "{} is left after the logout", name.display());

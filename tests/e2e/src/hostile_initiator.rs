@@ -48,11 +48,11 @@ impl Random {
 fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
     ensure!(target.runs(), "the daemon died; its log:\n{}", interop::target::tail(&target.log(), 20));
     let mut client =
-        RawInitiator::login(portal(TARGET), initiator, IQN).context("a proper initiator afterwards")?;
+        RawInitiator::login(portal(TARGET), initiator, IQN).context("a well-behaved initiator afterwards")?;
     client.settle(1)?;
     client.read(1, 0, 8)?;
     let after_kib = resident_kib(target.pid()?)?;
-    ensure!(after_kib < before_kib + (32 << 10), "it grew from {before_kib} to {after_kib} KiB");
+    ensure!(after_kib < before_kib + (32 << 10), "the daemon grew from {before_kib} to {after_kib} KiB");
     Ok(())
 }
 
@@ -128,8 +128,8 @@ fn flood(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("flood", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
     world.net.inside(|| {
-        let mut proper = RawInitiator::login(portal(TARGET), 60, IQN)?;
-        proper.settle(1)?;
+        let mut well_behaved = RawInitiator::login(portal(TARGET), 60, IQN)?;
+        well_behaved.settle(1)?;
         let count = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 300;
         let flood: Vec<TcpStream> = (0..count)
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), DEFAULT_TIMEOUT)?))
@@ -137,7 +137,7 @@ fn flood(world: &TargetEnv) -> Result<()> {
         until(DEFAULT_TIMEOUT, "connections above the limit are refused", || {
             Ok((closed(&flood)? >= 200).then_some(()))
         })?;
-        read_on(&mut proper, 200).context("during the flood")?;
+        read_on(&mut well_behaved, 200).context("during the flood")?;
         ensure!(closed(&flood)? < count, "the refusals or the reads waited for the login timeout");
         let timeout = Duration::from_secs(limits::LOGIN_SECONDS_MAX) + DEFAULT_TIMEOUT;
         until(timeout, "the login timeout closes the rest", || Ok((closed(&flood)? == count).then_some(())))?;
@@ -153,7 +153,7 @@ fn closed(connections: &[TcpStream]) -> Result<usize> {
         stream.set_nonblocking(true)?;
         match stream.read(&mut [0; 64]) {
             Ok(0) => count += 1,
-            Ok(_) => bail!("the target speaks first"),
+            Ok(_) => bail!("the target sent data before any request"),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
             Err(_) => count += 1,
         }
@@ -170,29 +170,29 @@ fn stops_reading(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("stops", &[portal(TARGET)], 256 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
     world.net.inside(|| {
-        let mut proper = RawInitiator::login(portal(TARGET), 70, IQN)?;
-        proper.settle(1)?;
+        let mut well_behaved = RawInitiator::login(portal(TARGET), 70, IQN)?;
+        well_behaved.settle(1)?;
         let mut stuck = RawInitiator::login(portal(TARGET), 71, IQN)?;
         stuck.settle(1)?;
         // 64 reads of 256 KiB exceed the socket buffers.
         for number in 0..64 {
             stuck.start(1, &rw(0x28, number * 512, 512, 0), &[], 256 << 10)?;
         }
-        read_on(&mut proper, 2000).context("beside a session that takes no answers")?;
+        read_on(&mut well_behaved, 2000).context("while another session does not read its responses")?;
         let held = resident_kib(target.pid()?)?;
         ensure!(
             held < before + (128 << 10),
-            "it holds {held} KiB for a connection that does not read, from {before}"
+            "the daemon holds {held} KiB for a connection that does not read, from {before}"
         );
         // The target drops connection 71 once a send has made no progress for the time limit.
         let timeout = Duration::from_secs(limits::TX_STALL_SECONDS_MAX) + DEFAULT_TIMEOUT;
         until(timeout, "the stalled connection is dropped", || {
-            proper.read(1, 0, 8)?;
+            well_behaved.read(1, 0, 8)?;
             std::thread::sleep(Duration::from_millis(250));
             Ok((connections(&target)? <= 1).then_some(()))
         })?;
         drop(stuck);
-        proper.read(1, 0, 8).map(drop)
+        well_behaved.read(1, 0, 8).map(drop)
     })?;
     world.net.inside(|| healthy(&mut target, 72, before + (32 << 10)))
 }
@@ -208,26 +208,26 @@ fn connections(target: &Target) -> Result<usize> {
 fn slow(world: &TargetEnv) -> Result<()> {
     let _target = world.target("slow", &[portal(TARGET)], 256 << 20, "")?;
     world.net.inside(|| {
-        let mut proper = RawInitiator::login(portal(TARGET), 80, IQN)?;
-        proper.settle(1)?;
-        let over = AtomicBool::new(false);
+        let mut well_behaved = RawInitiator::login(portal(TARGET), 80, IQN)?;
+        well_behaved.settle(1)?;
+        let done = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
             let hog = scope.spawn(|| -> Result<u32> {
                 world.net.initiator.enter()?;
                 let mut hog = RawInitiator::login(portal(TARGET), 81, IQN)?;
                 hog.settle(1)?;
                 let mut number = 0;
-                while number == 0 || !over.load(Ordering::Relaxed) {
+                while number == 0 || !done.load(Ordering::Relaxed) {
                     hog.read(1, number % 900 * 512, 512)?;
                     std::thread::sleep(Duration::from_millis(5));
                     number += 1;
                 }
                 Ok(number)
             });
-            let read = read_on(&mut proper, 5000);
-            over.store(true, Ordering::Relaxed);
+            let read = read_on(&mut well_behaved, 5000);
+            done.store(true, Ordering::Relaxed);
             let slow = hog.join().map_err(|_| anyhow::anyhow!("the slow initiator panicked"))??;
-            read.with_context(|| format!("beside a slow initiator, which had {slow} answers"))
+            read.with_context(|| format!("alongside a slow initiator that completed {slow} reads"))
         })
     })
 }

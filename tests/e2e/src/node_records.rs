@@ -29,16 +29,16 @@ fn killed(world: &TargetEnv) -> Result<()> {
     let mut pattern = Pattern::new(3);
     let disk = world.login(&node, PORTAL, &[])?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 0, "a first session resets a unit");
+    ensure!(functions(&node)? == 0, "the first session reset the LUN");
     node.kill()?;
     node.launch()?;
     node.session_again(IQN)?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 1, "the unit was not reset once before the first write");
+    ensure!(functions(&node)? == 1, "the LUN was not reset exactly once before the first write");
     pattern.compare(&disk.device, 1)?;
     node.logout(IQN, PORTAL)?;
     let disk = world.login(&node, PORTAL, &[])?;
     pattern.write(&disk.device, 1)?;
-    ensure!(functions(&node)? == 0, "a logout that left nothing is followed by a reset");
+    ensure!(functions(&node)? == 0, "the LUN was reset after a clean logout");
     node.logout(IQN, PORTAL)
 }

@@ -148,15 +148,19 @@ impl RawInitiator {
         pdu.head[8..14].copy_from_slice(&isid);
         pdu.data = keys.iter().flat_map(|(key, value)| format!("{key}={value}\0").into_bytes()).collect();
         self.send(&pdu)?;
-        let answer = self.receive()?;
+        let response = self.receive()?;
         ensure!(
-            answer.opcode() == LOGIN_RESPONSE,
+            response.opcode() == LOGIN_RESPONSE,
             "opcode {:#04x} instead of a login response",
-            answer.opcode()
+            response.opcode()
         );
-        let status = (answer.head[36], answer.head[37]);
+        let status = (response.head[36], response.head[37]);
         ensure!(status == (0, 0), "login refused with {status:02x?}");
-        ensure!(answer.head[1] & 0x83 == flags & 0x83, "the target stays: flags {:#04x}", answer.head[1]);
+        ensure!(
+            response.head[1] & 0x83 == flags & 0x83,
+            "the target did not advance to the next login stage: flags {:#04x}",
+            response.head[1]
+        );
         Ok(())
     }
 
@@ -237,8 +241,9 @@ impl RawInitiator {
             match pdu.opcode() {
                 DATA_IN if pdu.get(16) == tag => {
                     let at = pdu.get(40) as usize;
-                    let to =
-                        data.get_mut(at..at + pdu.data.len()).context("Data-In beyond what was asked for")?;
+                    let to = data
+                        .get_mut(at..at + pdu.data.len())
+                        .context("Data-In beyond the requested length")?;
                     to.copy_from_slice(&pdu.data);
                     if pdu.head[1] & 1 != 0 {
                         return Ok(CommandResult { status: pdu.head[3], sense: None, data });
@@ -262,9 +267,9 @@ impl RawInitiator {
     /// sends such a reset when it has lost a session with writes in flight.
     pub fn command_despite_resets(&mut self, lun: u8, cdb: &[u8], read_bytes: u32) -> Result<CommandResult> {
         for _ in 0..8 {
-            let answer = self.command(lun, cdb, &[], read_bytes)?;
-            if answer.status != TASK_ABORTED && answer.sense != Some(LUN_RESET_SENSE) {
-                return Ok(answer);
+            let response = self.command(lun, cdb, &[], read_bytes)?;
+            if response.status != TASK_ABORTED && response.sense != Some(LUN_RESET_SENSE) {
+                return Ok(response);
             }
         }
         bail!("LUN {lun} keeps being reset")

@@ -51,8 +51,8 @@ fn pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
         std::fs::write(root.join("etc/drbd.conf"), text)?;
         // The daemon's handlers also need to know the host name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
-        let place = DaemonEnv { namespace: Some(namespace.name().to_owned()), around };
-        let node = Node::start_in(&world.programs, &dir, place)?;
+        let env = DaemonEnv { namespace: Some(namespace.name().to_owned()), around };
+        let node = Node::start_in(&world.programs, &dir, env)?;
         sides.push(ReplicaNode { name: host, node, disk });
     }
     sides.try_into().ok().context("two hosts")
@@ -65,9 +65,9 @@ impl ReplicaNode {
 
     /// Runs a drbdadm command that must succeed, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
-        let said = self.adm(line).output()?;
-        ensure!(said.ok(), "{}: drbdadm {line}: exit code {:?}: {}", self.name, said.code, said.text());
-        Ok(said.stdout)
+        let output = self.adm(line).output()?;
+        ensure!(output.ok(), "{}: drbdadm {line}: exit code {:?}: {}", self.name, output.code, output.text());
+        Ok(output.stdout)
     }
 
     fn begin(&self) -> Result<()> {
@@ -75,9 +75,9 @@ impl ReplicaNode {
         self.ok("up r0").map(drop)
     }
 
-    fn waits_for(&self, what: &str) -> Result<()> {
+    fn wait_for_status(&self, what: &str) -> Result<()> {
         let mut last = String::new();
-        let found = until(SYNC_TIMEOUT, &format!("{} says {what:?}", self.name), || {
+        let found = until(SYNC_TIMEOUT, &format!("{} reports {what:?}", self.name), || {
             last = self.ok("status r0")?;
             Ok(last.contains(what).then_some(()))
         });
@@ -85,9 +85,9 @@ impl ReplicaNode {
     }
 
     fn attach(&self) -> Result<PathBuf> {
-        let said = self.node.plinth(&["attach", "/dev/drbd0"])?.success()?;
-        let device = said.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
-        Ok(device.with_context(|| format!("no loop device in {:?}", said.stdout))?.into())
+        let output = self.node.plinth(&["attach", "/dev/drbd0"])?.success()?;
+        let device = output.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
+        Ok(device.with_context(|| format!("no loop device in {:?}", output.stdout))?.into())
     }
 
     fn detach(&self) -> Result<()> {
@@ -106,7 +106,7 @@ fn moves(world: &TargetEnv) -> Result<()> {
     for side in [&alice, &bob] {
         side.begin()?;
     }
-    alice.waits_for("peer-disk:Inconsistent")?;
+    alice.wait_for_status("peer-disk:Inconsistent")?;
     let status = alice.node.plinth(&["replica", "status", "--json"])?.output()?;
     ensure!(status.stdout.contains("\"encryption\": null"), "without a cluster: {}", status.text());
     alice.ok("primary --force r0")?;
@@ -114,18 +114,21 @@ fn moves(world: &TargetEnv) -> Result<()> {
     make_file_system(&device)?;
     let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
     write(&mounted.at, "first", 1)?;
-    alice.waits_for("peer-disk:UpToDate")?;
+    alice.wait_for_status("peer-disk:UpToDate")?;
     // Cut and restore the link, then kill the peer's daemon.
     world.net.link(false)?;
     let cut = write(&mounted.at, "cut", 2);
     world.net.link(true)?;
     cut?;
-    alice.waits_for("peer-disk:UpToDate")?;
+    alice.wait_for_status("peer-disk:UpToDate")?;
     bob.node.kill()?;
     write(&mounted.at, "killed", 3)?;
     bob.node.launch()?;
-    alice.waits_for("peer-disk:UpToDate")?;
-    ensure!(bob.adm("primary r0").output()?.code == Some(11), "two are primary, and nobody allowed that");
+    alice.wait_for_status("peer-disk:UpToDate")?;
+    ensure!(
+        bob.adm("primary r0").output()?.code == Some(11),
+        "a second primary must be refused without allow-two-primaries"
+    );
     mounted.unmount()?;
     alice.detach()?;
     alice.ok("secondary r0")?;
@@ -136,7 +139,7 @@ fn moves(world: &TargetEnv) -> Result<()> {
     let mounted = MountGuard::new(&device, &world.scratch.join("moves/mounted"))?;
     for (name, byte) in [("first", 1), ("cut", 2), ("killed", 3)] {
         let found = std::fs::read(mounted.at.join(name))?;
-        ensure!(found == vec![byte; 3 << 20], "{name} has another content on the other node");
+        ensure!(found == vec![byte; 3 << 20], "{name} differs on the other node");
     }
     mounted.unmount()?;
     bob.detach()?;
@@ -162,9 +165,9 @@ fn split(world: &TargetEnv) -> Result<()> {
     for side in [&alice, &bob] {
         side.begin()?;
     }
-    alice.waits_for("peer-disk:Inconsistent")?;
+    alice.wait_for_status("peer-disk:Inconsistent")?;
     alice.ok("-- --clear-bitmap new-current-uuid r0")?;
-    bob.waits_for("peer-disk:UpToDate")?;
+    bob.wait_for_status("peer-disk:UpToDate")?;
     for (side, byte) in [(&alice, 1_u8), (&bob, 2)] {
         side.ok("disconnect r0")?;
         side.ok("primary r0")?;
@@ -178,15 +181,15 @@ fn split(world: &TargetEnv) -> Result<()> {
     // Neither node's data is discarded automatically.
     for side in [&alice, &bob] {
         let alone = || Ok((side.ok("cstate r0")? == "StandAlone\n").then_some(()));
-        until(SYNC_TIMEOUT, &format!("{} stands alone", side.name), alone)?;
+        until(SYNC_TIMEOUT, &format!("{} is StandAlone", side.name), alone)?;
     }
     let first = |side: &ReplicaNode| -> Result<u8> { Ok(std::fs::read(&side.disk)?[0]) };
-    ensure!((first(&alice)?, first(&bob)?) == (1, 2), "something was copied");
+    ensure!((first(&alice)?, first(&bob)?) == (1, 2), "data was resynced despite the split brain");
     bob.ok("secondary r0")?;
     bob.ok("-- --discard-my-data connect r0")?;
     alice.ok("connect r0")?;
-    alice.waits_for("peer-disk:UpToDate")?;
-    ensure!((first(&alice)?, first(&bob)?) == (1, 1), "the data of the side that gave in are still there");
+    alice.wait_for_status("peer-disk:UpToDate")?;
+    ensure!((first(&alice)?, first(&bob)?) == (1, 1), "the discarded data was not overwritten");
     alice.ok("secondary r0")?;
     for side in [&bob, &alice] {
         side.ok("down r0")?;

@@ -121,12 +121,12 @@ impl PauseGuard {
     pub fn new(pid: u32) -> Result<Self> {
         TestCommand::new("kill").args(["-STOP", &pid.to_string()]).success()?;
         let stopped = Self(pid);
-        let goes_on = |task: std::fs::DirEntry| {
+        let is_running = |task: std::fs::DirEntry| {
             let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
             stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
         };
         until(DEFAULT_TIMEOUT, "all threads are stopped", || {
-            Ok((!std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().any(goes_on)).then_some(()))
+            Ok((!std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().any(is_running)).then_some(()))
         })?;
         Ok(stopped)
     }
@@ -135,21 +135,21 @@ impl PauseGuard {
 impl Drop for PauseGuard {
     fn drop(&mut self) {
         if let Err(error) = TestCommand::new("kill").args(["-CONT", &self.0.to_string()]).success() {
-            eprintln!("cannot let process {} go on: {error:#}", self.0);
+            eprintln!("cannot resume process {}: {error:#}", self.0);
         }
     }
 }
 
 /// Returns VmRSS from /proc/PID/status, in KiB.
 pub fn resident_kib(pid: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("the daemon is gone")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("the daemon has exited")?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).context("no VmRSS")?;
     line.trim().trim_end_matches("kB").trim().parse().context("VmRSS")
 }
 
 /// User and system time of the process, in clock ticks (10 ms).
 pub fn cpu_ticks(pid: u32) -> Result<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the daemon is gone")?;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the daemon has exited")?;
     // The name in parentheses may contain any character. utime and stime are fields 14 and 15 of the line.
     let after = stat.rsplit_once(") ").context("/proc/PID/stat")?.1;
     let fields: Vec<&str> = after.split(' ').collect();

@@ -19,7 +19,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::target::serves_ipv4_and_ipv6_portals", portals);
     registry.add_on_two_hosts("e2e::target::configuration_survives_kill", configuration);
     registry.add_on_two_hosts("e2e::target::synced_writes_survive_kill", synced);
-    registry.add_on_two_hosts("e2e::target::initiator_resumes_after_restart", goes_on);
+    registry.add_on_two_hosts("e2e::target::initiator_resumes_after_restart", resumes);
     registry.add_on_two_hosts("e2e::target::session_survives_link_outage", link);
     registry.add_on_two_hosts("e2e::target::full_thin_lun_reports_allocation_failure", full_disk);
     registry.add_on_two_hosts("e2e::target::lun_grows_online", grows);
@@ -145,7 +145,10 @@ fn synced(world: &TargetEnv) -> Result<()> {
             let mut client = RawInitiator::login(portal(TARGET), 300 + round, IQN)?;
             client.settle(1)?;
             for n in 0..count {
-                ensure!(client.read(1, n * 8, 8)? == block(n), "block {n} of {count} is not what was synced");
+                ensure!(
+                    client.read(1, n * 8, 8)? == block(n),
+                    "block {n} of {count} differs from what was synced"
+                );
             }
             Ok(())
         })?;
@@ -155,23 +158,23 @@ fn synced(world: &TargetEnv) -> Result<()> {
 }
 
 /// After a restart, a login with the same initiator name and ISID finds the same data and LUN identity.
-fn goes_on(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("goes-on", &[portal(TARGET)], 64 * MIB, "")?;
+fn resumes(world: &TargetEnv) -> Result<()> {
+    let mut target = world.target("resumes", &[portal(TARGET)], 64 * MIB, "")?;
     world.net.inside(|| {
         let mut client = RawInitiator::login(portal(TARGET), 7, IQN)?;
         client.settle(1)?;
         let before = client.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.good()?;
         client.write(1, 0, &block(1))?.good()?;
         target.kill()?;
-        ensure!(client.read(1, 0, 8).is_err(), "a dead target answers");
+        ensure!(client.read(1, 0, 8).is_err(), "a read succeeded after the target was killed");
         target.restart()?;
         let mut again = until(DEFAULT_TIMEOUT, "logging in again", || {
             Ok(RawInitiator::login(portal(TARGET), 7, IQN).ok())
         })?;
         again.settle(1)?;
-        ensure!(again.read(1, 0, 8)? == block(1), "other data");
+        ensure!(again.read(1, 0, 8)? == block(1), "data mismatch");
         let after = again.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.good()?;
-        ensure!(before == after, "the unit has another identity after the restart");
+        ensure!(before == after, "the LUN's identity changed across the restart");
         Ok(())
     })
 }
@@ -187,11 +190,11 @@ fn link(world: &TargetEnv) -> Result<()> {
             // The write is sent while the link is down. TCP delivers it once the link is back.
             let write = scope.spawn(|| -> Result<()> { client.write(1, 8, &block(2))?.good().map(drop) });
             std::thread::sleep(Duration::from_secs(3));
-            ensure!(!write.is_finished(), "a write was answered over a cut link");
+            ensure!(!write.is_finished(), "a write completed while the link was down");
             world.net.link(true)?;
             write.join().map_err(|_| anyhow::anyhow!("the writer panicked"))?
         })?;
-        ensure!(client.read(1, 0, 16)? == [block(1), block(2)].concat(), "other data");
+        ensure!(client.read(1, 0, 16)? == [block(1), block(2)].concat(), "data mismatch");
         Ok(())
     })
 }
@@ -206,10 +209,10 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
         client.settle(1)?;
         let mut written = 0;
         let refused = loop {
-            ensure!(u64::from(written) * 4096 < 64 * MIB, "64 MiB went onto a disk of 16");
-            let answer = client.write(1, written * 8, &block(written))?;
-            if answer.status != 0 {
-                break answer;
+            ensure!(u64::from(written) * 4096 < 64 * MIB, "64 MiB were written to a 16 MiB disk");
+            let result = client.write(1, written * 8, &block(written))?;
+            if result.status != 0 {
+                break result;
             }
             written += 1;
         };
@@ -232,8 +235,8 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
         list[3] = 16;
         list[16..20].copy_from_slice(&8192_u32.to_be_bytes());
         client.command(1, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good()?;
-        client.write(1, written * 8, &block(written))?.good().context("there is room again")?;
-        ensure!(client.read(1, written * 8, 8)? == block(written), "other data");
+        client.write(1, written * 8, &block(written))?.good().context("a write after UNMAP freed space")?;
+        ensure!(client.read(1, written * 8, 8)? == block(written), "data mismatch");
         Ok(())
     })
 }
@@ -244,27 +247,27 @@ fn grows(world: &TargetEnv) -> Result<()> {
     world.net.inside(|| {
         let mut client = RawInitiator::login(portal(TARGET), 10, IQN)?;
         client.settle(1)?;
-        ensure!(capacity(&mut client)? == 64 * MIB, "it does not begin with 64 MiB");
+        ensure!(capacity(&mut client)? == 64 * MIB, "the initial capacity is not 64 MiB");
         std::fs::File::options().write(true).open(&file)?.set_len(96 * MIB)?;
         // SBC-3 4.10: UNIT ATTENTION, CAPACITY DATA HAS CHANGED.
         let sense = until(DEFAULT_TIMEOUT, "the unit attention", || {
-            let answer = client.command(1, &[0; 6], &[], 0)?;
-            Ok((answer.status != 0).then_some(answer.sense))
+            let result = client.command(1, &[0; 6], &[], 0)?;
+            Ok((result.status != 0).then_some(result.sense))
         })?;
         ensure!(sense == Some((6, 0x2a, 9)), "{sense:02x?} instead of CAPACITY DATA HAS CHANGED");
-        ensure!(capacity(&mut client)? == 96 * MIB, "READ CAPACITY does not see it");
+        ensure!(capacity(&mut client)? == 96 * MIB, "READ CAPACITY does not report the new size");
         let last = u32::try_from(96 * MIB / 512 - 8)?;
         client.write(1, last, &block(5))?.good()?;
-        ensure!(client.read(1, last, 8)? == block(5), "other data at the new end");
+        ensure!(client.read(1, last, 8)? == block(5), "data mismatch at the new end");
         let text = target.admin_output(&["--mode", "target", "--op", "show"])?.stdout;
-        ensure!(text.contains("Size: 101 MB"), "tgtadm does not see it:\n{text}");
+        ensure!(text.contains("Size: 101 MB"), "tgtadm does not show the new size:\n{text}");
         Ok(())
     })
 }
 
 fn capacity(client: &mut RawInitiator) -> Result<u64> {
     let data = client.command(1, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.good()?;
-    let Some((last, size)) = data.split_first_chunk::<4>() else { bail!("READ CAPACITY gave nothing") };
-    ensure!(size[..4] == 512_u32.to_be_bytes(), "another block size");
+    let Some((last, size)) = data.split_first_chunk::<4>() else { bail!("READ CAPACITY returned no data") };
+    ensure!(size[..4] == 512_u32.to_be_bytes(), "unexpected block size");
     Ok((u64::from(u32::from_be_bytes(*last)) + 1) * 512)
 }

@@ -64,10 +64,10 @@ fn secrets(world: &TargetEnv) -> Result<()> {
         format!("<target {IQN}>\nbacking-store {disk}\nincominguser joe secretsecret{n:03}\n</target>\n")
     };
     admin.admin(&conf(0), "--update ALL")?.success()?;
-    ensure!(admin.login(1).is_err(), "a target with an account lets everybody in");
+    ensure!(admin.login(1).is_err(), "a target with an account accepted a login without CHAP");
     let (ended, tried) = (AtomicBool::new(false), AtomicU32::new(0));
     std::thread::scope(|scope| -> Result<()> {
-        let knocking = scope.spawn(|| {
+        let login_attempts = scope.spawn(|| {
             while !ended.load(Ordering::Relaxed) {
                 if admin.login(2).is_ok() {
                     return true;
@@ -85,13 +85,13 @@ fn secrets(world: &TargetEnv) -> Result<()> {
             Ok(())
         });
         ended.store(true, Ordering::Relaxed);
-        ensure!(!knocking.join().unwrap_or(true), "somebody got in without CHAP");
+        ensure!(!login_attempts.join().unwrap_or(true), "a login without CHAP succeeded during an update");
         updates
     })?;
-    ensure!(tried.into_inner() > 0, "nobody tried");
+    ensure!(tried.into_inner() > 0, "no login was attempted");
     admin.target.kill()?;
     admin.target.restart()?;
-    ensure!(admin.login(3).is_err(), "after a restart everybody gets in");
+    ensure!(admin.login(3).is_err(), "a login without CHAP succeeded after a restart");
     Ok(())
 }
 
@@ -110,14 +110,14 @@ fn no_space(world: &TargetEnv) -> Result<()> {
         let before = shown(&admin)?;
         let made = admin.tgtadm(&format!("--mode target --op new --tid {tid} -T iqn.2026-11.a:{tid}"))?;
         if !made.ok() {
-            ensure!(shown(&admin)? == before, "it was refused, and is there");
+            ensure!(shown(&admin)? == before, "a refused change took effect");
             refused = Some(made);
             break;
         }
     }
-    let Some(refused) = refused else { anyhow::bail!("a full disk takes everything") };
-    let says = ["No space left on device", "nothing was changed"];
-    ensure!(says.iter().all(|text| refused.stderr.contains(text)), "{}", refused.text());
+    let Some(refused) = refused else { anyhow::bail!("no change was refused although the disk is full") };
+    let expected = ["No space left on device", "nothing was changed"];
+    ensure!(expected.iter().all(|text| refused.stderr.contains(text)), "{}", refused.text());
     let before = shown(&admin)?;
     admin.target.kill()?;
     admin.target.restart()?;
@@ -125,7 +125,10 @@ fn no_space(world: &TargetEnv) -> Result<()> {
     // The file's space is not freed while the file is open.
     drop(file);
     std::fs::remove_file(fill)?;
-    ensure!(admin.tgtadm("--mode target --op new --tid 300 -T iqn.2026-11.a:300")?.ok(), "there is space");
+    ensure!(
+        admin.tgtadm("--mode target --op new --tid 300 -T iqn.2026-11.a:300")?.ok(),
+        "a change failed after space was freed"
+    );
     Ok(())
 }
 
@@ -151,7 +154,7 @@ fn service(world: &TargetEnv) -> Result<()> {
         let end = admin.tgtadm("--op delete --mode system")?;
         ensure!(end.ok(), "{}", end.text());
         admin.target.restart()?;
-        ensure!(admin.login(1).is_err(), "the system is offline until it says otherwise");
+        ensure!(admin.login(1).is_err(), "a login succeeded while the system was offline");
         admin.admin(&conf, "-e")?.success()?;
         let ready = admin.tgtadm("--op update --mode sys --name State -v ready")?;
         ensure!(ready.ok(), "{}", ready.text());
@@ -170,12 +173,16 @@ fn excluded(world: &TargetEnv) -> Result<()> {
     admin.admin(&conf("10.77.0.2"), "--update ALL")?.success()?;
     let mut session = admin.login(1)?;
     session.settle(1)?;
-    let said = admin.admin(&conf("10.77.0.3"), "--update ALL")?.success()?;
-    ensure!(said.stderr.contains("10.77.0.2 may not log in"), "{}", said.text());
+    let output = admin.admin(&conf("10.77.0.3"), "--update ALL")?.success()?;
+    ensure!(
+        output.stderr.contains(&format!("10.77.0.2 to {IQN} is no longer permitted")),
+        "{}",
+        output.text()
+    );
     session.read(1, 0, 1)?;
     admin.admin(&conf("10.77.0.3"), "--update ALL --force")?.success()?;
-    ensure!(session.read(1, 0, 1).is_err(), "the session goes on");
-    ensure!(admin.login(1).is_err(), "the host gets in again");
+    ensure!(session.read(1, 0, 1).is_err(), "the session survived --force");
+    ensure!(admin.login(1).is_err(), "the excluded host logged in again");
     Ok(())
 }
 
@@ -191,7 +198,7 @@ fn dead_files(world: &TargetEnv) -> Result<()> {
     sparse_file(&disk, MIB)?;
     let conf = format!("<target iqn.2026-11.a:new>\nbacking-store {}\n</target>\n", disk.display());
     let done = admin.admin(&conf, "-e")?.output()?;
-    ensure!(!done.timed_out, "it waits for the backing file of {attached}");
+    ensure!(!done.timed_out, "tgt-admin hung on the backing file of {attached}");
     ensure!(done.ok(), "{}", done.text());
     node.launch()?;
     node.plinth(&["detach", attached.trim()])?.success()?;

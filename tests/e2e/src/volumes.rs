@@ -51,17 +51,17 @@ struct StorageNode {
 impl StorageNode {
     fn start(world: &TargetEnv, name: &str) -> Result<StorageNode> {
         let dir = world.scratch.join(name).join("storage");
-        let (etc, folder) = (dir.join("root/etc"), dir.join("disks"));
-        for folder in [&etc.join("tgt"), &etc.join("lvm"), &folder] {
-            std::fs::create_dir_all(folder)?;
+        let (etc, disk_dir) = (dir.join("root/etc"), dir.join("disks"));
+        for subdir in [&etc.join("tgt"), &etc.join("lvm"), &disk_dir] {
+            std::fs::create_dir_all(subdir)?;
         }
         // Start with an empty target, which tgtadm configures.
         std::fs::write(etc.join("tgt/targets.conf"), "")?;
         std::fs::write(
             etc.join("lvm/lvm.conf"),
-            format!("devices {{ scan = [ \"{}\" ] }}\n", folder.display()),
+            format!("devices {{ scan = [ \"{}\" ] }}\n", disk_dir.display()),
         )?;
-        let disks = ["one", "two"].map(|name| folder.join(name));
+        let disks = ["one", "two"].map(|name| disk_dir.join(name));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_MIB << 20))?;
         let storage =
             StorageNode { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
@@ -81,32 +81,37 @@ impl StorageNode {
     /// Runs a command that must succeed with an empty stderr, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
         let mut words = line.split_whitespace();
-        let said = self
+        let output = self
             .node
             .command(words.next().context("an empty line")?)
             .args(words)
             .limit(COMMAND_TIMEOUT)
             .output()?;
-        ensure!(said.ok() && said.stderr.is_empty(), "{line}: exit code {:?}: {}", said.code, said.text());
-        Ok(said.stdout)
+        ensure!(
+            output.ok() && output.stderr.is_empty(),
+            "{line}: exit code {:?}: {}",
+            output.code,
+            output.text()
+        );
+        Ok(output.stdout)
     }
 
     /// Returns the disks that the volume occupies, including the destination of an unfinished move, and whether a move is
     /// running.
-    fn places(&self) -> Result<(Vec<&PathBuf>, bool)> {
-        let said = self.ok("lvs -a --noheadings --segments -o lv_name,devices data")?;
-        let places = self.disks.iter().filter(|disk| said.contains(&format!("{}(", disk.display())));
-        Ok((places.collect(), said.contains("pvmove")))
+    fn used_disks(&self) -> Result<(Vec<&PathBuf>, bool)> {
+        let output = self.ok("lvs -a --noheadings --segments -o lv_name,devices data")?;
+        let used_disks = self.disks.iter().filter(|disk| output.contains(&format!("{}(", disk.display())));
+        Ok((used_disks.collect(), output.contains("pvmove")))
     }
 
     /// Waits until the volume is entirely on the given disk.
     fn moved_to(&self, disk: usize) -> Result<()> {
         let mut last = None;
         let found = until(COMMAND_TIMEOUT, "the volume is on its new disk", || {
-            let (places, is_moving) = self.places()?;
-            let is_there = !is_moving && places == [&self.disks[disk]];
-            last = Some(format!("{places:?}, moving: {is_moving}"));
-            Ok(is_there.then_some(()))
+            let (used_disks, is_moving) = self.used_disks()?;
+            let is_done = !is_moving && used_disks == [&self.disks[disk]];
+            last = Some(format!("{used_disks:?}, moving: {is_moving}"));
+            Ok(is_done.then_some(()))
         });
         found.with_context(|| format!("{last:?}"))
     }
@@ -142,7 +147,7 @@ impl InitiatorNode {
         let disk = world.login(&node, PORTAL, &SESSION_SETTINGS)?;
         ensure!(
             pattern::size(&disk.device)? == VOLUME_SIZES_MIB[0] << 20,
-            "{} has another size",
+            "{} has an unexpected size",
             disk.device.display()
         );
         let log = KernelLog::new()?;
@@ -194,7 +199,7 @@ fn killed(world: &TargetEnv, load_seconds: u64) -> Result<()> {
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // This reads the on-disk metadata, which is the only state while the daemon is down.
-        let (_, is_moving) = storage.places()?;
+        let (_, is_moving) = storage.used_disks()?;
         storage.node.launch()?;
         storage.moved_to(1 - from)?;
         from = 1 - from;
@@ -202,7 +207,7 @@ fn killed(world: &TargetEnv, load_seconds: u64) -> Result<()> {
             return user.finish(load_seconds, VOLUME_SIZES_MIB[0]);
         }
     }
-    anyhow::bail!("each of {MOVE_ATTEMPTS} moves was over before the daemon could be killed")
+    anyhow::bail!("each of {MOVE_ATTEMPTS} moves finished before the daemon could be killed")
 }
 
 /// Attaches a volume and returns its block device under the name that lvm2 uses.
@@ -211,7 +216,7 @@ fn attach(storage: &StorageNode, volume: &str) -> Result<PathBuf> {
     let device = storage.node.plinth(&["attach", &name])?.success()?.stdout;
     for link in [name.clone(), format!("/dev/mapper/data-{volume}")] {
         let found = std::fs::canonicalize(&link).context(link.clone())?;
-        ensure!(found == Path::new(device.trim()), "{link} leads to {}, not to {device}", found.display());
+        ensure!(found == Path::new(device.trim()), "{link} points to {}, not to {device}", found.display());
     }
     Ok(name.into())
 }
@@ -233,9 +238,9 @@ fn grows(world: &TargetEnv) -> Result<()> {
     storage.ok(&format!("lvcreate -y -T -L 8M data/pool {first}"))?;
     storage.ok(&format!("lvcreate -y -s -L 8M -n snap data/lun {first}"))?;
     storage.ok(&format!("pvchange -xn {first}"))?;
-    let said =
+    let output =
         storage.node.command("lvcreate").args("-V 32M -n thin --thinpool data/pool".split(' ')).success()?;
-    ensure!(!said.stderr.contains("protection"), "{}", said.stderr);
+    ensure!(!output.stderr.contains("protection"), "{}", output.stderr);
     // A write that exceeds the pool's free space waits until the pool has been extended.
     let (thin, mut pattern) = (attach(&storage, "thin")?, Pattern::new(2));
     pattern.write(&thin, 20)?;
@@ -249,9 +254,9 @@ fn grows(world: &TargetEnv) -> Result<()> {
     }
     pattern.compare(&snapshot, 14)?;
     let explained = storage.node.plinth(&["status"])?.output()?.stdout;
-    ensure!(explained.contains("grows by 100% when it is 70% full"), "{explained}");
+    ensure!(explained.contains("autoextends by 100% when it is 70% full"), "{explained}");
     storage.ok("lvchange -an data/thin data/pool")?;
-    ensure!(std::fs::symlink_metadata(&thin).is_err(), "{} is left", thin.display());
+    ensure!(std::fs::symlink_metadata(&thin).is_err(), "{} still exists", thin.display());
     storage.ok("lvchange -ay data/thin")?;
     pattern.compare(&attach(&storage, "thin")?, 20)?;
     storage.ok("vgck data").map(drop)
@@ -260,7 +265,7 @@ fn grows(world: &TargetEnv) -> Result<()> {
 fn copies(world: &TargetEnv) -> Result<()> {
     let storage = StorageNode::start(world, "volume-copies")?;
     let is_in_sync = || {
-        until(COMMAND_TIMEOUT, "the images are the same", || {
+        until(COMMAND_TIMEOUT, "the images are in sync", || {
             Ok((field(&storage, "two", "sync_percent")? == "100.00").then_some(()))
         })
     };
@@ -278,7 +283,7 @@ fn copies(world: &TargetEnv) -> Result<()> {
     pattern.compare(&attach(&storage, "two")?, 8)?;
     storage.ok("lvcreate -y -s -L 12M -n before data/two")?;
     Pattern::new(4).write(&attach(&storage, "two")?, 8)?;
-    let said = storage.ok("lvconvert --merge data/before")?;
-    ensure!(said.ends_with("data/two: Merged: 100.00%\n"), "{said}");
+    let output = storage.ok("lvconvert --merge data/before")?;
+    ensure!(output.ends_with("data/two: Merged: 100.00%\n"), "{output}");
     pattern.compare(&attach(&storage, "two")?, 8)
 }

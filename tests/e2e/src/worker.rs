@@ -16,9 +16,9 @@ impl<T: Send + 'static> Worker<T> {
     /// Starts a thread that calls `step` repeatedly. Each call should be short.
     pub fn start(mut state: T, mut step: impl FnMut(&mut T) -> Result<()> + Send + 'static) -> Worker<T> {
         let ends = Arc::new(AtomicBool::new(false));
-        let told = ends.clone();
+        let stop_requested = ends.clone();
         let thread = std::thread::spawn(move || {
-            while !told.load(Ordering::Relaxed) {
+            while !stop_requested.load(Ordering::Relaxed) {
                 step(&mut state)?;
             }
             Ok(state)
@@ -31,7 +31,11 @@ impl<T> Worker<T> {
     /// Stops the thread and returns its state.
     pub fn finish(&mut self) -> Result<T> {
         self.ends.store(true, Ordering::Relaxed);
-        self.thread.take().context("it has ended before")?.join().map_err(|_| anyhow!("a thread panicked"))?
+        self.thread
+            .take()
+            .context("the worker was already stopped")?
+            .join()
+            .map_err(|_| anyhow!("a thread panicked"))?
     }
 }
 
@@ -40,7 +44,7 @@ impl<T> Drop for Worker<T> {
         if self.thread.is_some()
             && let Err(error) = self.finish()
         {
-            eprintln!("a thread of the rig has failed: {error:#}");
+            eprintln!("a worker thread failed: {error:#}");
         }
     }
 }

@@ -1,7 +1,7 @@
-# Makes a machine of its own out of new namespaces, and becomes its init. Of the host it has the programs, to read.
+# Sets up a machine in new namespaces, and becomes its init process. The host's programs are mounted read-only.
 set -eu
 root=$1 name=$2 program=$3
-# The host's /proc is still there, and has the number by which the host knows this process.
+# The host's /proc is still mounted, so it shows this process's PID on the host.
 read -r pid _ </proc/self/stat
 echo "$pid"
 umask 022
@@ -18,7 +18,7 @@ if [ ! -d etc ]; then
     ln -s /proc/self/mounts etc/mtab
     ln -s /run var/run
     ln -s /run/lock var/lock
-    # mount(8) looks for its helpers in /sbin alone.
+    # mount(8) looks for its helpers only in /sbin.
     ln -s /usr/sbin/* sbin
     for helper in mount.gfs2 mount.fuse.gfs2 umount.fuse.gfs2; do ln -sf /usr/local/bin/plinth "sbin/$helper"; done
     : >.local/bin/plinth
@@ -42,7 +42,7 @@ mount -t sysfs -o ro sysfs sys
 mount -t tmpfs -o mode=755 tmpfs run
 mount -t tmpfs -o mode=755 tmpfs dev
 mkdir dev/net dev/pts dev/shm run/lock run/host
-# No disk is among them.
+# Copy only character devices, so that the machine sees none of the host's disks.
 cp -aL /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fuse dev
 cp -aL /dev/net/tun dev/net
 [ ! -e /dev/loop-control ] || cp -aL /dev/loop-control dev

@@ -19,9 +19,9 @@ fn cib([resources, constraints, sections]: [&str; 3], code: i32) -> (String, Str
 
 #[test]
 fn rhcs_cluster_conf_is_preserved_and_gets_node_ids() {
-    let (said, text) = cluster(&[&sample("cluster.conf")], 0);
+    let (output, text) = cluster(&[&sample("cluster.conf")], 0);
     has(&text, &["From before", "name=\"n2\" nodeid=\"2\"", "config_version=\"8\"", "SECRET-of-apc"]);
-    has(&said, &["plinth keygen", "service web"]);
+    has(&output, &["plinth keygen", "service web"]);
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn import_over_existing_cluster_conf_increments_config_version() {
 #[test]
 fn haresources_lines_become_groups() {
     let lines = "n1 drbddisk::r0 Filesystem::/dev/drbd0::/srv::ext4 IPaddr::192.0.2.7/24/eth0:1 nfs\nn2 192.0.2.8 mine::SECRET\n";
-    let (said, text) = cluster(&[&sample("ha.cf"), lines], 3);
+    let (output, text) = cluster(&[&sample("ha.cf"), lines], 3);
     has(
         &text,
         &[
@@ -55,7 +55,7 @@ fn haresources_lines_become_groups() {
             "id=\"group2\" target-role=\"Stopped\"",
         ],
     );
-    has(&said, &["mine: scripts get no arguments", "no device fences n2"]);
+    has(&output, &["mine: scripts cannot take arguments", "no device fences n2"]);
 }
 
 #[test]
@@ -100,8 +100,8 @@ fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
         r#"<rsc_ticket id="t" rsc="address" ticket="a"/>"#,
         r#"<rsc_order id="o" first="box" then="web"/>"#,
     ] {
-        let (said, text) = cib([r#"<bundle id="box"/>"#, constraint, ""], 3);
-        has(&said, &["web is STOPPED", "box: there is no bundle"]);
+        let (output, text) = cib([r#"<bundle id="box"/>"#, constraint, ""], 3);
+        has(&output, &["web is STOPPED", "box: bundle is not supported"]);
         has(&text, &["id=\"web\" target-role=\"Stopped\""]);
     }
     assert!(!cib(["", &rule("50"), ""], 3).1.contains("Stopped"));
@@ -109,10 +109,10 @@ fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
 
 #[test]
 fn unsafe_fence_device_and_its_level_are_not_imported() {
-    let blind = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
+    let no_host_list = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
     let level = r#"<fencing-topology><fencing-level id="f" target="n1" index="1" devices="power,bmc"/></fencing-topology>"#;
-    let (said, text) = cib([blind, "", level], 3);
-    has(&said, &["fence device bmc", "fencing level 1 of n1", "no device fences n1"]);
+    let (output, text) = cib([no_host_list, "", level], 3);
+    has(&output, &["fence device bmc", "fencing level 1 of n1", "no device fences n1"]);
     assert!(!text.contains("bmc") && !text.contains("port=\"1\""), "{text}");
 }
 
@@ -151,10 +151,10 @@ fn replacing_clvmd_preserves_order_constraints() {
 
 #[test]
 fn resource_that_still_runs_the_old_target_is_reported() {
-    let (said, text) = cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
-    has(&said, &["group1-tgt still starts the old target"]);
+    let (output, text) = cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
+    has(&output, &["group1-tgt still starts the old target"]);
     has(&text, &["drbd_resource=\"r0\""]);
     let target = r#"<primitive id="san" class="ocf" provider="heartbeat" type="iSCSITarget">
         <instance_attributes id="s"><nvpair id="s1" name="implementation" value="lio-t"/></instance_attributes></primitive>"#;
-    has(&cib([target, "", ""], 0).0, &["san still drives the old target (lio-t)"]);
+    has(&cib([target, "", ""], 0).0, &["san still controls the old target (lio-t)"]);
 }

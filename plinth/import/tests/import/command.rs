@@ -11,45 +11,45 @@ fn nothing_is_written_without_confirmation() {
     for (input, args, code) in
         [("", &[][..], 1), ("n\n", &[], 1), ("y\n", &["--dry-run"], 0), ("y\n", &["--json"], 0)]
     {
-        assert_eq!(m.answer(input, args).0, code, "{args:?}");
+        assert_eq!(m.run(input, args).0, code, "{args:?}");
         assert!(!m.path("/etc/tgt").exists());
     }
-    let plan: serde_json::Value = serde_json::from_str(&m.answer("", &["--json"]).1).unwrap();
+    let plan: serde_json::Value = serde_json::from_str(&m.run("", &["--json"]).1).unwrap();
     assert_eq!((&plan["read"][0]["kind"], &plan["files"][1]["written"]), (&"lio".into(), &false.into()));
-    assert_eq!(m.answer("y\n", &[]).0, 0);
+    assert_eq!(m.run("y\n", &[]).0, 0);
     assert_eq!(m.path("/etc/tgt/imported-lio.conf").metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
 fn default_paths_are_searched_and_replaced_files_are_backed_up() {
     let m = TestHost::new();
-    has(&m.answer("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
-    for (folder, name) in [
+    has(&m.run("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
+    for (dir, name) in [
         ("/etc/target", "saveconfig.json"),
         ("/etc/tgt", "targets.conf"),
         ("/etc/ha.d", "ha.cf"),
         ("/etc/ha.d", "haresources"),
     ] {
-        m.put(&format!("{folder}/{name}"), sample(name));
+        m.put(&format!("{dir}/{name}"), sample(name));
     }
-    let (code, said) = m.answer("", &["--yes"]);
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = m.run("", &["--yes"]);
+    assert_eq!(code, 0, "{output}");
     assert_eq!(m.text("/etc/tgt/targets.conf.before-import"), sample("targets.conf"));
     has(&m.text("/etc/tgt/targets.conf"), &["example:a>", "include imported-lio.conf"]);
     has(&m.text("/etc/cluster/cluster.conf"), &["192.0.2.200"]);
-    has(&m.answer("", &["--yes"]).1, &["No file has to change."]);
+    has(&m.run("", &["--yes"]).1, &["No files need to change."]);
 }
 
 #[test]
 fn one_invalid_file_aborts_the_whole_import() {
     let lio = sample("saveconfig.json");
-    for (bad, why) in [
-        ("Dear all,\nno file here.\n", "is none of"),
-        ("totem {\n", "has no }"),
+    for (bad, expected) in [
+        ("Dear all,\nno file here.\n", "cannot recognize"),
+        ("totem {\n", "has no closing }"),
         ("<cib><configuration>", "given/1"),
     ] {
         let m = TestHost::new();
-        has(&m.import(&[&lio, bad], 1), &[why, "Nothing was written."]);
+        has(&m.import(&[&lio, bad], 1), &[expected, "Nothing was written."]);
         assert!(!m.path("/etc").exists());
     }
     let wrong = lio.replace("\"size\": 8388608", "\"size\": \"SECRET\"");
@@ -70,11 +70,14 @@ fn encoding_and_line_endings_do_not_affect_import() {
         &["ha.cf", "haresources"],
         &["corosync.conf", "cib.xml"],
     ] {
-        let made = forms.map(|form| {
+        let imports = forms.map(|form| {
             let texts: Vec<Vec<u8>> = names.iter().map(|name| form(&sample(name))).collect();
             plinth_import::rehearse(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>()).0
         });
-        assert!(!made[0].is_empty() && made.iter().all(|files| *files == made[0]), "{names:?}: {made:#?}");
+        assert!(
+            !imports[0].is_empty() && imports.iter().all(|files| *files == imports[0]),
+            "{names:?}: {imports:#?}"
+        );
     }
 }
 

@@ -8,7 +8,7 @@ const BYTES: usize = 1 << 20;
 
 /// Returns the import's output for a disk whose superblock `edit` has modified. Asserts that the import leaves the disk
 /// unchanged.
-fn said_of(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
+fn import_with_superblock(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
     let layout =
         MetadataLayout::new(MetadataLocation::Internal, BYTES as u64, LogStripes::default()).unwrap();
     let flags = SuperblockFlags::CONSISTENT
@@ -19,28 +19,28 @@ fn said_of(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
     block.copy_from_slice(&Superblock { current: 0xabc0, flags, ..Superblock::default() }.encode(&layout));
     edit(block);
     let path = m.put("/srv/r0.img", &disk);
-    let said = m.import(&[&sample("drbd.conf").replace("/srv/r0.img", &path)], code);
+    let output = m.import(&[&sample("drbd.conf").replace("/srv/r0.img", &path)], code);
     assert!(std::fs::read(path).unwrap() == disk);
-    said
+    output
 }
 
 #[test]
 fn metadata_format_and_state_are_detected() {
     let m = TestHost::new();
-    let clean = said_of(&m, |_| {}, 0);
+    let clean = import_with_superblock(&m, |_| {}, 0);
     assert!(
         clean.contains("v08, Consistent, generation 000000000000ABC0") && !clean.contains("unclean"),
         "{clean}"
     );
     has(&m.text("/etc/drbd.conf"), &["SECRET-of-r0"]);
-    has(&said_of(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
-    has(&said_of(&m, |block| block[0x3f] = 0x6d, 3), &["those of DRBD 9 (v09)"]);
-    has(&said_of(&m, |block| block.fill(0), 3), &["there are no metadata"]);
+    has(&import_with_superblock(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
+    has(&import_with_superblock(&m, |block| block[0x3f] = 0x6d, 3), &["found DRBD 9 (v09) metadata"]);
+    has(&import_with_superblock(&m, |block| block.fill(0), 3), &["no metadata found. If the disk has grown"]);
     m.put(
         "/proc/drbd",
         "version: 8.4.11\n43: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n",
     );
-    let used = said_of(&m, |block| block[0x3f] = 0x6c, 0);
+    let used = import_with_superblock(&m, |block| block[0x3f] = 0x6c, 0);
     assert!(used.contains("IN USE by the kernel") && !used.contains("unclean"), "{used}");
 }
 

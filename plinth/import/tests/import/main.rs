@@ -23,31 +23,31 @@ impl TestHost {
         TestHost(tempfile::tempdir().unwrap())
     }
 
-    fn path(&self, place: &str) -> PathBuf {
-        Root::new(self.0.path()).join(place)
+    fn path(&self, name: &str) -> PathBuf {
+        Root::new(self.0.path()).join(name)
     }
 
-    fn put(&self, place: &str, bytes: impl AsRef<[u8]>) -> String {
-        let path = self.path(place);
+    fn put(&self, name: &str, bytes: impl AsRef<[u8]>) -> String {
+        let path = self.path(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, bytes).unwrap();
         path.to_str().unwrap().into()
     }
 
-    fn text(&self, place: &str) -> String {
-        std::fs::read_to_string(self.path(place)).unwrap()
+    fn text(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap()
     }
 
     /// Runs `plinth import` and returns its exit code and combined output.
-    fn answer(&self, input: &str, args: &[&str]) -> (i32, String) {
+    fn run(&self, input: &str, args: &[&str]) -> (i32, String) {
         let args: Vec<String> = ["import"].iter().chain(args).map(|arg| (*arg).into()).collect();
         let (code, out, err) = Terminal::capture(&Root::new(self.0.path()), input, |t| {
             t.variables.insert("__DRBD_NODE__".into(), "n1".into());
             plinth_import::run(&args, t)
         });
-        let said = out + &err;
-        assert!(!said.contains("SECRET"), "{said}");
-        (code, said)
+        let output = out + &err;
+        assert!(!output.contains("SECRET"), "{output}");
+        (code, output)
     }
 
     /// Imports `texts` twice and asserts that the second run changes nothing. Returns the output of the first run.
@@ -55,9 +55,9 @@ impl TestHost {
         let files: Vec<String> =
             texts.iter().enumerate().map(|(at, text)| self.put(&format!("/given/{at}"), text)).collect();
         let args: Vec<&str> = files.iter().map(String::as_str).chain(["--yes"]).collect();
-        let (first, second) = (self.answer("", &args), self.answer("", &args));
+        let (first, second) = (self.run("", &args), self.run("", &args));
         assert_eq!(first.0, code, "{}", first.1);
-        assert!(code == 1 || second.1.ends_with("No file has to change.\n"), "{}", second.1);
+        assert!(code == 1 || second.1.ends_with("No files need to change.\n"), "{}", second.1);
         first.1
     }
 }

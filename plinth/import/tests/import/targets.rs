@@ -43,9 +43,9 @@ fn each_initiator_keeps_its_disks_and_its_password() {
 
 #[test]
 fn unrepresentable_lio_settings_fail_closed() {
-    let (said, text) =
+    let (output, text) =
         lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"][1]["chap_userid"] = "alice".into(), 3);
-    has(&said, &["bob cannot log in", "another password"]);
+    has(&output, &["bob cannot log in", "has a different password elsewhere"]);
     has(&text, &["example:bob/-"]);
 
     let (_, text) = lio(|saved| saved["targets"][1]["tpgs"][0]["enable"] = false.into(), 0);
@@ -54,8 +54,8 @@ fn unrepresentable_lio_settings_fail_closed() {
     let (_, text) = lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"] = serde_json::json!([]), 0);
     has(&text, &["initiator-address none", "initiators none"]);
 
-    let (said, text) = lio(|saved| saved["storage_objects"][0]["wwn"] = "a,initiators=*".into(), 3);
-    has(&said, &["without a comma"]);
+    let (output, text) = lio(|saved| saved["storage_objects"][0]["wwn"] = "a,initiators=*".into(), 3);
+    has(&output, &["must not contain a comma"]);
     assert!(!text.contains("initiators=*"), "{text}");
 
     let merged = |saved: &mut serde_json::Value| {
@@ -63,15 +63,15 @@ fn unrepresentable_lio_settings_fail_closed() {
         saved["targets"][0]["tpgs"].as_array_mut().unwrap().push(other);
         saved["storage_objects"][0]["plugin"] = "ramdisk".into();
     };
-    let (said, text) = lio(merged, 3);
-    has(&said, &["tpg2 and its portals", "LUN 0: there is no /backstores/fileio/boot"]);
+    let (output, text) = lio(merged, 3);
+    has(&output, &["tpg2 and its portals", "LUN 0: storage object /backstores/fileio/boot does not exist"]);
     assert!(!text.contains("3261") && !text.contains("ALL"), "{text}");
 }
 
 #[test]
 fn password_that_cannot_round_trip_is_rejected() {
     let saved = sample("saveconfig.json").replace("SECRET-of-bob", "SECRET/*of*/bob");
-    has(&TestHost::new().import(&[&saved], 1), &["bob has another password"]);
+    has(&TestHost::new().import(&[&saved], 1), &["bob has a different password"]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
 fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
     let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
-    has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: there is no cd/dvd"]);
+    has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: cd/dvd is not supported"]);
     let text = m.text(TGT);
     has(
         &text,
@@ -151,7 +151,7 @@ fn targets_conf_already_served_by_plinth_is_unchanged() {
     let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
     m.put("/var/lib/plinth/instance-id", "");
-    has(&m.answer("", &["--yes"]).1, &["stays as it is", "No file has to change."]);
+    has(&m.run("", &["--yes"]).1, &["is left unchanged", "No files need to change."]);
 }
 
 #[test]
@@ -164,8 +164,8 @@ fn tcmu_runner_rbd_image_keeps_its_client_and_identifiers() {
             saved["targets"][1]["tpgs"][0]["luns"][0]["storage_object"] = "/backstores/user/public".into();
         }
     };
-    let (said, text) = lio(with("rbd/disks/vm1;osd_op_timeout=30;conf=/etc/ceph/far.conf;id=gate"), 0);
-    has(&said, &["osd_op_timeout", "ALL gateways"]);
+    let (output, text) = lio(with("rbd/disks/vm1;osd_op_timeout=30;conf=/etc/ceph/far.conf;id=gate"), 0);
+    has(&output, &["osd_op_timeout", "ALL gateways"]);
     has(&text, &["<backing-store disks/vm1>", "bs-type rbd", "bsopts \"conf=/etc/ceph/far.conf;id=gate\""]);
     has(&text, &["\"TCMU device\"", "rev 0002", "scsi_id d41c6e08-", "naa 6001405d41c6e081b9f4a378c52e0a7f"]);
     for config in ["rbd/vm1", "rbd/disks/vm1@old", "rbd/disks/vm1;id=a:shared=b", "glfs/a@b/c"] {
@@ -178,7 +178,7 @@ fn rbd_image_in_a_dump_is_not_imported_as_a_file() {
     let m = TestHost::new();
     has(
         &m.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
-        &["image of Ceph", "client.admin"],
+        &["treated as a Ceph image", "client.admin"],
     );
     has(
         &m.text(TGT),
@@ -194,8 +194,8 @@ fn cephx_key_is_neither_imported_nor_printed() {
     let m = TestHost::new();
     let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
     m.put(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
-    let (code, said) = m.answer("", &["--yes"]);
-    assert_eq!(code, 3, "{said}");
-    has(&said, &["cephx_key of bsopts is left out"]);
+    let (code, output) = m.run("", &["--yes"]);
+    assert_eq!(code, 3, "{output}");
+    has(&output, &["cephx_key is omitted from bsopts"]);
     has(&m.text(TGT), &["bsopts \"id=gate\"\n"]);
 }

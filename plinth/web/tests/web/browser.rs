@@ -65,11 +65,11 @@ impl Browser {
             "{request} HTTP/1.1\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
         stream.write_all(text.as_bytes()).ok()?;
-        let mut said = Vec::new();
+        let mut received = Vec::new();
         // The server may reset the connection after rejecting a request.
-        let _ = stream.read_to_end(&mut said);
-        let said = String::from_utf8_lossy(&said);
-        let (head, body) = said.split_once("\r\n\r\n")?;
+        let _ = stream.read_to_end(&mut received);
+        let received = String::from_utf8_lossy(&received);
+        let (head, body) = received.split_once("\r\n\r\n")?;
         Some(HttpResponse { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() })
     }
 
@@ -86,10 +86,10 @@ impl Browser {
     }
 
     pub fn login(&self, user: &str) -> Browser {
-        let answer = self.post("session", &json!({ "user": user, "password": PASSWORD }));
-        let with_csrf = self.with("X-Plinth-Csrf", answer.json()["csrf"].as_str().unwrap());
+        let response = self.post("session", &json!({ "user": user, "password": PASSWORD }));
+        let with_csrf = self.with("X-Plinth-Csrf", response.json()["csrf"].as_str().unwrap());
         with_csrf
-            .with("Cookie", &format!("other=ä; {}", answer.header("set-cookie").split(';').next().unwrap()))
+            .with("Cookie", &format!("other=ä; {}", response.header("set-cookie").split(';').next().unwrap()))
     }
 
     /// Polls `what` until the response satisfies `is`.

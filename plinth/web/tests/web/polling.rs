@@ -12,13 +12,13 @@ use crate::rig::TestHost;
 
 #[test]
 fn only_graphs_and_timeline_are_polled_without_viewers() {
-    let mut machine = TestHost::new();
-    let stranger = machine.serve();
-    wait_for("a second look", || machine.node.asked(ListTargets::NAME) >= 2);
+    let mut host = TestHost::new();
+    let anonymous = host.serve();
+    wait_for("a second poll", || host.node.asked(ListTargets::NAME) >= 2);
     for op in ["status", "lock.explain", "volumes.list"] {
-        assert_eq!(machine.node.asked(op), 0, "{op}");
+        assert_eq!(host.node.asked(op), 0, "{op}");
     }
-    let ann = stranger.login("ann");
+    let ann = anonymous.login("ann");
     let history = ann.until("history", |all| all["series"][0]["points"][0].is_array());
     let (series, point) = (&history["series"][0], &history["series"][0]["points"][0]);
     assert_eq!((&series["name"], &series["columns"][4]), (&json!("iqn.t"), &json!("read_us")));
@@ -28,44 +28,44 @@ fn only_graphs_and_timeline_are_polled_without_viewers() {
 
 #[test]
 fn hung_subsystem_is_reported_and_not_polled_again() {
-    let mut machine = TestHost::new();
-    machine.node.hang(&["status", "lock.explain"]);
-    let ann = machine.serve().login("ann");
+    let mut host = TestHost::new();
+    host.node.hang(&["status", "lock.explain"]);
+    let ann = host.serve().login("ann");
     let is_named =
-        |all: &Value| find(&all["problems"], "text", "locks may be old: no answer for").is_object();
+        |all: &Value| find(&all["problems"], "text", "locks may be stale: no reply for").is_object();
     let all = ann.until("overview", |all| is_named(all) && all["targets"][0]["name"] == "iqn.t");
     assert_eq!(all["level"], "warn");
     let refused = ann.post("explain", &json!({ "kind": "locks", "machine": all["machine"] }));
-    assert!(refused.status == 409 && refused.body.contains("no answer"), "{refused:?}");
-    assert_eq!([machine.node.asked("status"), machine.node.asked("lock.explain")], [1, 1]);
-    machine.node.hang(&[]);
+    assert!(refused.status == 409 && refused.body.contains("no reply"), "{refused:?}");
+    assert_eq!([host.node.asked("status"), host.node.asked("lock.explain")], [1, 1]);
+    host.node.hang(&[]);
     ann.until("overview", |all| !is_named(all) && all["machines"][0]["uptime_s"] == 7);
 }
 
 #[test]
 fn overview_lists_hosts_with_pending_data() {
-    let mut machine = TestHost::new();
-    machine.node.hang(&["volumes.list"]);
-    let ann = machine.serve().login("ann");
-    ann.until("overview", |_| machine.node.asked("volumes.list") > 0);
+    let mut host = TestHost::new();
+    host.node.hang(&["volumes.list"]);
+    let ann = host.serve().login("ann");
+    ann.until("overview", |_| host.node.asked("volumes.list") > 0);
     let all = ann.get("overview").json();
     assert_eq!(all["pending"], json!([all["machine"]]));
-    machine.node.hang(&[]);
+    host.node.hang(&[]);
     ann.until("overview", |all| all["pending"] == json!([]));
 }
 
 #[test]
 fn timeline_survives_restart_and_bad_file_does_not_block_login() {
-    let mut machine = TestHost::new();
-    machine.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
-    let ann = machine.serve().login("ann");
-    assert!(machine.folder.path("/var/lib/plinth/web/timeline.unread").exists());
-    ann.until("events", |all| find(&all["events"], "text", "iqn.i has logged in to iqn.t").is_object());
-    let file = machine.folder.path("/var/lib/plinth/web/timeline");
-    wait_for("the file", || std::fs::read_to_string(&file).is_ok_and(|kept| kept.contains("iqn.i")));
-    machine.node.hang(&[ListTargets::NAME]);
-    let events = machine.serve().login("ann").get("events").json();
-    assert!(find(&events["events"], "text", "iqn.i has logged in").is_object(), "{events}");
+    let mut host = TestHost::new();
+    host.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
+    let ann = host.serve().login("ann");
+    assert!(host.folder.path("/var/lib/plinth/web/timeline.unread").exists());
+    ann.until("events", |all| find(&all["events"], "text", "iqn.i logged in to iqn.t").is_object());
+    let file = host.folder.path("/var/lib/plinth/web/timeline");
+    wait_for("the file", || std::fs::read_to_string(&file).is_ok_and(|saved| saved.contains("iqn.i")));
+    host.node.hang(&[ListTargets::NAME]);
+    let events = host.serve().login("ann").get("events").json();
+    assert!(find(&events["events"], "text", "iqn.i logged in").is_object(), "{events}");
 }
 
 fn conf(name: &str, node: &str, storages: &str) -> String {
@@ -80,48 +80,50 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     // This listener accepts connections but never responds.
     let mute = TcpListener::bind("127.0.18.5:0").unwrap();
     let at = |last: u8| Some(SocketAddr::from(([127, 0, 18, last], mute.local_addr().unwrap().port())));
-    let [mut node, mut storage, mut stranger, mut neighbour] = [(); 4].map(|()| TestHost::new());
+    let [mut node, mut storage, mut wrong_key, mut neighbour] = [(); 4].map(|()| TestHost::new());
     node.folder.put(
         "/etc/cluster/cluster.conf",
         conf("own", "127.0.18.1", "127.0.18.2,127.0.18.3,127.0.18.4,127.0.18.5"),
     );
     node.folder.put("/etc/cluster/key", [1; 32]);
     storage.folder.put("/etc/cluster/keys/own", [1; 32]);
-    stranger.folder.put("/etc/cluster/keys/own", [2; 32]);
+    wrong_key.folder.put("/etc/cluster/keys/own", [2; 32]);
     neighbour.folder.put("/etc/cluster/keys/own", [1; 32]);
     neighbour.folder.put("/etc/cluster/cluster.conf", conf("other", "127.0.18.4", "127.0.18.4"));
     neighbour.folder.put("/etc/cluster/key", [3; 32]);
-    for (machine, last) in [(&mut storage, 2), (&mut stranger, 3), (&mut neighbour, 4)] {
-        machine.try_serve("0", at(last)).unwrap();
+    for (host, last) in [(&mut storage, 2), (&mut wrong_key, 3), (&mut neighbour, 4)] {
+        host.try_serve("0", at(last)).unwrap();
     }
     let ann = node.try_serve("0", at(1)).unwrap().login("ann");
-    let says = |all: &Value, name: &str, why: &str| {
-        find(&all["machines"], "name", name)["silent"].as_str().is_some_and(|silent| silent.contains(why))
+    let is_unreachable = |all: &Value, name: &str, reason: &str| {
+        find(&all["machines"], "name", name)["silent"].as_str().is_some_and(|silent| silent.contains(reason))
     };
     let has_target = |all: &Value, name: &str| find(&all["targets"], "machine", name).is_object();
     ann.until("overview", |all| {
         all["machine"] == "127.0.18.1"
             && has_target(all, "127.0.18.2")
             && has_target(all, "127.0.18.4")
-            && says(all, "127.0.18.3", "another one")
-            && says(all, "127.0.18.5", "no answer")
+            && is_unreachable(all, "127.0.18.3", "has a different key")
+            && is_unreachable(all, "127.0.18.5", "no reply")
     });
-    assert_eq!(stranger.node.asked("status"), 0);
+    assert_eq!(wrong_key.node.asked("status"), 0);
     let explain = |name: &str| ann.post("explain", &json!({ "kind": "machine", "machine": name }));
     assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
     assert_eq!(explain("127.0.18.3").status, 503);
-    assert!(explain("127.0.18.4").body.contains("no node of that cluster"));
+    assert!(explain("127.0.18.4").body.contains("not a node of that cluster"));
     // After the key is removed, even a peer that is already connected receives no more status.
     std::fs::remove_file(neighbour.folder.path("/etc/cluster/keys/own")).unwrap();
-    ann.until("overview", |all| says(all, "127.0.18.4", "no key of own") && !has_target(all, "127.0.18.4"));
+    ann.until("overview", |all| {
+        is_unreachable(all, "127.0.18.4", "no key for cluster own") && !has_target(all, "127.0.18.4")
+    });
 
     let has_graph = |all: &Value| find(&all["series"], "machine", "127.0.18.2")["points"][0].is_array();
     ann.until("history", has_graph);
     storage.server = None;
     ann.until("overview", |all| {
         !has_target(all, "127.0.18.2")
-            && find(&all["problems"], "text", "127.0.18.2 does not tell").is_object()
+            && find(&all["problems"], "text", "127.0.18.2 is not reporting its status").is_object()
     });
-    assert!(has_graph(&ann.get("history").json()), "what it has told stays");
+    assert!(has_graph(&ann.get("history").json()), "the history of an unreachable host must be retained");
     assert!(find(&ann.get("events").json()["events"], "machine", "127.0.18.2").is_object());
 }

@@ -66,12 +66,11 @@ pub struct TestHost {
 impl TestHost {
     /// Creates a host with the user ann. The web server is not started yet.
     pub fn new() -> TestHost {
-        let (folder, node) = (TestDir::new(), Arc::<MockNode>::default());
+        let (dir, node) = (TestDir::new(), Arc::<MockNode>::default());
         let control =
-            control::ControlServer::bind(&folder.root().join(control::SOCKET), Arc::clone(&node) as _)
-                .unwrap();
-        users::set(folder.root(), "ann", PASSWORD, None).unwrap();
-        TestHost { server: None, node, _control: control, folder }
+            control::ControlServer::bind(&dir.root().join(control::SOCKET), Arc::clone(&node) as _).unwrap();
+        users::set(dir.root(), "ann", PASSWORD, None).unwrap();
+        TestHost { server: None, node, _control: control, folder: dir }
     }
 
     pub fn try_serve(&mut self, address: &str, peers: Option<SocketAddr>) -> anyhow::Result<Browser> {
@@ -88,9 +87,9 @@ impl TestHost {
 
     /// Runs `plinth web`.
     pub fn web(&self, line: &str, input: &str) -> (i32, String, String) {
-        let words: Vec<String> =
+        let args: Vec<String> =
             ["web"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();
-        tool::Terminal::capture(self.folder.root(), input, |t| plinth_web::run(&words, t))
+        tool::Terminal::capture(self.folder.root(), input, |t| plinth_web::run(&args, t))
     }
 }
 

@@ -74,24 +74,25 @@ impl FioLoad {
     pub fn end(mut self) -> Result<Duration> {
         self.goes_on()?;
         TestCommand::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
-        ensure!(!self.fio.wait(VERIFY_TIMEOUT)?.1, "fio did not end; its log:\n{}", tail(&self.log, 30));
+        ensure!(!self.fio.wait(VERIFY_TIMEOUT)?.1, "fio did not exit; its log:\n{}", tail(&self.log, 30));
         let text = std::fs::read_to_string(&self.log).context("fio's log")?;
-        let place = text.find('{').zip(text.rfind('}')).with_context(|| format!("fio says {text}"))?;
-        let (figures, words) = (&text[place.0..=place.1], [&text[..place.0], &text[place.1 + 1..]].concat());
-        let figures: serde_json::Value = serde_json::from_str(figures).context("fio's figures")?;
+        let json_span = text.find('{').zip(text.rfind('}')).with_context(|| format!("fio reports {text}"))?;
+        let (stats, messages) =
+            (&text[json_span.0..=json_span.1], [&text[..json_span.0], &text[json_span.1 + 1..]].concat());
+        let stats: serde_json::Value = serde_json::from_str(stats).context("fio's statistics")?;
         let mut slowest = None;
-        for job in figures["jobs"].as_array().context("fio reports no jobs")? {
+        for job in stats["jobs"].as_array().context("fio reports no jobs")? {
             ensure!(
-                job["error"] == 0 && !words.contains("verify:"),
-                "fio says {words}, error {}",
+                job["error"] == 0 && !messages.contains("verify:"),
+                "fio reports {messages}, error {}",
                 job["error"]
             );
-            ensure!(job["read"]["total_ios"].as_u64() > Some(0), "fio has compared nothing");
+            ensure!(job["read"]["total_ios"].as_u64() > Some(0), "fio verified nothing");
             for kind in ["read", "write", "sync"] {
                 slowest = slowest.max(job[kind]["lat_ns"]["max"].as_u64());
             }
         }
-        Ok(Duration::from_nanos(slowest.context("fio has no times")?))
+        Ok(Duration::from_nanos(slowest.context("fio reports no latencies")?))
     }
 
     fn start(at: &str, jobs: &[&str], dir: &Path, seconds: u64) -> Result<Self> {
@@ -127,14 +128,14 @@ impl FioLoad {
     /// Waits for fio to exit, and asserts that no I/O or verification failed.
     pub fn finish(mut self, seconds: u64) -> Result<()> {
         let (status, killed) = self.fio.wait(Duration::from_secs(seconds) + VERIFY_TIMEOUT)?;
-        ensure!(!killed, "fio did not end; its log:\n{}", tail(&self.log, 30));
+        ensure!(!killed, "fio did not exit; its log:\n{}", tail(&self.log, 30));
         let text = std::fs::read_to_string(&self.log).context("fio's log")?;
         // Put the reason in the first line of the error, because the summary shows only that line.
-        let telling = |l: &&str| ["verify", "error", "err=", "fio:"].iter().any(|word| l.contains(word));
-        let why = text.lines().find(telling).unwrap_or("no reason");
-        ensure!(status.success(), "fio ended with {status}, {why}:\n{}", tail(&self.log, 30));
+        let is_error = |l: &&str| ["verify", "error", "err=", "fio:"].iter().any(|word| l.contains(word));
+        let reason = text.lines().find(is_error).unwrap_or("no reason");
+        ensure!(status.success(), "fio ended with {status}, {reason}:\n{}", tail(&self.log, 30));
         let bad = text.lines().find(|l| l.contains("verify:") || l.contains("error="));
-        ensure!(bad.is_none(), "fio says {bad:?}");
+        ensure!(bad.is_none(), "fio reports {bad:?}");
         ensure!(text.contains("WRITE: bw="), "fio wrote nothing:\n{text}");
         Ok(())
     }

@@ -84,13 +84,13 @@ impl TargetEnv {
 pub fn only(mut disks: Vec<AttachedDisk>) -> Result<AttachedDisk> {
     match disks.pop() {
         Some(disk) if disks.iter().all(|d| d.device == disk.device) => Ok(disk),
-        last => bail!("not one disk, but {disks:?} and {last:?}"),
+        last => bail!("expected exactly one disk, found {disks:?} and {last:?}"),
     }
 }
 
 /// Waits until the node has a disk in the state `running`.
 pub fn comes_back(node: &Node) -> Result<AttachedDisk> {
-    until(DISK_APPEAR_TIMEOUT, "a disk that runs", || {
+    until(DISK_APPEAR_TIMEOUT, "a running disk", || {
         let disks = node.attached()?;
         Ok(disks.into_iter().find(|d| d.state == "running"))
     })

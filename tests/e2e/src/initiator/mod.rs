@@ -44,16 +44,16 @@ pub struct LoadIntensity {
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    let hardness = registry.options.hardness;
+    let intensity = registry.options.hardness;
     registry.add_on_two_hosts("e2e::initiator::file_system_survives_target_kills", move |world| {
-        survives(world, hardness)
+        survives(world, intensity)
     });
-    registry.add_on_two_hosts("e2e::initiator::io_fails_after_replacement_timeout", gives_up);
+    registry.add_on_two_hosts("e2e::initiator::io_fails_after_replacement_timeout", replacement_timeout);
     registry.add_on_two_hosts("e2e::initiator::multipath_survives_path_loss", move |world| {
-        two_paths(world, hardness)
+        two_paths(world, intensity)
     });
     registry.add_on_two_hosts("e2e::initiator::file_system_survives_daemon_kill", move |world| {
-        daemon_killed(world, hardness)
+        daemon_killed(world, intensity)
     });
     registry.add_on_two_hosts("smoke::initiator", automatic);
     registry.add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck);
@@ -61,7 +61,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 }
 
 /// Kills and restarts the target `kills` times, spread evenly over the load's duration.
-fn survives(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
+fn survives(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     let mut target = world.target("survives", &[portal(TARGET)], 512 * MIB, "")?;
     let node = world.node("survives")?;
     let disk =
@@ -70,15 +70,15 @@ fn survives(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
     make_file_system(&disk.device)?;
     let mounted = MountGuard::new(&disk.device, &world.scratch.join("survives/mnt"))?;
     let mut load = FioLoad::on_files(&mounted.at)?;
-    let pause = Duration::from_secs(hardness.load_seconds) / (hardness.kills + 1);
-    for _ in 0..hardness.kills {
+    let pause = Duration::from_secs(intensity.load_seconds) / (intensity.kills + 1);
+    for _ in 0..intensity.kills {
         std::thread::sleep(pause.saturating_sub(TARGET_DOWNTIME));
         load.goes_on()?;
         target.kill()?;
         std::thread::sleep(TARGET_DOWNTIME);
         target.restart()?;
     }
-    load.end_after(hardness.load_seconds)?;
+    load.end_after(intensity.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     let errors = kernel.errors(&disk.device)?;
@@ -88,9 +88,9 @@ fn survives(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
     check_file_system(&world.scratch.join("survives/lun1.img"))
 }
 
-fn gives_up(world: &TargetEnv) -> Result<()> {
-    let mut target = world.target("gives-up", &[portal(TARGET)], 64 * MIB, "")?;
-    let node = world.node("gives-up")?;
+fn replacement_timeout(world: &TargetEnv) -> Result<()> {
+    let mut target = world.target("replacement-timeout", &[portal(TARGET)], 64 * MIB, "")?;
+    let node = world.node("replacement-timeout")?;
     let disk =
         world.login(&node, PORTAL, &[&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "4")]].concat())?;
     let mut pattern = Pattern::new(1);
@@ -107,7 +107,7 @@ fn gives_up(world: &TargetEnv) -> Result<()> {
             "iflag=direct",
         ])
         .output()?;
-    ensure!(!again.timed_out && !again.ok(), "the next read does not fail at once: {}", again.text());
+    ensure!(!again.timed_out && !again.ok(), "the next read does not fail immediately: {}", again.text());
     target.restart()?;
     node.logout(IQN, PORTAL)?;
     let disk = only(node.login(IQN, PORTAL)?)?;
@@ -115,7 +115,7 @@ fn gives_up(world: &TargetEnv) -> Result<()> {
     node.logout(IQN, PORTAL)
 }
 
-fn two_paths(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
+fn two_paths(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     let _target = world.target("two-paths", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 256 * MIB, "")?;
     let node = world.node("two-paths")?;
     let values = [&NOP_OUT_SETTINGS[..], &[(REPLACEMENT_TIMEOUT_KEY, "3")]].concat();
@@ -149,27 +149,30 @@ fn two_paths(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
         let more = |p: &(String, String, u64)| before.iter().any(|b| b.0 == p.0 && b.2 < p.2);
         Ok(now.iter().all(more).then_some(()))
     })?;
-    load.end_after(hardness.load_seconds)?;
+    load.end_after(intensity.load_seconds)?;
     node.logout(IQN, SECOND_LINK_PORTAL)?;
-    ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk is gone with one of its paths");
+    ensure!(
+        readable(&disk.device, Duration::from_secs(20))?,
+        "the disk is unreadable after logging out of one path"
+    );
     node.logout(IQN, PORTAL)
 }
 
-fn daemon_killed(world: &TargetEnv, hardness: LoadIntensity) -> Result<()> {
+fn daemon_killed(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     let _target = world.target("killed", &[portal(TARGET)], 512 * MIB, "")?;
     let mut node = world.node("killed")?;
     let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
     make_file_system(&disk.device)?;
     let mounted = MountGuard::new(&disk.device, &world.scratch.join("killed/mnt"))?;
     let mut load = FioLoad::on_files(&mounted.at)?;
-    std::thread::sleep(Duration::from_secs(hardness.load_seconds) / 3);
+    std::thread::sleep(Duration::from_secs(intensity.load_seconds) / 3);
     load.goes_on()?;
     node.kill()?;
     std::thread::sleep(TARGET_DOWNTIME);
     node.launch()?;
     let back = comes_back(&node)?;
     ensure!(back.device == disk.device, "{} is {} now", disk.device.display(), back.device.display());
-    load.end_after(hardness.load_seconds)?;
+    load.end_after(intensity.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     node.logout(IQN, PORTAL)?;
@@ -204,7 +207,7 @@ fn automatic(world: &TargetEnv) -> Result<()> {
     node.stop()?;
     node.launch()?;
     let sessions = node.iscsiadm(&["-m", "session"])?;
-    ensure!(sessions.code == Some(21), "a session that nobody asked for: {}", sessions.text());
+    ensure!(sessions.code == Some(21), "a manual node record was logged in at startup: {}", sessions.text());
     Ok(())
 }
 
@@ -237,18 +240,21 @@ fn stuck(world: &TargetEnv) -> Result<()> {
         ensure!(!output.ok() && !output.stderr.is_empty(), "{args:?} against a stuck target: {:?}", output);
     }
     node.logout(IQN, PORTAL).context("a logout from a stuck target")?;
-    ensure!(node.attached()?.is_empty(), "{} is still there", disk.device.display());
+    ensure!(node.attached()?.is_empty(), "{} is still attached", disk.device.display());
     let output = node.iscsiadm(&["-m", "node", "-T", IQN, "-p", PORTAL, "--login"])?;
     ensure!(!output.ok(), "a login to a stuck target: {}", output.text());
     drop(stopped);
     let disk = only(node.login(IQN, PORTAL)?)?;
-    ensure!(readable(&disk.device, Duration::from_secs(20))?, "the target goes on, its disk does not");
+    ensure!(
+        readable(&disk.device, Duration::from_secs(20))?,
+        "the disk is unreadable after the target resumed"
+    );
     node.logout(IQN, PORTAL)
 }
 
 /// Writes a record file with the directory permissions that open-iscsi uses.
 fn put(path: &Path, text: &str) -> Result<()> {
-    let dir = path.parent().context("a folder")?;
+    let dir = path.parent().context("no parent directory")?;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }
@@ -280,12 +286,12 @@ fn taken_over(world: &TargetEnv) -> Result<()> {
 
     let node: Node = world.node("taken-over")?;
     let disk = comes_back(&node)?;
-    ensure!(disk.iqn == THEIRS, "another target: {disk:?}");
+    ensure!(disk.iqn == THEIRS, "unexpected target: {disk:?}");
     ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk cannot be read");
     let line = format!("{PORTAL},1 {THEIRS}\n");
     ensure!(node.iscsiadm_ok(&["-m", "node"])? == line, "-m node does not list the record");
     let known = node.iscsiadm_ok(&["-m", "discovery"])?;
-    ensure!(known == format!("{PORTAL} via sendtargets\n"), "-m discovery says {known:?}");
+    ensure!(known == format!("{PORTAL} via sendtargets\n"), "-m discovery printed {known:?}");
     node.logout(THEIRS, PORTAL)?;
     ensure!(std::fs::read_to_string(&file)? == record, "the record was changed");
     Ok(())

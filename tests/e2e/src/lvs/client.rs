@@ -58,7 +58,7 @@ impl Flow {
         sockopt::set_socket_reuseaddr(&socket, true)?;
         bind(&socket, &from)?;
         let flow = Flow { socket, protocol, from, to };
-        flow.told(connect(&flow.socket, &to).map_err(io::Error::from), "connect")?;
+        flow.with_flow_context(connect(&flow.socket, &to).map_err(io::Error::from), "connect")?;
         Ok(flow)
     }
 
@@ -69,25 +69,26 @@ impl Flow {
         Ok((flow, server))
     }
 
-    fn told<T>(&self, result: io::Result<T>, what: &str) -> Result<T> {
-        let is_late =
+    fn with_flow_context<T>(&self, result: io::Result<T>, what: &str) -> Result<T> {
+        let is_timeout =
             |e: &io::Error| e.kind() == ErrorKind::WouldBlock || e.raw_os_error() == Some(libc::EINPROGRESS);
-        let result = result.map_err(|error| if is_late(&error) { ErrorKind::TimedOut.into() } else { error });
+        let result =
+            result.map_err(|error| if is_timeout(&error) { ErrorKind::TimedOut.into() } else { error });
         result.with_context(|| format!("{:?} from {} to {}: {what}", self.protocol, self.from, self.to))
     }
 
     pub fn send(&self, bytes: &[u8]) -> Result<()> {
-        self.told((&self.socket).write_all(bytes), "send")
+        self.with_flow_context((&self.socket).write_all(bytes), "send")
     }
 
     /// Reads the server's report line and the data that follows it.
-    fn hear_with(&self, more: usize) -> Result<(ServerReply, Vec<u8>)> {
+    fn receive_with_data(&self, more: usize) -> Result<(ServerReply, Vec<u8>)> {
         let mut buffer = vec![0; 256 + more];
-        let length = self.told((&self.socket).read(&mut buffer), "wait for the answer")?;
+        let length = self.with_flow_context((&self.socket).read(&mut buffer), "wait for the reply")?;
         let line = buffer[..length].split(|byte| *byte == b'\n').next().unwrap_or_default();
         let text = String::from_utf8_lossy(line);
         let [server, peer, own, client] = text.split(' ').collect::<Vec<_>>()[..] else {
-            bail!("{} gets {text:?} from {}", self.from, self.to)
+            bail!("{} received the invalid reply {text:?} from {}", self.from, self.to)
         };
         let (server, peer, own, client) = (server.parse()?, peer.parse()?, own.parse()?, client.parse().ok());
         Ok((
@@ -97,7 +98,7 @@ impl Flow {
     }
 
     pub fn hear(&self) -> Result<ServerReply> {
-        Ok(self.hear_with(0)?.0)
+        Ok(self.receive_with_data(0)?.0)
     }
 
     pub fn who(&self) -> Result<ServerReply> {
@@ -109,21 +110,22 @@ impl Flow {
     pub fn echo(&self, bytes: usize) -> Result<ServerReply> {
         let sent = pattern(bytes);
         self.send(&sent)?;
-        let (said, back) = self.hear_with(bytes).with_context(|| format!("a datagram of {bytes} bytes"))?;
+        let (reply, back) =
+            self.receive_with_data(bytes).with_context(|| format!("a datagram of {bytes} bytes"))?;
         ensure!(
             back == sent,
-            "of a datagram of {bytes} bytes to {}, {} others come back",
+            "a datagram of {bytes} bytes to {} was echoed as {} different bytes",
             self.to,
             back.len()
         );
-        Ok(said)
+        Ok(reply)
     }
 
     /// Reads and verifies the next `bytes` bytes of a download, at offset `before`.
     pub fn take(&self, before: usize, bytes: usize) -> Result<()> {
         let mut got = vec![0; bytes];
-        self.told((&self.socket).read_exact(&mut got), "download")?;
-        ensure!(got == pattern(before + bytes)[before..], "a download from {} is changed", self.to);
+        self.with_flow_context((&self.socket).read_exact(&mut got), "download")?;
+        ensure!(got == pattern(before + bytes)[before..], "a download from {} is corrupt", self.to);
         Ok(())
     }
 
@@ -134,11 +136,11 @@ impl Flow {
 
     pub fn upload(self, bytes: usize) -> Result<()> {
         self.send(format!("put {bytes}\n").as_bytes())?;
-        self.told((&self.socket).read_exact(&mut [0; 3]), "begin to upload")?;
+        self.with_flow_context((&self.socket).read_exact(&mut [0; 3]), "begin to upload")?;
         self.send(&pattern(bytes))?;
-        let mut said = String::new();
-        self.told((&self.socket).read_to_string(&mut said), "upload")?;
-        ensure!(said == "whole\n", "of an upload to {} the server says {said:?}", self.to);
+        let mut reply = String::new();
+        self.with_flow_context((&self.socket).read_to_string(&mut reply), "upload")?;
+        ensure!(reply == "whole\n", "after an upload to {}, the server replied {reply:?}", self.to);
         Ok(())
     }
 }

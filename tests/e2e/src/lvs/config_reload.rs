@@ -31,9 +31,9 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
     becomes("the director has the address", &true, || rig.net.has_vip(1))?;
     let more = || Ok(rig.net.run(Host::Director(1), "ip -4 address show eth0")?.matches("inet ").count());
     becomes("its addresses", &21, more)?;
-    becomes("lines that say so", &20, || director.said(&["vrrp: ", ": MASTER"]))?;
+    becomes("log lines for MASTER transitions", &20, || director.said(&["vrrp: ", ": MASTER"]))?;
     step("a service is added", || {
-        let (load, said) = (ConnectionLoad::start(&[web], 40)?, director.said(&["vrrp: "])?);
+        let (load, vrrp_lines) = (ConnectionLoad::start(&[web], 40)?, director.said(&["vrrp: "])?);
         let mut datagrams = Worker::start(Flow::open(Udp, 1, names)?, |flow| {
             std::thread::sleep(std::time::Duration::from_millis(1));
             flow.who().map(drop)
@@ -43,12 +43,12 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
             CONFIG_FILE,
             &(file(&SERVERS) + &virtual_server(secure, ForwardingMethod::Route, "", &[1, 2], "weight 0")),
         )?;
-        same("who answers with weight 0", &knock(Tcp, 1, secure)?, &None)?;
+        same("the server chosen if all weights are 0", &knock(Tcp, 1, secure)?, &None)?;
         load.is_whole()?;
         step("no datagram is lost", || datagrams.finish())?;
-        same("lines of VRRP in the log", &director.said(&["vrrp: "])?, &said)
+        same("VRRP log lines", &director.said(&["vrrp: "])?, &vrrp_lines)
     })?;
-    step("a server leaves the file under 200 downloads", || {
+    step("a server is removed from the file during 200 downloads", || {
         // More than a client buffers before it reads.
         const BYTES: usize = 300_000;
         let begin = |client| {
@@ -72,9 +72,10 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
     ];
     for (text, n) in bad.iter().zip(1..) {
         director.write(CONFIG_FILE, text)?;
-        let said = director.run("plinth lvs reload", "")?;
-        let line = said.text().split(&format!("{CONFIG_FILE}:")).nth(1).and_then(|rest| rest.chars().next());
-        ensure!(!said.ok() && line.is_some_and(|c| c.is_ascii_digit()), "bad file {n}: {said:?}");
+        let output = director.run("plinth lvs reload", "")?;
+        let line =
+            output.text().split(&format!("{CONFIG_FILE}:")).nth(1).and_then(|rest| rest.chars().next());
+        ensure!(!output.ok() && line.is_some_and(|c| c.is_ascii_digit()), "bad file {n}: {output:?}");
         same(
             "the table and the addresses after a bad file",
             &(&director.ok("ipvsadm -S -n")?, more()?),
@@ -96,21 +97,21 @@ pub fn hands(rig: &mut LvsFixture) -> Result<()> {
     };
     director.take("ldirectord.cf", &file(3))?;
     director.weighs(web, [Some(1), Some(1), Some(1), None])?;
-    step("a server is deleted by hand", || {
+    step("a server is deleted manually", || {
         director.ok(&format!("ipvsadm -d -t {web} -r {}", ForwardingMethod::Route.server(1, web)))?;
         let enough = rig.state(2).checks + 3;
         becomes("three rounds", &true, || Ok(rig.state(2).checks >= enough))?;
         same("new connections", &spread(Tcp, 8, web)?, &[0, 4, 4, 0])?;
         has(&director.status()?, &["deleted"])
     })?;
-    step("the file changes, and is read by itself", || {
+    step("the file changes and is reloaded automatically", || {
         director.write("ldirectord.cf", &file(4))?;
         director.weighs(web, [Some(1); 4])
     })?;
     for command in [format!("ipvsadm -D -t {web}"), "ipvsadm -C".into()] {
         step(&command, || {
             director.ok(&command)?;
-            has(&director.status()?, &["by hand"])?;
+            has(&director.status()?, &["deleted manually"])?;
             director.ok("plinth lvs reload")?;
             director.weighs(web, [Some(1); 4])?;
             same("new connections", &spread(Tcp, 8, web)?, &[2; 4])
@@ -146,7 +147,7 @@ pub fn unloaded(rig: &mut LvsFixture) -> Result<()> {
     for (signal, count) in ["USR1", "USR2", "RTMIN+2"].into_iter().zip(1..) {
         let kill = format!("kill -{signal} {}", director.node.pid()?);
         testkit::command::TestCommand::new("bash").args(["-c", &kill]).success()?;
-        becomes("ignored signals", &count, || director.said(&["ignoring signal"]))?;
+        becomes("ignored signals", &count, || director.said(&["ignoring a signal"]))?;
     }
     director.weighs(mail, first)
 }

@@ -55,15 +55,15 @@ impl Director {
         run.input(input).output()
     }
 
-    fn fed(&self, command: &str, input: &str) -> Result<String> {
+    fn run_with_input(&self, command: &str, input: &str) -> Result<String> {
         let output = self.run(command, input)?;
-        ensure!(output.ok(), "`{command}` ends with {:?}: {}", output.code, output.text());
+        ensure!(output.ok(), "`{command}` exited with {:?}: {}", output.code, output.text());
         Ok(output.stdout)
     }
 
     /// Runs a command that must succeed, and returns its stdout.
     pub fn ok(&self, command: &str) -> Result<String> {
-        self.fed(command, "")
+        self.run_with_input(command, "")
     }
 
     /// Loads rules in the format that `ipvsadm -S` prints.
@@ -71,7 +71,7 @@ impl Director {
         let output = self.run("ipvsadm -R", rules)?;
         ensure!(
             output.ok() && output.text().is_empty(),
-            "`ipvsadm -R` ends with {:?}: {}",
+            "`ipvsadm -R` exited with {:?}: {}",
             output.code,
             output.text()
         );
@@ -124,7 +124,7 @@ impl Director {
 
     /// Waits for a log line that contains all of `words`.
     pub fn says(&self, words: &[&str]) -> Result<()> {
-        becomes(&format!("a line of the log with {words:?}"), &true, || Ok(self.said(words)? > 0))
+        becomes(&format!("a log line with {words:?}"), &true, || Ok(self.said(words)? > 0))
     }
 
     pub fn metrics(&self) -> Result<String> {

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A director for direct routing, as init scripts and shell checks have it.
+# A director for direct routing, in the style of a traditional init script with shell health checks.
 VIP=10.1.0.77
 RULES=$PLINTH_ROOT/etc/ipvsadm.rules
 case "$1" in

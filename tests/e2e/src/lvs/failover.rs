@@ -15,8 +15,8 @@ use super::net::{Address, FLOATING_ADDRESSES, FULL_NAT_SOURCE, Family, Host, SER
 use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service, virtual_server};
 use super::{becomes, same, step};
 
-fn address(way: ForwardingMethod) -> SocketAddr {
-    VIP.at(Family::V4, [53, 80, 443, 8080][way as usize])
+fn address(method: ForwardingMethod) -> SocketAddr {
+    VIP.at(Family::V4, [53, 80, 443, 8080][method as usize])
 }
 
 /// The persistent service, which is also used to measure the outage.
@@ -38,9 +38,10 @@ pub fn instance(priority: u8, seconds: f32) -> String {
 fn services() -> String {
     // The source address of full NAT also floats.
     let group = format!("local_address_group moving {{\n{}\n}}\n", FULL_NAT_SOURCE.ip(Family::V4));
-    let more = |way| if way == ForwardingMethod::FullNat { "laddr_group_name moving" } else { "" };
-    let tcp =
-        FORWARDING_METHODS.map(|way| virtual_server(address(way), way, more(way), &SERVERS, "")).concat();
+    let more = |method| if method == ForwardingMethod::FullNat { "laddr_group_name moving" } else { "" };
+    let tcp = FORWARDING_METHODS
+        .map(|method| virtual_server(address(method), method, more(method), &SERVERS, ""))
+        .concat();
     group
         + &tcp
         + &virtual_server(
@@ -61,7 +62,7 @@ pub fn by_vrrp(rig: &mut LvsFixture) -> Result<()> {
         rig.director(id)
             .take("keepalived.conf", &[sync, &instance(priority, seconds), &services()].concat())?;
     }
-    accidents(rig, &format!("VRRP each {seconds} s"))
+    run_failures(rig, &format!("VRRP each {seconds} s"))
 }
 
 /// A power switch that only kills the daemon, which is all that the cluster can observe.
@@ -117,24 +118,27 @@ pub fn by_cluster(rig: &mut LvsFixture) -> Result<()> {
     let location = format!("<location rsc=\"director\" node=\"{first}\" score=\"1000\"/>");
     // The agent starts only on a node that has a table.
     for id in [1, 2] {
-        let folder = rig.dir.join(format!("{id}/root/etc/plinth/lvs"));
-        std::fs::create_dir_all(&folder)?;
-        std::fs::write(folder.join("keepalived.conf"), services())?;
+        let dir = rig.dir.join(format!("{id}/root/etc/plinth/lvs"));
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(dir.join("keepalived.conf"), services())?;
     }
     cluster(rig, &format!("<group id=\"director\">\n{group}</group>\n{location}"))?;
-    accidents(rig, "the cluster")
+    run_failures(rig, "the cluster")
 }
 
 /// Waits until director `id` has the address, no ARP entry points to the other director, and the other (if alive) has released
 /// it.
-fn leads(rig: &LvsFixture, id: u8, other_lives: bool) -> Result<()> {
+fn wait_for_master(rig: &LvsFixture, id: u8, other_is_alive: bool) -> Result<()> {
     becomes(&format!("director {id} has the address, and the other one"), &(true, false), || {
-        Ok((rig.net.has_vip(id)?, rig.net.is_sent_to(3 - id)? || (other_lives && rig.net.has_vip(3 - id)?)))
+        Ok((
+            rig.net.has_vip(id)?,
+            rig.net.is_sent_to(3 - id)? || (other_is_alive && rig.net.has_vip(3 - id)?),
+        ))
     })
 }
 
 /// Waits until a director counts `count` active connections for each service.
-fn knows(rig: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
+fn wait_for_connections(rig: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
     becomes(&format!("active connections of director {id}"), &vec![u64::from(count); services.len()], || {
         let listing = rig.director(id).list("")?;
         Ok(services
@@ -144,7 +148,7 @@ fn knows(rig: &LvsFixture, id: u8, services: &[SocketAddr], count: u16) -> Resul
     })
 }
 
-fn accidents(rig: &mut LvsFixture, by: &str) -> Result<()> {
+fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
     let (services, count) = (FORWARDING_METHODS.map(address), if rig.world.runs > 1 { 2000 } else { 500 });
     becomes("all addresses of director 1", &FLOATING_ADDRESSES.len(), || {
         let own = rig.net.run(Host::Director(1), "ip -4 address show")?;
@@ -153,25 +157,25 @@ fn accidents(rig: &mut LvsFixture, by: &str) -> Result<()> {
             .filter(|(address, _)| own.contains(&format!(" {}/", address.ip(Family::V4))))
             .count())
     })?;
-    leads(rig, 1, true)?;
+    wait_for_master(rig, 1, true)?;
     let (probe, load) = (OutageProbe::start(names())?, ConnectionLoad::start(&services, count)?);
-    let faithful = || (1..=6).map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>();
-    let mut theirs = faithful()?;
-    theirs.reverse();
+    let persistent_servers = || (1..=6).map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>();
+    let mut expected = persistent_servers()?;
+    expected.reverse();
     let mut table =
         format!("lvs: {by} on {}, {count} connections each by NAT, DR, TUN and full NAT", rig.path.name());
-    let mut after = |rig: &LvsFixture, what: &str, id: u8, other_lives: bool| {
-        leads(rig, id, other_lives)?;
+    let mut after = |rig: &LvsFixture, what: &str, id: u8, other_is_alive: bool| {
+        wait_for_master(rig, id, other_is_alive)?;
         load.is_whole()?;
         write!(table, "\n       {what:<10} silent for {:>5} ms, 0 lost", probe.silence()?.as_millis())?;
         // Reverse the order, so that rescheduling would assign different servers.
         let found = (1..=6).rev().map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>()?;
-        same("the servers of persistent clients", &found, &theirs)?;
+        same("the servers of persistent clients", &found, &expected)?;
         services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))
     };
-    for accident in ["kill -9", "power off"].into_iter().cycle().take(2 * rig.world.runs as usize) {
-        step(accident, || {
-            knows(rig, 2, &services, count)?;
+    for failure in ["kill -9", "power off"].into_iter().cycle().take(2 * rig.world.runs as usize) {
+        step(failure, || {
+            wait_for_connections(rig, 2, &services, count)?;
             becomes("templates of director 2", &7, || {
                 Ok(rig
                     .director(2)
@@ -182,16 +186,16 @@ fn accidents(rig: &mut LvsFixture, by: &str) -> Result<()> {
                     .sum::<u64>())
             })?;
             probe.silence()?;
-            if accident == "power off" {
+            if failure == "power off" {
                 rig.net.unplug(1)?;
             }
             rig.daemon(1).kill()?;
-            after(rig, accident, 2, false)
+            after(rig, failure, 2, false)
         })?;
-        step(format!("the return after {accident}"), || {
+        step(format!("the return after {failure}"), || {
             // Open connections that the first director has never seen.
             let later = services.iter().map(|&to| Flow::served(Tcp, 7, to)).collect::<Result<Vec<_>>>()?;
-            if accident == "power off" {
+            if failure == "power off" {
                 rig.net.reboot(1)?;
                 std::fs::remove_dir_all(rig.daemon(1).root().join("run"))?;
             }
@@ -216,7 +220,7 @@ pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
         rig.director(id).ok(&format!("ipvsadm --start-daemon {role} --mcast-interface eth1 --syncid 7"))?;
     }
     let _before = ConnectionLoad::start(&[web], 10)?;
-    knows(rig, 2, &[web], 10)?;
+    wait_for_connections(rig, 2, &[web], 10)?;
     let first = Address::director(1).ip(Family::V4).to_string();
     super::has(&rig.director(2).status()?, &[&first])?;
     let chain = "chain forward { type filter hook forward priority 0; udp dport 8848 drop; }";
@@ -226,7 +230,7 @@ pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
         rig.director(id).says(&["WARN", "lvs: ", &Address::director(other).ip(Family::V4).to_string()])?;
     }
     let age = rig.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])?;
-    ensure!(age > 1.0, "the metrics say that the other director was heard {age} s ago");
+    ensure!(age > 1.0, "the metrics report that the other director was last seen {age} s ago");
     rig.net.nft(Host::Router, "delete table bridge block")?;
-    knows(rig, 2, &[web], 20)
+    wait_for_connections(rig, 2, &[web], 20)
 }

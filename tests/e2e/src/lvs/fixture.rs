@@ -57,7 +57,7 @@ impl<'a> LvsFixture<'a> {
     pub fn make(world: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
         let dir = world.scratch.at().to_owned();
         // Paths other than XDP get frames as containers send them: merged and without checksums.
-        let net = LvsNetwork::make(path == ForwardingPath::Xdp).context("cannot make the network")?;
+        let net = LvsNetwork::make(path == ForwardingPath::Xdp).context("cannot create the network")?;
         net.host(Host::Clients).enter()?;
         let mut rig = LvsFixture { world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
         for id in SERVERS {
@@ -76,9 +76,8 @@ impl<'a> LvsFixture<'a> {
             self.net.add_director()?;
         }
         let namespace = self.net.host(Host::Director(id)).name().to_owned();
-        let place =
-            DaemonEnv { namespace: Some(namespace.clone()), around: around.map(str::to_owned).into() };
-        let node = Node::start_in(&self.world.programs, &self.dir.join(id.to_string()), place)?;
+        let env = DaemonEnv { namespace: Some(namespace.clone()), around: around.map(str::to_owned).into() };
+        let node = Node::start_in(&self.world.programs, &self.dir.join(id.to_string()), env)?;
         self.directors.push(Director { node, namespace });
         self.director(id).ok(&format!("plinth lvs path --{}", self.path.name())).map(drop)
     }
@@ -105,8 +104,8 @@ impl<'a> LvsFixture<'a> {
             programs == if path == ForwardingPath::Xdp { 2 } else { 0 },
             "not on {path:?}:\n{links}{status}"
         );
-        let places: &[&str] = if path == ForwardingPath::Packet { &["Path"] } else { &["eth0", "eth1"] };
-        places.iter().try_for_each(|place| super::has(&status, &[&format!("{place}: {}", path.name())]))
+        let labels: &[&str] = if path == ForwardingPath::Packet { &["Path"] } else { &["eth0", "eth1"] };
+        labels.iter().try_for_each(|label| super::has(&status, &[&format!("{label}: {}", path.name())]))
     }
 
     /// Returns a real server's counters and settings.

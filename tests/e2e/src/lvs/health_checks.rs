@@ -41,7 +41,7 @@ pub fn lives(rig: &mut LvsFixture) -> Result<()> {
         rig.director(1).says(&["lvs: ", &format!("TCP {web}"), &third, "is down", "refused"])?;
         rig.director(1).says(&["lvs: ", &format!("UDP {names}"), "is down"])?;
         has(&rig.director(1).status()?, &[&third, "down"])?;
-        step("a client of UDP that keeps its port", || resolver.who())?;
+        step("a UDP client that keeps its port", || resolver.who())?;
         same("new connections", &spread(Tcp, 30, web)?, &[15, 15, 0, 0])
     })?;
     step("reloads, and a new daemon, while it is dead", || {
@@ -60,7 +60,7 @@ pub fn lives(rig: &mut LvsFixture) -> Result<()> {
         same("new connections", &spread(Tcp, 30, web)?, &[10, 10, 10, 0])
     })?;
     step("it is drained", || drained(rig))?;
-    step("all are sick", || {
+    step("all servers fail their checks", || {
         (1..=3).for_each(|id| rig.state(id).fails_each = 1);
         rig.director(1).weighs(web, [None, None, None, Some(1)])?;
         rig.director(1).says(&["lvs: ", "is down", "503"])?;
@@ -100,9 +100,9 @@ pub fn rhythm(rig: &mut LvsFixture) -> Result<()> {
     let rounds = 20 * u64::from(rig.world.runs.min(5));
     becomes("enough checks", &true, || Ok(SERVERS.into_iter().all(|id| rig.state(id).checks >= rounds)))?;
     // However slow the host is, 500 services must not check a server more often than one service would.
-    let (made, most) = (rig.state(2).checks, began.elapsed().as_millis() as u64 / INTERVAL_MS + 2);
-    ensure!(made <= most, "a server was checked {made} times in {most} intervals");
-    same("lines that say that a server is down", &rig.director(1).said(&["is down"])?, &0)?;
+    let (checks, intervals) = (rig.state(2).checks, began.elapsed().as_millis() as u64 / INTERVAL_MS + 2);
+    ensure!(checks <= intervals, "a server was checked {checks} times in {intervals} intervals");
+    same("log lines that report a server as down", &rig.director(1).said(&["is down"])?, &0)?;
     same("new connections", &spread(Tcp, 8, address(499))?, &[2; 4])?;
     rig.state(1).fails_each = 1;
     [0, 499]

@@ -26,11 +26,12 @@ pub fn changes(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
-            FORWARDING_METHODS.map(|way| (way, Address::pool(way as u8 + 1).at(family, 80)))
+            FORWARDING_METHODS.map(|method| (method, Address::pool(method as u8 + 1).at(family, 80)))
         })
     };
-    let rules = all()
-        .flat_map(|(way, to)| [Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", way, &EQUAL_WEIGHTS)));
+    let rules = all().flat_map(|(method, to)| {
+        [Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", method, &EQUAL_WEIGHTS))
+    });
     rig.director(1).restore(&rules.collect::<String>())?;
     let services: Vec<_> = all().map(|(_, address)| address).collect();
     let load = ConnectionLoad::start(&services, 4)?;
@@ -42,18 +43,18 @@ pub fn changes(rig: &mut LvsFixture) -> Result<()> {
             services.iter().try_for_each(|&to| Flow::open(Udp, 1, to)?.echo(1000).map(drop))
         })
     };
-    change("the neighbours are forgotten", &|| rig.net.ip(DIRECTOR, "neigh flush all\n"))?;
-    change("a server has another network card", &|| {
+    change("the neighbour cache is flushed", &|| rig.net.ip(DIRECTOR, "neigh flush all\n"))?;
+    change("a server's MAC address changes", &|| {
         rig.net.sysctl(Host::Server(2), "ipv4/conf/eth0/arp_notify=1 ipv6/conf/eth0/ndisc_notify=1")?;
         rig.net.ip(Host::Server(2), "link set eth0 address 02:00:00:00:02:99\n")
     })?;
     change("reverse paths are checked", &|| rig.net.sysctl(DIRECTOR, "ipv4/conf/all/rp_filter=1"))?;
     change("a firewall tracks connections", &|| rig.net.nft(DIRECTOR, FIREWALL))?;
-    change("the director has another card", &|| {
+    change("the director's MAC address changes", &|| {
         rig.net.sysctl(DIRECTOR, "ipv4/conf/eth1/arp_notify=1 ipv6/conf/eth1/ndisc_notify=1")?;
         rig.net.ip(DIRECTOR, "link set eth1 address 02:00:00:00:02:98\n")
     })?;
-    change("the card is put into a bridge", &|| {
+    change("the interface joins a bridge", &|| {
         let own = [Address::director(1), super::net::GATEWAY].map(|address| address.on("br0")).concat();
         let bridge = "link add br0 address 02:00:00:00:02:98 up type bridge mcast_snooping 0\n";
         rig.net.ip(DIRECTOR, &format!("{bridge}{own}link set eth1 master br0\naddress flush dev eth1\n"))
@@ -65,11 +66,13 @@ pub fn own_clients(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     // Servers reply from an address that the director also has. ip_vs needs the same setting.
     rig.net.sysctl(DIRECTOR, "ipv4/conf/all/accept_local=1")?;
-    for (family, way) in FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|way| (family, way))) {
-        let (from, to) = (Address::director(1).at(family, 0), Address::pool(way as u8 + 1).at(family, 80));
+    for (family, method) in
+        FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|method| (family, method)))
+    {
+        let (from, to) = (Address::director(1).at(family, 0), Address::pool(method as u8 + 1).at(family, 80));
         rig.director(1)
-            .restore(&[Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", way, &[1])).concat())?;
-        step(format!("{way:?}"), || {
+            .restore(&[Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", method, &[1])).concat())?;
+        step(format!("{method:?}"), || {
             rig.net.inside(DIRECTOR, || {
                 Flow::between(Udp, from, to)?.echo(1000)?;
                 Flow::between(Tcp, from, to)?.download(200_000)?;
@@ -92,10 +95,12 @@ pub fn full(rig: &mut LvsFixture) -> Result<()> {
     )?;
     let load = ConnectionLoad::start(&[web], 40)?;
     (1..=500).try_for_each(|client| Flow::open(Udp, client, web)?.send(b"who\n"))?;
-    becomes("the status says that room lacks", &true, || Ok(director.status()?.contains("no room")))?;
+    becomes("the status reports a full table", &true, || {
+        Ok(director.status()?.contains("the table was full"))
+    })?;
     load.is_whole()?;
     let entries = director.list("-c")?.0.lines().skip(2).count();
-    ensure!(entries == 64, "a table with room for 64 has {entries} entries");
+    ensure!(entries == 64, "a table with a capacity of 64 has {entries} entries");
     director.ok("plinth lvs path --connections 1000")?;
     has(&director.status()?, &["of 1000 entries"])?;
     visit(Udp, 1, web)?;

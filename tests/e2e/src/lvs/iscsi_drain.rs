@@ -25,7 +25,9 @@ pub fn drained(rig: &mut LvsFixture) -> Result<()> {
     let (director, portal) = (rig.director(1), VIP.at(Family::V4, 3260));
     let nodes = [1, 2].map(|id| Address::director(id).at(Family::V4, 3260));
     for node in nodes {
-        becomes(&format!("{node} has the target"), &true, || Ok(RawInitiator::login(node, 9, IQN).is_ok()))?;
+        becomes(&format!("{node} serves the target"), &true, || {
+            Ok(RawInitiator::login(node, 9, IQN).is_ok())
+        })?;
     }
     let [own, other] = nodes;
     director.restore(&format!(
@@ -35,11 +37,11 @@ pub fn drained(rig: &mut LvsFixture) -> Result<()> {
     for (from, to) in [(other, own), (own, other)] {
         step(format!("{from} is drained"), || {
             director.ok(&format!("plinth lvs drain {from} --no-wait"))?;
-            let told = session.receive()?;
+            let pdu = session.receive()?;
             ensure!(
-                (told.opcode(), told.head[36]) == (ASYNC_MESSAGE, LOGOUT_REQUESTED),
-                "the session gets {:02x?}",
-                told.head
+                (pdu.opcode(), pdu.head[36]) == (ASYNC_MESSAGE, LOGOUT_REQUESTED),
+                "the session received {:02x?}",
+                pdu.head
             );
             session.send(&Pdu::new(LOGOUT, 0x80).set(16, 77).set(24, session.cmd_sn()))?;
             session.receive()?;

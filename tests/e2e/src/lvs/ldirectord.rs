@@ -67,9 +67,11 @@ pub fn drives(rig: &mut LvsFixture) -> Result<()> {
         step("all servers die", || rig.director(1).weighs(web, [None, None, None, Some(1)]))?;
         same("new connections", &spread(Tcp, 2, web)?, &[0, 0, 0, 2])?;
         rig.revive(3)?;
-        step("one comes back", || rig.director(1).weighs(web, [None, None, Some(1), None]))?;
+        step("one server recovers", || rig.director(1).weighs(web, [None, None, Some(1), None]))?;
         TestCommand::new("kill").arg(stock.pid().to_string()).success()?;
-        becomes("what its end leaves", &String::new(), || rig.director(1).ok("ipvsadm -S -n"))
+        becomes("the table after ldirectord has exited", &String::new(), || {
+            rig.director(1).ok("ipvsadm -S -n")
+        })
     })();
     done.map_err(|error| error.context(format!("its log:\n{}\n", interop::target::tail(&log, 20))))
 }

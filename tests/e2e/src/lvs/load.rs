@@ -19,7 +19,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 struct LoadStats {
-    answers: usize,
+    replies: usize,
     lost: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ impl ConnectionLoad {
     pub fn start(services: &[SocketAddr], count: u16) -> Result<ConnectionLoad> {
         let open = |(client, &to): (u16, &SocketAddr)| {
             let flow = Flow::open(Protocol::Tcp, client, to)?;
-            flow.who().map(|said| (flow, said))
+            flow.who().map(|reply| (flow, reply))
         };
         let all = (1..=count).flat_map(|client| services.iter().map(move |to| (client, to)));
         let (flows, tally) =
@@ -45,14 +45,14 @@ impl ConnectionLoad {
             // Stop after the first lost connection, because each costs a full timeout and the case has already failed.
             if lock(&shared).lost.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
-                let asked = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
+                let sent = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
                 let heard =
-                    |(flow, said): &(Flow, ServerReply)| super::same("an answer", &flow.hear()?, said);
-                let lost = asked.and_then(|()| batch.iter().try_for_each(heard)).err();
+                    |(flow, reply): &(Flow, ServerReply)| super::same("a reply", &flow.hear()?, reply);
+                let lost = sent.and_then(|()| batch.iter().try_for_each(heard)).err();
                 at = (at + batch.len()) % flows.len();
                 let mut tally = lock(&shared);
                 tally.lost.extend(lost.map(|error| format!("{error:#}")));
-                tally.answers += batch.len();
+                tally.replies += batch.len();
             }
             std::thread::sleep(REQUEST_INTERVAL);
             Ok(())
@@ -62,12 +62,12 @@ impl ConnectionLoad {
 
     /// Waits until each connection has had a new response from its own server, and asserts that none was ever lost.
     pub fn is_whole(&self) -> Result<()> {
-        let enough = lock(&self.tally).answers + self.count + BATCH;
+        let enough = lock(&self.tally).replies + self.count + BATCH;
         // Each response has its own timeout, so wait longer than that.
-        testkit::wait::until(2 * super::WAIT_TIMEOUT, "all connections are answered", || {
+        testkit::wait::until(2 * super::WAIT_TIMEOUT, "all connections have a reply", || {
             let tally = lock(&self.tally);
             ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
-            Ok((tally.answers >= enough).then_some(()))
+            Ok((tally.replies >= enough).then_some(()))
         })
     }
 }
@@ -75,7 +75,7 @@ impl ConnectionLoad {
 struct ProbeStats {
     last: Instant,
     longest: Duration,
-    answers: u64,
+    replies: u64,
 }
 
 /// Sends a datagram every few milliseconds.
@@ -89,7 +89,7 @@ impl OutageProbe {
         let socket = UdpSocket::bind(Address::client(9999).at(family(to), 0))?;
         socket.set_nonblocking(true)?;
         let heard =
-            Arc::new(Mutex::new(ProbeStats { last: Instant::now(), longest: Duration::ZERO, answers: 0 }));
+            Arc::new(Mutex::new(ProbeStats { last: Instant::now(), longest: Duration::ZERO, replies: 0 }));
         let shared = heard.clone();
         let worker = Worker::start(socket, move |socket| {
             socket.send_to(b"who\n", to)?;
@@ -97,7 +97,7 @@ impl OutageProbe {
             while socket.recv(&mut [0; 256]).is_ok() {
                 let mut heard = lock(&shared);
                 let longest = heard.longest.max(heard.last.elapsed());
-                *heard = ProbeStats { last: Instant::now(), longest, answers: heard.answers + 1 };
+                *heard = ProbeStats { last: Instant::now(), longest, replies: heard.replies + 1 };
             }
             Ok(())
         });
@@ -106,8 +106,8 @@ impl OutageProbe {
 
     /// Waits for responses, and returns the longest silence since the previous call.
     pub fn silence(&self) -> Result<Duration> {
-        let enough = lock(&self.heard).answers + 5;
-        becomes("the virtual address answers", &true, || Ok(lock(&self.heard).answers >= enough))?;
+        let enough = lock(&self.heard).replies + 5;
+        becomes("the virtual address responds", &true, || Ok(lock(&self.heard).replies >= enough))?;
         Ok(std::mem::take(&mut lock(&self.heard).longest))
     }
 }

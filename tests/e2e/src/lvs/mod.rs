@@ -102,8 +102,8 @@ fn run(
     body: CaseBody,
 ) -> Result<()> {
     interop::apt::require(&[("nftables", "nft"), ("ethtool", "ethtool")])?;
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
+    let limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?;
     let world = LvsEnv {
         programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("lvs"), 512)?,
@@ -115,23 +115,27 @@ fn run(
     done.and(rig.keep_logs())
 }
 
-/// Asserts that `found` equals `right`.
-fn same<T: PartialEq + Debug>(what: &str, found: &T, right: &T) -> Result<()> {
-    ensure!(found == right, "{what}: {found:?}, and not {right:?}");
+/// Asserts that `found` equals `expected`.
+fn same<T: PartialEq + Debug>(what: &str, found: &T, expected: &T) -> Result<()> {
+    ensure!(found == expected, "{what}: found {found:?}, expected {expected:?}");
     Ok(())
 }
 
-/// Waits until `look` returns `right`.
-fn becomes<T: PartialEq + Debug>(what: &str, right: &T, mut look: impl FnMut() -> Result<T>) -> Result<()> {
+/// Waits until `observe` returns `expected`.
+fn becomes<T: PartialEq + Debug>(
+    what: &str,
+    expected: &T,
+    mut observe: impl FnMut() -> Result<T>,
+) -> Result<()> {
     let mut last = None;
-    let waited = until(WAIT_TIMEOUT, what, || Ok((*last.insert(look()?) == *right).then_some(())));
-    waited.with_context(|| format!("expected {right:?}, last saw {last:?}"))
+    let waited = until(WAIT_TIMEOUT, what, || Ok((*last.insert(observe()?) == *expected).then_some(())));
+    waited.with_context(|| format!("expected {expected:?}, last saw {last:?}"))
 }
 
 /// Asserts that `text` contains all of `words`.
 fn has(text: &str, words: &[&str]) -> Result<()> {
-    let lacking = words.iter().find(|word| !text.contains(**word));
-    lacking.map_or(Ok(()), |word| Err(anyhow!("no {word:?} in:\n{text}")))
+    let missing = words.iter().find(|word| !text.contains(**word));
+    missing.map_or(Ok(()), |word| Err(anyhow!("no {word:?} in:\n{text}")))
 }
 
 /// Runs part of a case, and adds its name to any error.

@@ -287,7 +287,7 @@ impl LvsNetwork {
         })
     }
 
-    fn fed(&self, host: Host, command: &str, input: &str) -> Result<String> {
+    fn run_with_input(&self, host: Host, command: &str, input: &str) -> Result<String> {
         self.inside(host, || {
             let mut words = command.split(' ');
             let run = TestCommand::new(words.next().unwrap_or_default()).args(words).input(input);
@@ -297,7 +297,7 @@ impl LvsNetwork {
 
     /// Runs a command that must succeed on a host, and returns its stdout.
     pub fn run(&self, host: Host, command: &str) -> Result<String> {
-        self.fed(host, command, "")
+        self.run_with_input(host, command, "")
     }
 
     pub fn ip(&self, host: Host, lines: &str) -> Result<()> {
@@ -305,6 +305,6 @@ impl LvsNetwork {
     }
 
     pub fn nft(&self, host: Host, rules: &str) -> Result<()> {
-        self.fed(host, "nft -f -", &format!("{rules}\n")).map(drop)
+        self.run_with_input(host, "nft -f -", &format!("{rules}\n")).map(drop)
     }
 }

@@ -17,7 +17,7 @@ const LARGE_BYTES: usize = 1 << 20;
 
 /// Runs `work` with a one-server service for each forwarding method and address family. Each method gets its own client, because
 /// hosts cache the path MTU.
-fn each_way(
+fn each_method(
     rig: &LvsFixture,
     first: u8,
     protocol: Protocol,
@@ -28,13 +28,15 @@ fn each_way(
             FORWARDING_METHODS
                 .into_iter()
                 .zip(first..)
-                .map(move |(way, n)| (way, n, Address::pool(n).at(family, 80)))
+                .map(move |(method, n)| (method, n, Address::pool(n).at(family, 80)))
         })
     };
     rig.director(1).restore(
-        &all().map(|(way, _, address)| service(protocol, address, "-s rr", way, &[1])).collect::<String>(),
+        &all()
+            .map(|(method, _, address)| service(protocol, address, "-s rr", method, &[1]))
+            .collect::<String>(),
     )?;
-    all().try_for_each(|(way, n, address)| step(format!("{way:?}"), || work(way, n.into(), address)))
+    all().try_for_each(|(method, n, address)| step(format!("{method:?}"), || work(method, n.into(), address)))
 }
 
 fn both_directions(client: u16, address: SocketAddr) -> Result<()> {
@@ -44,7 +46,7 @@ fn both_directions(client: u16, address: SocketAddr) -> Result<()> {
 
 pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    each_way(rig, 1, Tcp, |_, client, address| both_directions(client, address))?;
+    each_method(rig, 1, Tcp, |_, client, address| both_directions(client, address))?;
     let gue = format!("--tun-type gue --tun-port {GUE_PORT}");
     let tunnels = [
         (String::new(), Encapsulation::Ipip),
@@ -54,26 +56,26 @@ pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
     ];
     let mut n = 10;
     for (inner, outer) in FAMILIES.into_iter().flat_map(|inner| FAMILIES.map(|outer| (inner, outer))) {
-        for (options, wrapping) in &tunnels {
+        for (options, encapsulation) in &tunnels {
             n += 1;
             let (address, server) = (Address::pool(n).at(inner, 80), Address::server(2).at(outer, 80));
-            step(format!("{wrapping:?}, {inner:?} in {outer:?}"), || {
+            step(format!("{encapsulation:?}, {inner:?} in {outer:?}"), || {
                 rig.director(1)
                     .restore(&format!("-A -t {address}\n-a -t {address} -r {server} -i {options}\n"))?;
                 let flow = Flow::open(Tcp, 1, address)?;
                 ForwardingMethod::Tunnel.judge(&flow, flow.who()?)?;
                 let seen = rig.tunnel(2).seen();
-                ensure!(seen.contains(wrapping), "the server has unwrapped {seen:?}");
+                ensure!(seen.contains(encapsulation), "the server has unwrapped {seen:?}");
                 flow.upload(200_000)
             })?;
         }
     }
-    for (way, port) in
+    for (method, port) in
         [(ForwardingMethod::Route, 80), (ForwardingMethod::Tunnel, 53), (ForwardingMethod::FullNat, 443)]
     {
         for address in FAMILIES.map(|family| ONE_ARMED_VIP.at(family, port)) {
-            rig.director(1).restore(&service(Tcp, address, "-s rr", way, &[1, 1]))?;
-            step(format!("{way:?} with one arm"), || both_directions(1, address))?;
+            rig.director(1).restore(&service(Tcp, address, "-s rr", method, &[1, 1]))?;
+            step(format!("{method:?} with one arm"), || both_directions(1, address))?;
         }
     }
     rig.is_on(rig.path)
@@ -88,19 +90,19 @@ pub fn errors(rig: &mut LvsFixture) -> Result<()> {
     // The router sends its ICMP error to the virtual address, but only the real server can act on it.
     towards_clients("mtu lock 1300")?;
     step("a narrow path to the client", || {
-        each_way(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE_BYTES))
+        each_method(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE_BYTES))
     })?;
     towards_clients("")?;
     rig.net.ip(Host::Director(1), "link set eth1 mtu 1400\n")?;
     rig.net.ip(Host::Router, "link set back1 mtu 1400\nlink set back mtu 1500\n")?;
     step("a narrow path to the server", || {
-        each_way(rig, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE_BYTES))
+        each_method(rig, 11, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.upload(LARGE_BYTES))
     })?;
     rig.kill(1);
     for protocol in PROTOCOLS {
-        step("a port at which nobody listens", || {
-            each_way(rig, 21, protocol, |_, client, to| {
-                same("who answers", &knock(protocol, client, to)?, &None)
+        step("a port without a listener", || {
+            each_method(rig, 21, protocol, |_, client, to| {
+                same("the responding server", &knock(protocol, client, to)?, &None)
             })
         })?;
     }
@@ -109,7 +111,7 @@ pub fn errors(rig: &mut LvsFixture) -> Result<()> {
 
 pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    each_way(rig, 1, Udp, |way, client, address| {
+    each_method(rig, 1, Udp, |method, client, address| {
         // Send fragments both as the first datagram of a flow and as a later one.
         for sizes in [[3000, 100, 20_000], [1400, 1452, 1472], [60_000, 1473, 1]] {
             let flow = Flow::open(Udp, client, address)?;
@@ -119,11 +121,13 @@ pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
                         .downcast_ref::<std::io::Error>()
                         .is_some_and(|e| e.raw_os_error() == Some(libc::EMSGSIZE))
                 };
-                let said = match flow.echo(bytes) {
-                    Err(error) if way == ForwardingMethod::Tunnel && is_too_big(&error) => flow.echo(bytes),
-                    said => said,
+                let reply = match flow.echo(bytes) {
+                    Err(error) if method == ForwardingMethod::Tunnel && is_too_big(&error) => {
+                        flow.echo(bytes)
+                    }
+                    reply => reply,
                 };
-                way.judge(&flow, said?)?;
+                method.judge(&flow, reply?)?;
             }
         }
         Ok(())
@@ -151,10 +155,10 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
                 rig.director(1)
                     .restore(&format!("{rules}-a {} -r {local} {flag}\n", named(protocol, address)))?;
                 let flow = Flow::open(protocol, 1, address)?;
-                let said = flow.who()?;
+                let reply = flow.who()?;
                 same(
-                    "what it says",
-                    &(said.server, said.peer, said.own.port()),
+                    "the server's reply",
+                    &(reply.server, reply.peer, reply.own.port()),
                     &(OWN, flow.from, local.port()),
                 )?;
                 same("the next server", &visit(protocol, 1, address)?, &1)?;

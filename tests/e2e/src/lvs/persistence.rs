@@ -23,9 +23,9 @@ fn visits(all: &[(Protocol, u16, SocketAddr, u8)]) -> Result<()> {
 }
 
 /// Returns the rules of a firewall-mark service whose servers use the port that the client connects to.
-fn marked(mark: u32, family: Family, options: &str, way: ForwardingMethod) -> String {
+fn marked(mark: u32, family: Family, options: &str, method: ForwardingMethod) -> String {
     let name = format!("-f {mark}{}", if family == Family::V6 { " -6" } else { "" });
-    let server = |id| format!("-a {name} -r {} {}\n", Address::server(id).at(family, 0), way.flag());
+    let server = |id| format!("-a {name} -r {} {}\n", Address::server(id).at(family, 0), method.flag());
     format!("-A {name} {options}\n{}", SERVERS.map(server).concat())
 }
 
@@ -44,26 +44,26 @@ fn mark(rig: &LvsFixture, mark: u32, (first, last): (u8, u8), ports: &str) -> Re
 
 pub fn kinds(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    for way in FORWARDING_METHODS {
-        let n = way as u8 * 10;
+    for method in FORWARDING_METHODS {
+        let n = method as u8 * 10;
         mark(rig, u32::from(n) + 1, (n + 4, n + 5), "80, 443")?;
-        FAMILIES
-            .into_iter()
-            .try_for_each(|family| step(format!("{way:?}, {family:?}"), || each(rig, way, family, n)))?;
+        FAMILIES.into_iter().try_for_each(|family| {
+            step(format!("{method:?}, {family:?}"), || each(rig, method, family, n))
+        })?;
     }
     step("a quiesced server", || quiesced(rig))?;
     step("the timeout", || ends(rig))
 }
 
-fn each(rig: &LvsFixture, way: ForwardingMethod, family: Family, n: u8) -> Result<()> {
+fn each(rig: &LvsFixture, method: ForwardingMethod, family: Family, n: u8) -> Result<()> {
     let at = |host: u8, port| Address::pool(n + host).at(family, port);
     let mask = if family == Family::V4 { "255.255.255.0" } else { "112" };
     let rules = [
-        service(Tcp, at(1, 80), "-s rr -p 300", way, &EQUAL_WEIGHTS),
-        service(Tcp, at(1, 443), "-s rr -p 300", way, &EQUAL_WEIGHTS),
-        service(Udp, at(2, 53), &format!("-s rr -p 300 -M {mask}"), way, &EQUAL_WEIGHTS),
-        service(Tcp, at(3, 0), "-s rr -p 300", way, &EQUAL_WEIGHTS).replace(":8080", ":0"),
-        marked(u32::from(n) + 1, family, "-s rr -p 300", way),
+        service(Tcp, at(1, 80), "-s rr -p 300", method, &EQUAL_WEIGHTS),
+        service(Tcp, at(1, 443), "-s rr -p 300", method, &EQUAL_WEIGHTS),
+        service(Udp, at(2, 53), &format!("-s rr -p 300 -M {mask}"), method, &EQUAL_WEIGHTS),
+        service(Tcp, at(3, 0), "-s rr -p 300", method, &EQUAL_WEIGHTS).replace(":8080", ":0"),
+        marked(u32::from(n) + 1, family, "-s rr -p 300", method),
     ];
     rig.director(1).restore(&rules.concat())?;
     let (web, secure, names) = (at(1, 80), at(1, 443), at(2, 53));

@@ -43,7 +43,7 @@ pub struct ServerState {
 
 struct ClientConnection {
     stream: TcpStream,
-    said: String,
+    reply_line: String,
     is_counted: bool,
 }
 
@@ -120,11 +120,11 @@ impl ServerSockets {
 
     fn take(&mut self, stream: TcpStream, peer: SocketAddr) -> Result<()> {
         let client = named_client(&sys::saved_syn(&stream)?).map_or("-".into(), |client| client.to_string());
-        let said = format!("{} {} {} {client}\n", self.id, plain(peer), plain(stream.local_addr()?));
+        let reply_line = format!("{} {} {} {client}\n", self.id, plain(peer), plain(stream.local_addr()?));
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
         self.watch(&stream)?;
-        self.peers.insert(stream.as_raw_fd(), ClientConnection { stream, said, is_counted: false });
+        self.peers.insert(stream.as_raw_fd(), ClientConnection { stream, reply_line, is_counted: false });
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl ServerSockets {
         match words[..] {
             ["who"] => {
                 lock(&self.state).clients += u64::from(!std::mem::replace(&mut peer.is_counted, true));
-                peer.stream.write_all(peer.said.as_bytes())?;
+                peer.stream.write_all(peer.reply_line.as_bytes())?;
                 return Ok(true);
             }
             ["GET", ..] => {

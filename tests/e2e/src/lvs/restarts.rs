@@ -15,15 +15,17 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
-            FORWARDING_METHODS.map(|way| (way, Address::pool(way as u8 + 1).at(family, 80)))
+            FORWARDING_METHODS.map(|method| (method, Address::pool(method as u8 + 1).at(family, 80)))
         })
     };
     rig.director(1).restore(
-        &all().map(|(way, address)| service(Tcp, address, "-s rr", way, &EQUAL_WEIGHTS)).collect::<String>(),
+        &all()
+            .map(|(method, address)| service(Tcp, address, "-s rr", method, &EQUAL_WEIGHTS))
+            .collect::<String>(),
     )?;
     let services: Vec<_> = all().map(|(_, address)| address).collect();
     let (saved, load) = (rig.director(1).ok("ipvsadm -S -n")?, ConnectionLoad::start(&services, 20)?);
-    let goes_on = |rig: &LvsFixture| {
+    let check_service = |rig: &LvsFixture| {
         load.is_whole()?;
         same("the table", &rig.director(1).ok("ipvsadm -S -n")?, &saved)?;
         services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))?;
@@ -35,7 +37,7 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
     step("SIGTERM", || {
         rig.daemon(1).stop()?;
         rig.daemon(1).launch()?;
-        goes_on(rig)
+        check_service(rig)
     })?;
     // The user-space connection table does not survive a killed daemon.
     if rig.path != ForwardingPath::Packet {
@@ -49,14 +51,14 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
             rig.daemon(1).kill()?;
             step("without a daemon", || load.is_whole())?;
             rig.daemon(1).launch()?;
-            goes_on(rig)
+            check_service(rig)
         })?;
         step("nft flush ruleset", || {
             rig.net.nft(Host::Director(1), "flush ruleset")?;
             becomes("the rules are back", &true, || {
                 Ok(rig.net.run(Host::Director(1), "nft list tables")?.contains("plinth_lvs"))
             })?;
-            goes_on(rig)
+            check_service(rig)
         })?;
     }
     if rig.path == ForwardingPath::Tc {
@@ -64,14 +66,14 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
         step("a change of the path right after a flush", || {
             rig.net.nft(Host::Director(1), "flush ruleset")?;
             rig.director(1).ok("plinth lvs path --connections 5000")?;
-            goes_on(rig)
+            check_service(rig)
         })?;
         // The daemon replaces its maps, as it would after a crash during a path change or in a release with another map layout.
         step("a daemon that cannot take the maps over", || {
             rig.daemon(1).stop()?;
             std::fs::remove_file(rig.daemon(1).root().join("var/lib/plinth/lvs.json"))?;
             rig.daemon(1).launch()?;
-            goes_on(rig)
+            check_service(rig)
         })?;
     }
     let other = if rig.path == ForwardingPath::Tc { ForwardingPath::Packet } else { ForwardingPath::Tc };
@@ -80,7 +82,7 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
             let when = if path == other { "before-firewall" } else { "after-firewall" };
             rig.director(1).ok(&format!("plinth lvs path --{} --schedule {when}", path.name()))?;
             rig.is_on(path)?;
-            goes_on(rig)
+            check_service(rig)
         })?;
     }
     drop(load);
@@ -95,5 +97,5 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
         let tables = rig.net.run(Host::Director(1), "nft list tables")?;
         Ok((tables, links.contains("xdp") || links.contains("plinth-lvs")))
     })?;
-    same("who answers", &super::client::knock(Tcp, 1, services[0])?, &None)
+    same("the responding server", &super::client::knock(Tcp, 1, services[0])?, &None)
 }

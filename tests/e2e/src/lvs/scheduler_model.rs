@@ -99,9 +99,9 @@ impl SchedulerModel {
     /// Implements lblc and lblcr.
     fn nearby(&mut self) -> Option<usize> {
         let load = |row: &ModelServer| (row.overhead(), row.weight);
-        let somebody_idles = self.rows.iter().any(|row| row.active * 2 < row.weight);
+        let any_is_idle = self.rows.iter().any(|row| row.active * 2 < row.weight);
         let known = self.least(self.near.iter().copied(), load);
-        if known.is_some_and(|at| self.rows[at].active <= self.rows[at].weight || !somebody_idles) {
+        if known.is_some_and(|at| self.rows[at].active <= self.rows[at].weight || !any_is_idle) {
             return known;
         }
         let next = self.least(0..self.rows.len(), load)?;
@@ -140,12 +140,12 @@ fn maglev(rows: &[ModelServer], step: u64) -> Vec<usize> {
             (siphash(2_654_435_761, key), siphash(2_654_446_892, key) % (MAGLEV_SLOTS - 1) + 1);
         (0..).map(move |n| (first + n * skip) % MAGLEV_SLOTS)
     };
-    let (mut wishes, mut table) =
+    let (mut preferences, mut table) =
         (rows.iter().map(permutation).collect::<Vec<_>>(), vec![None; MAGLEV_SLOTS]);
     let turns =
         rows.iter().enumerate().flat_map(|(at, row)| std::iter::repeat_n(at, (row.weight / step) as usize));
     for at in turns.cycle().take(MAGLEV_SLOTS) {
-        if let Some(free) = wishes[at].find(|&place| table[place].is_none()) {
+        if let Some(free) = preferences[at].find(|&slot| table[slot].is_none()) {
             table[free] = Some(at);
         }
     }

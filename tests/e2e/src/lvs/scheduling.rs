@@ -22,30 +22,32 @@ struct ModeledService {
     name: String,
     protocol: Protocol,
     address: SocketAddr,
-    way: ForwardingMethod,
+    method: ForwardingMethod,
     model: SchedulerModel,
     open: Vec<(Flow, u8)>,
 }
 
 pub fn matrix(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
-    for (family, way) in FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|way| (family, way))) {
+    for (family, method) in
+        FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|method| (family, method)))
+    {
         let (mut cells, mut rules) = (Vec::new(), String::new());
-        for (scheduler, n) in SCHEDULERS.into_iter().zip(way as u8 * 16 + 1..) {
+        for (scheduler, n) in SCHEDULERS.into_iter().zip(method as u8 * 16 + 1..) {
             let address = Address::pool(n).at(family, 80);
             let row = |(id, weight)| ModelServer {
                 id,
-                address: way.server(id, address),
+                address: method.server(id, address),
                 weight,
                 active: 0,
                 inactive: 0,
             };
             for protocol in PROTOCOLS {
-                rules += &service(protocol, address, &format!("-s {scheduler}"), way, &WEIGHTS);
+                rules += &service(protocol, address, &format!("-s {scheduler}"), method, &WEIGHTS);
                 let model =
                     SchedulerModel::new(scheduler, SERVERS.into_iter().zip(WEIGHTS).map(row).collect());
-                let name = format!("{scheduler} by {way:?}, {protocol:?} {address}");
-                cells.push(ModeledService { name, protocol, address, way, model, open: Vec::new() });
+                let name = format!("{scheduler} by {method:?}, {protocol:?} {address}");
+                cells.push(ModeledService { name, protocol, address, method, model, open: Vec::new() });
             }
         }
         rig.director(1).restore(&rules)?;
@@ -55,13 +57,13 @@ pub fn matrix(rig: &mut LvsFixture) -> Result<()> {
                 step(cell.name.clone(), || cell.connect(half * CONNECTIONS_PER_ROUND))
             })?;
             cells.iter_mut().for_each(ModeledService::close_some);
-            agree(rig, &cells)?;
+            wait_for_counts(rig, &cells)?;
         }
         let rows = || cells.iter().flat_map(|cell| &cell.model.rows);
-        let right =
+        let expected =
             SERVERS.map(|id| rows().filter(|row| row.id == id).map(|row| row.active + row.inactive).sum());
         let counted = SERVERS.map(|id| rig.state(id).clients - before[usize::from(id) - 1]);
-        same("what the servers have counted", &counted, &right)?;
+        same("what the servers have counted", &counted, &expected)?;
     }
     rig.is_on(rig.path)
 }
@@ -70,15 +72,19 @@ impl ModeledService {
     fn connect(&mut self, before: u16) -> Result<()> {
         for n in before..before + CONNECTIONS_PER_ROUND {
             let flow = Flow::open(self.protocol, n * 1021 + 7, self.address)?;
-            let said = flow.who()?;
-            self.way.judge(&flow, said)?;
+            let reply = flow.who()?;
+            self.method.judge(&flow, reply)?;
             let row = self.model.choose(flow.from.ip(), self.address.ip());
-            let right = row.map(|row| {
+            let expected = row.map(|row| {
                 *(if self.protocol == Protocol::Tcp { &mut row.active } else { &mut row.inactive }) += 1;
                 row.id
             });
-            same(&format!("the server of connection {n}, from {}", flow.from), &Some(said.server), &right)?;
-            self.open.push((flow, said.server));
+            same(
+                &format!("the server of connection {n}, from {}", flow.from),
+                &Some(reply.server),
+                &expected,
+            )?;
+            self.open.push((flow, reply.server));
         }
         Ok(())
     }
@@ -94,15 +100,15 @@ impl ModeledService {
 }
 
 /// Waits until ipvsadm's connection counts match the models.
-fn agree(rig: &LvsFixture, cells: &[ModeledService]) -> Result<()> {
+fn wait_for_counts(rig: &LvsFixture, cells: &[ModeledService]) -> Result<()> {
     becomes("services whose active and inactive connections are wrong", &Vec::new(), || {
         let listing = rig.director(1).list("")?;
         let wrong = cells.iter().filter_map(|cell| {
             let listed = [ACTIVE_COLUMN, INACTIVE_COLUMN]
                 .map(|column| listing.column(cell.protocol, cell.address, column));
             let rows = SERVERS.map(|id| cell.model.rows.iter().find(|row| row.id == id));
-            let right = [rows.map(|row| Some(row?.active)), rows.map(|row| Some(row?.inactive))];
-            (listed != right).then(|| format!("{}: {listed:?} for {right:?}", cell.name))
+            let expected = [rows.map(|row| Some(row?.active)), rows.map(|row| Some(row?.inactive))];
+            (listed != expected).then(|| format!("{}: {listed:?} for {expected:?}", cell.name))
         });
         Ok(wrong.take(3).collect())
     })
@@ -113,7 +119,7 @@ pub fn limits(rig: &mut LvsFixture) -> Result<()> {
     for family in FAMILIES {
         step(format!("thresholds, {family:?}"), || thresholds(rig, Address::pool(1).at(family, 80)))?;
         step(format!("flags, {family:?}"), || flags(rig, family))?;
-        step(format!("no server, {family:?}"), || nobody(rig, Address::pool(2).at(family, 80)))?;
+        step(format!("no server, {family:?}"), || no_server(rig, Address::pool(2).at(family, 80)))?;
     }
     step("weight 0", || {
         let address = VIP.at(Family::V4, 80);
@@ -170,8 +176,8 @@ fn flags(rig: &LvsFixture, family: Family) -> Result<()> {
         let own = bucket(folded(Address::client(n).ip(family)));
         same("sh", &knock(Protocol::Udp, n, strict)?, &Some(at(own)).filter(|server| *server != 2))?;
         let others = (0..256).map(|offset| at(own + (own + offset) % 256));
-        let right = std::iter::once(at(own)).chain(others).find(|server| *server != 2);
-        same("sh-fallback", &knock(Protocol::Udp, n, lenient)?, &right)?;
+        let expected = std::iter::once(at(own)).chain(others).find(|server| *server != 2);
+        same("sh-fallback", &knock(Protocol::Udp, n, lenient)?, &expected)?;
     }
     let servers = || (1..=40).map(|n| knock(Protocol::Udp, n, maglev)).collect::<Result<Vec<_>>>();
     let before = servers()?;
@@ -186,7 +192,7 @@ fn flags(rig: &LvsFixture, family: Family) -> Result<()> {
 }
 
 /// A quiesced server keeps its connections, and new clients are refused immediately.
-fn nobody(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
+fn no_server(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
     for protocol in PROTOCOLS {
         let (name, server) = (named(protocol, address), ForwardingMethod::Nat.server(1, address));
         rig.director(1).restore(&service(protocol, address, "-s wlc", ForwardingMethod::Nat, &[1]))?;

@@ -21,27 +21,29 @@ pub fn counters(rig: &mut LvsFixture) -> Result<()> {
         Ok([0, 1, 2, 3, 4].map(|column| listing.column(Udp, to, column)[0]))
     };
     let mut packets = 0;
-    for (family, way) in FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|way| (family, way))) {
+    for (family, method) in
+        FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|method| (family, method)))
+    {
         let (to, headers) =
-            (Address::pool(way as u8 + 1).at(family, 53), if family == Family::V4 { 28 } else { 48 });
-        director.restore(&service(Udp, to, "-s rr", way, &[1]))?;
+            (Address::pool(method as u8 + 1).at(family, 53), if family == Family::V4 { 28 } else { 48 });
+        director.restore(&service(Udp, to, "-s rr", method, &[1]))?;
         let mut out_bytes = 0;
         for client in 1..=3 {
             let flow = Flow::open(Udp, client, to)?;
             for _ in 0..5 {
-                let said = flow.echo(100)?;
-                out_bytes += format!("1 {} {} -\n", said.peer, said.own).len() as u64 + 100 + headers;
+                let reply = flow.echo(100)?;
+                out_bytes += format!("1 {} {} -\n", reply.peer, reply.own).len() as u64 + 100 + headers;
             }
         }
-        let back = u64::from(way.translates());
-        let right = [3, 15, 15 * back, 15 * (100 + headers), out_bytes * back].map(Some);
-        becomes(&format!("--stats of {way:?} to {to}"), &right, || stats(to))?;
+        let back = u64::from(method.translates());
+        let expected = [3, 15, 15 * back, 15 * (100 + headers), out_bytes * back].map(Some);
+        becomes(&format!("--stats of {method:?} to {to}"), &expected, || stats(to))?;
         packets += 15;
     }
-    for (name, right) in
+    for (name, expected) in
         [("connections", 24), ("incoming_packets", packets), ("outgoing_packets", packets / 2)]
     {
-        becomes(name, &f64::from(right), || director.metric(&format!("node_ipvs_{name}_total"), &[]))?;
+        becomes(name, &f64::from(expected), || director.metric(&format!("node_ipvs_{name}_total"), &[]))?;
     }
     let first = Address::pool(1).at(Family::V4, 53);
     becomes("--rate has packets", &true, || {
@@ -51,17 +53,17 @@ pub fn counters(rig: &mut LvsFixture) -> Result<()> {
     })?;
     director.ok("ipvsadm -Z")?;
     same("--stats after -Z", &stats(first)?, &[Some(0); 5])?;
-    step("a connection of TCP", || connection(rig))
+    step("a TCP connection", || connection(rig))
 }
 
 fn connection(rig: &LvsFixture) -> Result<()> {
     let director = rig.director(1);
-    for (way, port, closed) in
+    for (method, port, closed) in
         [(ForwardingMethod::Nat, 80, "TIME_WAIT"), (ForwardingMethod::Route, 443, "FIN_WAIT")]
     {
         let to = VIP.at(Family::V4, port);
-        director.restore(&service(Tcp, to, "-s rr", way, &[3]))?;
-        let (flow, server) = (Flow::served(Tcp, 1, to)?.0, way.server(1, to));
+        director.restore(&service(Tcp, to, "-s rr", method, &[3]))?;
+        let (flow, server) = (Flow::served(Tcp, 1, to)?.0, method.server(1, to));
         let from = flow.from.to_string();
         let row = || {
             let text = director.list("-c")?.0;
@@ -81,8 +83,9 @@ fn connection(rig: &LvsFixture) -> Result<()> {
         ];
         let labels: Vec<&str> =
             labels.iter().map(String::as_str).chain(["proto=\"TCP\"", "local_mark=\"\""]).collect();
-        for (name, right) in [("connections_active", 1.0), ("connections_inactive", 0.0), ("weight", 3.0)] {
-            becomes(name, &right, || director.metric(&format!("node_ipvs_backend_{name}"), &labels))?;
+        for (name, expected) in [("connections_active", 1.0), ("connections_inactive", 0.0), ("weight", 3.0)]
+        {
+            becomes(name, &expected, || director.metric(&format!("node_ipvs_backend_{name}"), &labels))?;
         }
         drop(flow);
         becomes("-c", &Some(format!("TCP {closed} {from} {to} {server}")), row)?;
@@ -95,11 +98,11 @@ fn connection(rig: &LvsFixture) -> Result<()> {
 pub fn saved(rig: &mut LvsFixture) -> Result<()> {
     rig.alone()?;
     let tunnels = ["gre", "gre --tun-csum", "gue --tun-port 6080", "gue --tun-port 6080 --tun-remcsum"];
-    let ways = FORWARDING_METHODS
-        .map(|way| way.flag().to_owned())
+    let methods = FORWARDING_METHODS
+        .map(|method| method.flag().to_owned())
         .into_iter()
         .chain(tunnels.map(|t| format!("-i --tun-type {t}")));
-    let (ways, mut rules): (Vec<String>, _) = (ways.collect(), String::new());
+    let (methods, mut rules): (Vec<String>, _) = (methods.collect(), String::new());
     for (scheduler, n) in SCHEDULERS.into_iter().zip(1..) {
         for (family, mask, six) in [(Family::V4, "255.255.0.0", ""), (Family::V6, "48", " -6")] {
             let at = |port| Address::pool(n).at(family, port);
@@ -111,9 +114,9 @@ pub fn saved(rig: &mut LvsFixture) -> Result<()> {
             ];
             for (name, options) in services {
                 rules += &format!("-A {name} -s {scheduler} {options}\n");
-                for (way, id) in ways.iter().zip(1..) {
+                for (method, id) in methods.iter().zip(1..) {
                     rules += &format!(
-                        "-a {name} -r {} {way} -w {id} -x {} -y {id}\n",
+                        "-a {name} -r {} {method} -w {id} -x {} -y {id}\n",
                         Address::server(id).at(family, 80),
                         id * 9
                     );
@@ -123,15 +126,15 @@ pub fn saved(rig: &mut LvsFixture) -> Result<()> {
     }
     let director = rig.director(1);
     director.restore(&rules)?;
-    let look = || Ok::<_, anyhow::Error>([director.ok("ipvsadm -S -n")?, director.list("--thresholds")?.0]);
-    let before = look()?;
+    let dump = || Ok::<_, anyhow::Error>([director.ok("ipvsadm -S -n")?, director.list("--thresholds")?.0]);
+    let before = dump()?;
     same("the lines that are saved", &before[0].lines().count(), &rules.lines().count())?;
     director.ok("ipvsadm -C")?;
-    same("what is left", &director.ok("ipvsadm -S -n")?, &String::new())?;
+    same("the table after -C", &director.ok("ipvsadm -S -n")?, &String::new())?;
     director.restore(&before[0])?;
-    let (before, after) = (before.concat(), look()?.concat());
+    let (before, after) = (before.concat(), dump()?.concat());
     let changed = before.lines().zip(after.lines()).find(|(before, after)| before != after);
-    ensure!(before == after, "a restored table is another one: {changed:?}");
+    ensure!(before == after, "the restored table differs: {changed:?}");
     Ok(())
 }
 
@@ -150,7 +153,7 @@ pub fn scripts(rig: &mut LvsFixture) -> Result<()> {
         })?;
     }
     let web = SocketAddr::from(([10, 1, 0, 77], 80));
-    same("what the start says", &script(rig, "start")?, &String::new())?;
+    same("the output of start", &script(rig, "start")?, &String::new())?;
     same("new connections", &spread(Tcp, 12, web)?, &[2, 4, 6, 0])?;
     rig.kill(2);
     script(rig, "check")?;
@@ -181,11 +184,11 @@ pub fn rig_alone(rig: &mut LvsFixture) -> Result<()> {
             ours(routed)
         );
         rig.net.nft(Host::Director(1), &rules)?;
-        for (way, to, server) in [(ForwardingMethod::Nat, nat, 2), (ForwardingMethod::Route, routed, 3)] {
+        for (method, to, server) in [(ForwardingMethod::Nat, nat, 2), (ForwardingMethod::Route, routed, 3)] {
             let (stream, datagrams) = (Flow::open(Tcp, 1, to)?, Flow::open(Udp, 300, to)?);
-            for (flow, said) in [(&stream, stream.who()?), (&datagrams, datagrams.echo(1000)?)] {
-                same("the server", &said.server, &server)?;
-                way.judge(flow, said)?;
+            for (flow, reply) in [(&stream, stream.who()?), (&datagrams, datagrams.echo(1000)?)] {
+                same("the server", &reply.server, &server)?;
+                method.judge(flow, reply)?;
             }
             stream.download(1 << 20)?;
             Flow::open(Tcp, 1, to)?.upload(1 << 20)?;

@@ -41,16 +41,17 @@ impl ForwardingMethod {
     }
 
     /// Asserts that a server sees the addresses that this forwarding method should produce.
-    pub fn judge(self, flow: &Flow, said: ServerReply) -> Result<()> {
-        let own = if self.translates() { self.server(said.server, flow.to) } else { flow.to };
-        let mut right = ServerReply { server: said.server, peer: flow.from, own, client: None };
+    pub fn judge(self, flow: &Flow, reply: ServerReply) -> Result<()> {
+        let own = if self.translates() { self.server(reply.server, flow.to) } else { flow.to };
+        let mut expected = ServerReply { server: reply.server, peer: flow.from, own, client: None };
         if self == ForwardingMethod::FullNat {
             let sources =
                 [FULL_NAT_SOURCE, Address::director(1), super::net::GATEWAY].map(|a| a.ip(family(flow.to)));
-            ensure!(sources.contains(&said.peer.ip()), "full NAT comes from {}", said.peer);
-            (right.peer, right.client) = (said.peer, (flow.protocol == Protocol::Tcp).then_some(flow.from));
+            ensure!(sources.contains(&reply.peer.ip()), "full NAT comes from {}", reply.peer);
+            (expected.peer, expected.client) =
+                (reply.peer, (flow.protocol == Protocol::Tcp).then_some(flow.from));
         }
-        ensure!(said == right, "by {self:?} a server sees {said:?}, and not {right:?}");
+        ensure!(reply == expected, "with {self:?}, the server sees {reply:?}, expected {expected:?}");
         Ok(())
     }
 }
@@ -65,12 +66,12 @@ pub fn service(
     protocol: Protocol,
     address: SocketAddr,
     options: &str,
-    way: ForwardingMethod,
+    method: ForwardingMethod,
     weights: &[u64],
 ) -> String {
     let name = named(protocol, address);
     let server =
-        |(id, weight)| format!("-a {name} -r {} {} -w {weight}\n", way.server(id, address), way.flag());
+        |(id, weight)| format!("-a {name} -r {} {} -w {weight}\n", method.server(id, address), method.flag());
     format!("-A {name} {options}\n{}", SERVERS.into_iter().zip(weights).map(server).collect::<String>())
 }
 
@@ -78,12 +79,12 @@ pub fn service(
 /// for the service and for each server.
 pub fn virtual_server(
     address: SocketAddr,
-    way: ForwardingMethod,
+    method: ForwardingMethod,
     more: &str,
     servers: &[u8],
     each: &str,
 ) -> String {
-    let kind = ["NAT", "DR", "TUN", "FULLNAT"][way as usize];
+    let kind = ["NAT", "DR", "TUN", "FULLNAT"][method as usize];
     let protocol = if more.contains("protocol") { "" } else { "protocol TCP;" };
     let mut text = format!(
         "virtual_server {} {} {{;lb_algo rr;lb_kind {kind};{protocol}{more};",
@@ -91,7 +92,7 @@ pub fn virtual_server(
         address.port()
     );
     for &id in servers {
-        let server = way.server(id, address);
+        let server = method.server(id, address);
         let _ = write!(text, "real_server {} {} {{;{each};}};", server.ip(), server.port());
     }
     (text + "};").replace(';', "\n")

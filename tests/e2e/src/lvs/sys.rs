@@ -60,9 +60,9 @@ pub fn answer(
     // SAFETY: the buffers that `message` points to are live and have the stated lengths.
     let length = checked(unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_DONTWAIT) })?;
     let port = u16::from_be(peer.sin6_port);
-    let mut said = reply(&buffer[..length], peer.sin6_addr.s6_addr, port, control.1.ipi6_addr.s6_addr);
+    let mut payload = reply(&buffer[..length], peer.sin6_addr.s6_addr, port, control.1.ipi6_addr.s6_addr);
     control.1.ipi6_ifindex = 0;
-    part = libc::iovec { iov_base: said.as_mut_ptr().cast(), iov_len: said.len() };
+    part = libc::iovec { iov_base: payload.as_mut_ptr().cast(), iov_len: payload.len() };
     (message.msg_iov, message.msg_control) = (&raw mut part, (&raw mut control).cast());
     // SAFETY: as above.
     checked(unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const message, 0) }).map(drop)

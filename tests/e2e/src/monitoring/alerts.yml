@@ -1,7 +1,7 @@
-# For `promtool test rules`: alerts that are more than one comparison come when they should, and only then.
+# For `promtool test rules`: checks that each non-trivial alert fires when it should, and only then.
 rule_files: [plinth.rules.yml]
 tests:
-  - name: a daemon that was there is missed, and what never was one of ours is not
+  - name: PlinthDown fires for a daemon that went down, but not for other jobs
     interval: 1m
     input_series:
       - { series: 'up{job="san",instance="web1"}', values: "1 1 0x60" }
@@ -13,7 +13,7 @@ tests:
         eval_time: 1h
         exp_samples: [{ labels: '{alertname="PlinthDown",instance="web1"}', value: 1 }]
 
-  - name: a node that is gone is one alert, and one path of two another
+  - name: a missing node and a single failed path raise different alerts
     interval: 1m
     input_series:
       - { series: 'plinth_cluster_link_up{instance="web1",node="web2"}', values: "0x5" }
@@ -28,7 +28,7 @@ tests:
           - { labels: '{alertname="PlinthNodeMissing",node="web2"}', value: 1 }
           - { labels: '{alertname="PlinthClusterPathDown",node="web3"}', value: 1 }
 
-  - name: a service that was disabled is not missed
+  - name: a disabled service raises no alert
     interval: 1m
     input_series:
       - { series: 'plinth_service_up{service="web"}', values: "0x5" }
@@ -40,7 +40,7 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{alertname="PlinthServiceDown",service="web"}', value: 1 }]
 
-  - name: a disk is slow where more than one command in a hundred takes over a second
+  - name: a disk is slow if more than 1% of its commands take over a second
     interval: 1m
     input_series:
       - { series: 'plinth_target_unit_latency_seconds_bucket{lun="1",le="1.0"}', values: "0+90x20" }
@@ -54,7 +54,7 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{alertname="PlinthSlowDisk",lun="1"}', value: 1 }]
 
-  - name: a pool says how full it is
+  - name: the alert for a full pool shows its usage
     interval: 1m
     input_series:
       - { series: 'plinth_volume_data_ratio{instance="web1",group="data",volume="pool"}', values: "0.5x2" }
@@ -66,4 +66,4 @@ tests:
           - exp_labels: { severity: warning, instance: web1, group: data, volume: pool }
             exp_annotations:
               summary: "web1: the pool or snapshot data/pool is 95% full"
-              description: "`lvextend` gives it more room."
+              description: "Extend it with `lvextend`."

@@ -21,12 +21,12 @@ const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Panels that are empty in a healthy demo, because it has nothing for them to show.
 const EMPTY_PANELS: [&str; 6] = [
-    "Units without their disk",
+    "Offline LUNs",
     "Last failover",
-    "Devices without their peer",
-    "How full pools and snapshots are",
-    "Copies of raids and moves",
-    "Failures of resources",
+    "Disconnected replicas",
+    "Pool and snapshot usage",
+    "RAID sync and move progress",
+    "Resource failures",
 ];
 /// The alerts that must fire when web2 is dead.
 const NODE_DOWN_ALERTS: [&str; 4] =
@@ -61,21 +61,21 @@ fn schema(dir: &Path) -> Result<()> {
 
 fn watched(scratch: &Path) -> Result<()> {
     let demo = Demo::start(scratch, 3)?;
-    let machines: Vec<_> = demo.status()?.machines.iter().map(|machine| machine.metrics).collect();
-    let texts = machines.iter().map(|at| demo.desk.get(&format!("http://{at}/metrics")));
+    let hosts: Vec<_> = demo.status()?.machines.iter().map(|host| host.metrics).collect();
+    let texts = hosts.iter().map(|at| demo.desk.get(&format!("http://{at}/metrics")));
     all_are_served(&texts.collect::<Result<String>>()?)?;
-    let prometheus = Prometheus::start(&demo.desk, &machines)?;
+    let prometheus = Prometheus::start(&demo.desk, &hosts)?;
     is_filled(&prometheus)?;
     let is_quiet =
         |alerts: &BTreeSet<String>| alerts.iter().all(|alert| TOLERATED_ALERTS.contains(&alert.as_str()));
-    alerts(&prometheus, "all is well", is_quiet)?;
+    alerts(&prometheus, "no alert is active", is_quiet)?;
     demo.verb("kill web2").success()?;
-    alerts(&prometheus, "web2 is missed", |alerts| {
+    alerts(&prometheus, "the alerts for web2 fire", |alerts| {
         NODE_DOWN_ALERTS.iter().all(|alert| alerts.contains(*alert))
     })?;
     demo.verb("start web2").success()?;
     demo.well()?;
-    alerts(&prometheus, "all is well again", is_quiet)
+    alerts(&prometheus, "the alerts clear", is_quiet)
 }
 
 fn alerts(prometheus: &Prometheus<'_>, what: &str, fit: impl Fn(&BTreeSet<String>) -> bool) -> Result<()> {
@@ -96,7 +96,7 @@ fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
             let query = target["expr"].as_str().context("a target without an expression")?;
             let query =
                 query.replace("$instance", ".*").replace("$target", ".*").replace("$__rate_interval", "1m");
-            until(WAIT_TIMEOUT, &format!("{title:?} shows something of {query}"), || {
+            until(WAIT_TIMEOUT, &format!("{title:?} has data for {query}"), || {
                 Ok((!prometheus.query(&query)?.is_empty() || EMPTY_PANELS.contains(&title)).then_some(()))
             })?;
         }
@@ -109,10 +109,10 @@ fn all_are_served(text: &str) -> Result<()> {
     let served: BTreeSet<String> = text.lines().flat_map(samples).collect();
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = [DASHBOARD, RULES].into_iter().flat_map(|file| file.split(|c| !word(c)));
-    let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("plinth_")).collect();
-    ensure!(asked.len() > 20, "these are not the files: {asked:?}");
-    let missing: Vec<&&str> = asked.iter().filter(|name| !served.contains(**name)).collect();
-    ensure!(missing.is_empty(), "no such metrics: {missing:?}; there are: {served:?}");
+    let referenced: BTreeSet<&str> = words.filter(|word| word.starts_with("plinth_")).collect();
+    ensure!(referenced.len() > 20, "too few metrics in the dashboard and rules: {referenced:?}");
+    let missing: Vec<&&str> = referenced.iter().filter(|name| !served.contains(**name)).collect();
+    ensure!(missing.is_empty(), "unknown metrics: {missing:?}; served: {served:?}");
     Ok(())
 }
 

@@ -15,16 +15,16 @@ const BARE_ARGS: [&str; 2] = ["2", "--bare"];
 
 /// Sends SIGINT at each of [`INTERRUPT_STEPS`], or at each of the other steps.
 pub fn interrupted(scratch: &Path, at_main_steps: bool) -> Result<()> {
-    let desk = UserHost::make(scratch)?;
-    let script = desk.command("plinth").args(["demo", "--cluster", "--print"]).success()?.stdout;
+    let host = UserHost::make(scratch)?;
+    let script = host.command("plinth").args(["demo", "--cluster", "--print"]).success()?.stdout;
     let steps = 1 + script.matches("\necho '== ").count();
     for step in (1..=steps).filter(|step| INTERRUPT_STEPS.contains(step) == at_main_steps) {
-        let mut demo = Demo::launch(&desk, "demo", &["2"])?;
+        let mut demo = Demo::launch(&host, "demo", &["2"])?;
         demo.says(&format!("[{step:>2}/{steps},"))?;
         let code = demo.signal(Signal::INT)?;
-        demo.says("The demo has ended")?;
+        demo.says("The demo has stopped")?;
         ensure!(code == Some(0), "exit code {code:?} at step {step}");
-        desk.is_clean("demo")?;
+        host.is_clean("demo")?;
     }
     Ok(())
 }
@@ -45,97 +45,100 @@ impl LoopDevice {
         let devices = demo.on(machine, commands).success()?.stdout;
         ensure!(devices.lines().count() == 1, "{machine} sees disks that are not its own: {devices}");
         let sys = Path::new("/sys/class/block").join(devices.trim().trim_start_matches("/dev/"));
-        let made = LoopDevice { sequence: std::fs::read_to_string(sys.join("diskseq"))?, sys };
-        ensure!(made.is_there(), "{devices} is no loop device");
-        Ok(made)
+        let device = LoopDevice { sequence: std::fs::read_to_string(sys.join("diskseq"))?, sys };
+        ensure!(device.is_attached(), "{devices} is not a loop device");
+        Ok(device)
     }
 
-    fn is_there(&self) -> bool {
+    fn is_attached(&self) -> bool {
         let sequence = std::fs::read_to_string(self.sys.join("diskseq"));
         sequence.is_ok_and(|now| now == self.sequence) && self.sys.join("loop").exists()
     }
 
-    fn goes(&self) -> Result<()> {
+    fn wait_until_detached(&self) -> Result<()> {
         until(WAIT_TIMEOUT, &format!("{} is free", self.sys.display()), || {
-            Ok((!self.is_there()).then_some(()))
+            Ok((!self.is_attached()).then_some(()))
         })
     }
 }
 
 pub fn killed(scratch: &Path) -> Result<()> {
-    let desk = UserHost::make(scratch)?;
-    let mut demo = Demo::launch(&desk, "demo", &BARE_ARGS)?.ready()?;
+    let host = UserHost::make(scratch)?;
+    let mut demo = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
     let (first, second) = (LoopDevice::busy_on(&demo, "web1")?, LoopDevice::busy_on(&demo, "web2")?);
     demo.verb("kill web1").success()?;
-    first.goes()?;
-    ensure!(second.is_there(), "the other machine has lost its device");
+    first.wait_until_detached()?;
+    ensure!(second.is_attached(), "the other machine has lost its device");
     refuses(demo.verb("on web1 true"), 1, "web1 is off")?;
-    refuses(demo.verb("status"), 3, "web1: it is off")?;
+    refuses(demo.verb("status"), 3, "web1: powered off")?;
     demo.verb("start web1").success()?;
     demo.on("web1", "test -f /srv/disk; test ! -e /mnt/file; test ! -e /run/plinth").success()?;
 
     demo.signal(Signal::KILL)?;
-    second.goes()?;
+    second.wait_until_detached()?;
     until(WAIT_TIMEOUT, "only files are left", || {
-        Ok((desk.left_of("demo")? == ["its folder"] && desk.interfaces()?.is_empty()).then_some(()))
+        Ok((host.left_of("demo")? == ["its directory"] && host.interfaces()?.is_empty()).then_some(()))
     })?;
-    refuses(demo.verb("status"), 20, "no cluster runs in demo")?;
-    let mut next = Demo::launch(&desk, "demo", &BARE_ARGS)?.ready()?;
+    refuses(demo.verb("status"), 20, "no cluster is running in demo")?;
+    let mut next = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
     next.on("web1", "test ! -e /srv/disk").success()?;
     next.signal(Signal::KILL)?;
     next.verb("stop").success()?;
-    ensure!(desk.left_of("demo")?.is_empty(), "`stop` has left something of a demo that was killed");
+    ensure!(host.left_of("demo")?.is_empty(), "`stop` did not clean up after a killed demo");
     Ok(())
 }
 
 pub fn side_by_side(scratch: &Path) -> Result<()> {
-    let desk = UserHost::make(scratch)?;
+    let host = UserHost::make(scratch)?;
     // The second demo's name is too long for a socket path.
     let long = "b".repeat(120);
-    let (one, other) = (Demo::launch(&desk, "a", &["2"])?, Demo::launch(&desk, &long, &["2"])?);
+    let (one, other) = (Demo::launch(&host, "a", &["2"])?, Demo::launch(&host, &long, &["2"])?);
     let (one, mut other) = (one.ready()?, other.ready()?);
-    let page = |demo: &Demo| desk.get(&format!("http://{}/whose.txt", demo.status()?.address));
+    let page = |demo: &Demo| host.get(&format!("http://{}/whose.txt", demo.status()?.address));
     for demo in [&one, &other] {
         demo.on("web1", &format!("printf {} > /srv/www/whose.txt", demo.name)).success()?;
     }
     ensure!((page(&one)?, page(&other)?) == ("a".into(), long.clone()), "the demos share something");
-    refuses(one.verb("--cluster"), 1, "a demo runs in a already")?;
+    refuses(one.verb("--cluster"), 1, "a demo is already running in a;")?;
     one.verb("stop").success()?;
-    ensure!(desk.left_of("a")?.is_empty() && page(&other)? == long, "the wrong one has ended");
-    ensure!(other.signal(Signal::HUP)? == Some(0), "it failed when its terminal was closed");
-    desk.is_clean(&long)
+    ensure!(host.left_of("a")?.is_empty() && page(&other)? == long, "the wrong demo was stopped");
+    ensure!(other.signal(Signal::HUP)? == Some(0), "the demo failed when its terminal was closed");
+    host.is_clean(&long)
 }
 
 fn refuses(command: TestCommand, code: i32, words: &str) -> Result<()> {
-    let said = command.output()?;
-    ensure!(said.code == Some(code) && said.text().contains(words), "not {code} and {words:?}: {said:?}");
+    let output = command.output()?;
+    ensure!(
+        output.code == Some(code) && output.text().contains(words),
+        "expected exit code {code} and {words:?}: {output:?}"
+    );
     Ok(())
 }
 
 pub fn refusals(scratch: &Path) -> Result<()> {
-    let desk = UserHost::make(scratch)?;
-    let demo = |words: &str| desk.command("plinth").arg("demo").args(words.split(' '));
+    let host = UserHost::make(scratch)?;
+    let demo = |words: &str| host.command("plinth").arg("demo").args(words.split(' '));
     refuses(demo("--cluster 1"), 2, "2..=16")?;
     refuses(demo("--print"), 2, "--cluster")?;
-    refuses(demo("kill web1"), 20, "no cluster runs in plinth-demo")?;
+    refuses(demo("kill web1"), 20, "no cluster is running in plinth-demo")?;
     // In a user namespace without an ID map, the command runs as `nobody`.
-    refuses(desk.command("unshare").args("--user plinth demo --cluster".split(' ')), 1, "with sudo")?;
+    refuses(host.command("unshare").args("--user plinth demo --cluster".split(' ')), 1, "with sudo")?;
     let without =
         "mount --bind /dev/null \"$(command -v nft)\"; mount -t tmpfs none /dev/net; plinth demo --cluster";
-    let missing = "the program nft: apt install nftables\n  /dev/net/tun: modprobe tun";
-    refuses(desk.command("unshare").args(["--mount", "sh", "-ec", without]), 1, missing)?;
-    let mine = desk.dir().join("mine/cluster");
+    let missing = "program nft: apt install nftables\n  /dev/net/tun: modprobe tun";
+    refuses(host.command("unshare").args(["--mount", "sh", "-ec", without]), 1, missing)?;
+    let mine = host.dir().join("mine/cluster");
     std::fs::create_dir_all(&mine)?;
     std::fs::write(mine.join("thesis"), "")?;
-    refuses(demo("--dir mine --cluster"), 1, "is no demo's")?;
-    refuses(demo("--dir mine stop"), 20, "no cluster runs")?;
-    ensure!(mine.join("thesis").exists(), "somebody's file was removed");
-    desk.is_clean("plinth-demo")?;
+    refuses(demo("--dir mine --cluster"), 1, "is not a demo directory")?;
+    refuses(demo("--dir mine stop"), 20, "no cluster is running")?;
+    ensure!(mine.join("thesis").exists(), "an unrelated file was removed");
+    host.is_clean("plinth-demo")?;
 
-    let demo = Demo::launch(&desk, "demo", &BARE_ARGS)?.ready()?;
-    refuses(demo.verb("kill web9"), 1, "the demo has san1, web1, web2")?;
-    refuses(demo.verb("start web1"), 1, "web1 is on already")?;
-    refuses(demo.verb("heal web1"), 1, "is in already")?;
+    let demo = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
+    refuses(demo.verb("kill web9"), 1, "the demo's machines are san1, web1, web2")?;
+    refuses(demo.verb("start web1"), 1, "web1 is already on")?;
+    refuses(demo.verb("heal web1"), 1, "is already plugged in")?;
     refuses(demo.on("web1", "exit 7"), 7, "")?;
-    refuses(demo.on("web1", "test -w /usr/bin || echo only to read; exit 1"), 1, "only to read")
+    refuses(demo.on("web1", "test -w /usr/bin || echo read-only; exit 1"), 1, "read-only")
 }

@@ -50,12 +50,12 @@ impl UserHost {
     /// Lists what a demo in the directory `name` has left behind: its files and its hosts' processes.
     pub fn left_of(&self, name: &str) -> Result<Vec<String>> {
         let dir = self.dir().canonicalize()?.join(name);
-        let mut left = Vec::from_iter(dir.exists().then(|| "its folder".to_owned()));
+        let mut left = Vec::from_iter(dir.exists().then(|| "its directory".to_owned()));
         // The process that holds a host's namespaces has the host's directory among its arguments, and exits last.
         let machines = format!("{}/cluster/", dir.display());
         for process in std::fs::read_dir("/proc")?.flatten() {
-            let words = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
-            if String::from_utf8_lossy(&words).contains(&machines) {
+            let cmdline = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
+            if String::from_utf8_lossy(&cmdline).contains(&machines) {
                 left.push(format!("process {}", process.file_name().display()));
             }
         }
@@ -72,7 +72,7 @@ impl UserHost {
     /// Asserts that nothing is left of the only demo.
     pub fn is_clean(&self, name: &str) -> Result<()> {
         let left = [self.left_of(name)?, self.interfaces()?].concat();
-        ensure!(left.is_empty(), "the demo has left {left:?}");
+        ensure!(left.is_empty(), "the demo left behind {left:?}");
         Ok(())
     }
 }
@@ -116,16 +116,16 @@ impl Demo {
         Demo::launch(&UserHost::make(scratch)?, "demo", &[&nodes.to_string()])?.ready()
     }
 
-    /// Starts a demo with the arguments `words` after `--cluster`, without waiting.
-    pub fn launch(desk: &Arc<UserHost>, name: &str, words: &[&str]) -> Result<Demo> {
+    /// Starts a demo with `args` after `--cluster`, without waiting.
+    pub fn launch(desk: &Arc<UserHost>, name: &str, args: &[&str]) -> Result<Demo> {
         let log = desk.dir().join(format!("{name}.log"));
         std::fs::write(&log, "")?;
-        let run = desk.command("plinth").args(["demo", "--dir", name, "--cluster"]).args(words);
+        let run = desk.command("plinth").args(["demo", "--dir", name, "--cluster"]).args(args);
         Ok(Demo { desk: Arc::clone(desk), name: name.to_owned(), process: run.background(&log)? })
     }
 
     pub fn ready(mut self) -> Result<Demo> {
-        self.says(" ready, after ")?;
+        self.says(" ready after ")?;
         self.well()?;
         Ok(self)
     }
@@ -134,20 +134,20 @@ impl Demo {
         self.desk.dir().join(format!("{}.log", self.name))
     }
 
-    /// Waits until the demo has printed `words`.
-    pub fn says(&mut self, words: &str) -> Result<()> {
-        let said = until(WAIT_TIMEOUT, &format!("the demo says {words:?}"), || {
+    /// Waits until the demo has printed `text`.
+    pub fn says(&mut self, text: &str) -> Result<()> {
+        let result = until(WAIT_TIMEOUT, &format!("the demo prints {text:?}"), || {
             let runs = self.process.runs();
-            let is_said = std::fs::read_to_string(self.log())?.contains(words);
-            ensure!(is_said || runs, "the demo has ended");
-            Ok(is_said.then_some(()))
+            let is_printed = std::fs::read_to_string(self.log())?.contains(text);
+            ensure!(is_printed || runs, "the demo exited");
+            Ok(is_printed.then_some(()))
         });
-        said.with_context(|| tail(&self.log(), 40))
+        result.with_context(|| tail(&self.log(), 40))
     }
 
-    /// Builds a `plinth demo` command with the arguments `words`.
-    pub fn verb(&self, words: &str) -> TestCommand {
-        self.desk.command("plinth").args(["demo", "--dir", &self.name]).args(words.split(' '))
+    /// Builds a `plinth demo` command with `args`.
+    pub fn verb(&self, args: &str) -> TestCommand {
+        self.desk.command("plinth").args(["demo", "--dir", &self.name]).args(args.split(' '))
     }
 
     /// Builds a shell command on one of the demo's hosts.
@@ -156,8 +156,8 @@ impl Demo {
     }
 
     pub fn status(&self) -> Result<DemoStatus> {
-        let said = self.verb("status --json").output()?;
-        serde_json::from_str(&said.stdout).with_context(|| said.text())
+        let output = self.verb("status --json").output()?;
+        serde_json::from_str(&output.stdout).with_context(|| output.text())
     }
 
     /// Waits until the demo is healthy.
@@ -167,10 +167,10 @@ impl Demo {
 
     /// Sends the demo a signal, waits for it to exit, and returns its exit code.
     pub fn signal(&mut self, signal: Signal) -> Result<Option<i32>> {
-        ensure!(self.process.runs(), "the demo has ended: {}", tail(&self.log(), 40));
-        kill_process(Pid::from_raw(self.process.pid().cast_signed()).context("no process")?, signal)?;
-        let (status, is_late) = self.process.wait(WAIT_TIMEOUT)?;
-        ensure!(!is_late, "the demo does not end: {}", tail(&self.log(), 40));
+        ensure!(self.process.runs(), "the demo exited: {}", tail(&self.log(), 40));
+        kill_process(Pid::from_raw(self.process.pid().cast_signed()).context("invalid process ID")?, signal)?;
+        let (status, timed_out) = self.process.wait(WAIT_TIMEOUT)?;
+        ensure!(!timed_out, "the demo did not exit: {}", tail(&self.log(), 40));
         Ok(status.code())
     }
 }

@@ -35,30 +35,30 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 
 /// Runs all commands in one shell, as a reader would. The shell stops its demo on exit, whatever goes wrong.
 fn tour(scratch: &Path) -> Result<()> {
-    let (desk, all) = (UserHost::make(scratch)?, parser::typed(TOUR));
+    let (host, all) = (UserHost::make(scratch)?, parser::typed(TOUR));
     ensure!(all.len() > 20, "the tour has only {} commands", all.len());
     let mut script = "exec 2>&1\ntrap 'plinth demo stop >/dev/null 2>&1' EXIT\n".to_owned();
     all.iter().try_for_each(|typed| write!(script, "{}\nprintf %s '{OUTPUT_SEPARATOR}'\n", typed.command))?;
-    let said = desk.command("bash").args(["-c", &script]).limit(3 * fixture::WAIT_TIMEOUT).output()?;
-    let mut printed = said.stdout.split(OUTPUT_SEPARATOR);
+    let output = host.command("bash").args(["-c", &script]).limit(3 * fixture::WAIT_TIMEOUT).output()?;
+    let mut printed = output.stdout.split(OUTPUT_SEPARATOR);
     for typed in &all {
         let printed = printed.next().with_context(|| format!("`{}` was not reached", typed.command))?;
         ensure!(
             crate::cluster::fits(&typed.prints, printed),
-            "`{}` printed\n{printed}\nand not\n{}\n\nThe demo said:\n{}",
+            "`{}` printed\n{printed}\nexpected\n{}\n\nThe demo's log:\n{}",
             typed.command,
             typed.prints.join("\n"),
-            interop::target::tail(&desk.dir().join("demo.log"), 25)
+            interop::target::tail(&host.dir().join("demo.log"), 25)
         );
     }
-    ensure!(!said.timed_out, "the tour has no end");
-    desk.is_clean("plinth-demo")
+    ensure!(!output.timed_out, "the tour timed out");
+    host.is_clean("plinth-demo")
 }
 
 /// Requests the web site until each of `nodes` has responded. Every request must succeed.
-fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
+fn wait_for_responses(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     let mut pages = String::new();
-    testkit::wait::until(fixture::WAIT_TIMEOUT, &format!("{nodes:?} answer"), || {
+    testkit::wait::until(fixture::WAIT_TIMEOUT, &format!("{nodes:?} respond"), || {
         pages += &demo.desk.get(&format!("http://{site}/"))?;
         Ok(nodes.iter().all(|node| pages.contains(&format!("Hello from {node}"))).then_some(()))
     })
@@ -66,20 +66,20 @@ fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
 
 /// Runs the printed script with non-default addresses.
 fn printed(scratch: &Path) -> Result<()> {
-    let desk = UserHost::make(scratch)?;
-    desk.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;
-    desk.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
-    desk.is_clean("plinth-demo")?;
-    let demo = Demo::launch(&desk, "bare", &["3", "--bare"])?.ready()?;
+    let host = UserHost::make(scratch)?;
+    host.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;
+    host.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
+    host.is_clean("plinth-demo")?;
+    let demo = Demo::launch(&host, "bare", &["3", "--bare"])?.ready()?;
     let machines = demo.status()?.machines;
     let addresses =
         machines.iter().map(|machine| format!("{}={}", machine.name.to_uppercase(), machine.address));
-    let script = desk.command("env").args(addresses).args(["SITE=10.77.2.200", "SOURCE=10.77.2.201"]);
+    let script = host.command("env").args(addresses).args(["SITE=10.77.2.200", "SOURCE=10.77.2.201"]);
     script.args(["SSH=plinth demo --dir bare on", "sh", "make-san"]).success()?;
-    all_answer(&demo, "10.77.2.200", &["web1", "web2", "web3"])?;
+    wait_for_responses(&demo, "10.77.2.200", &["web1", "web2", "web3"])?;
     demo.on("web1", "echo both > /srv/mirror/file").success()?;
     let read = demo.on("web2", "drbdadm role r0; cat /srv/mirror/file").success()?.stdout;
-    ensure!(read == "Primary/Primary\nboth\n", "web2 says {read:?}");
+    ensure!(read == "Primary/Primary\nboth\n", "web2 printed {read:?}");
     Ok(())
 }
 
@@ -92,7 +92,7 @@ fn two(scratch: &Path) -> Result<()> {
         let metrics = demo.desk.get(&format!("http://{}/metrics", machine.metrics))?;
         ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", machine.name);
         let page = demo.desk.command("curl").args(["-fsSk", &machine.page]).success()?.stdout;
-        ensure!(page.contains("<html"), "the page of {}: {page}", machine.name);
+        ensure!(page.contains("<html"), "the web UI of {}: {page}", machine.name);
     }
     demo.verb("kill web2").success()?;
     demo.on("web1", "echo alone > /srv/mirror/file; sync /srv/mirror/file").success()?;
@@ -100,5 +100,5 @@ fn two(scratch: &Path) -> Result<()> {
     demo.well()?;
     let read = demo.on("web2", "cat /srv/mirror/file").success()?.stdout;
     ensure!(read == "alone\n", "web2 reads {read:?}");
-    all_answer(&demo, &status.address.to_string(), &["web1", "web2"])
+    wait_for_responses(&demo, &status.address.to_string(), &["web1", "web2"])
 }

@@ -1,30 +1,30 @@
-// What is wrong with the page as it stands: the body of a function.
+// A function body that returns the page's layout, accessibility and escaping faults.
 
 const faults = [];
 const visible = (selector) => [...document.querySelectorAll(selector)].filter((element) => element.checkVisibility());
-const blame = (element, fault) => faults.push(`${fault}: ${element.outerHTML.slice(0, 200)}`);
+const report = (element, fault) => faults.push(`${fault}: ${element.outerHTML.slice(0, 200)}`);
 
 const width = document.documentElement.clientWidth;
-if (document.documentElement.scrollWidth > width) faults.push(`it is ${document.documentElement.scrollWidth} px wide, in a window of ${width}`);
+if (document.documentElement.scrollWidth > width) faults.push(`the page is ${document.documentElement.scrollWidth} px wide, in a window of ${width}`);
 for (const box of visible('.card, #verdict, #login, dialog, dialog .body')) {
-  if (box.scrollWidth > box.clientWidth + 1 || box.getBoundingClientRect().right > width) blame(box, 'too wide');
+  if (box.scrollWidth > box.clientWidth + 1 || box.getBoundingClientRect().right > width) report(box, 'too wide');
 }
 
 for (const control of visible('a, button, input, select, progress, [role]:not([role=alert], [role=status])')) {
   const name = control.ariaLabel || control.getAttribute('aria-labelledby') || control.labels?.[0]?.innerText || control.innerText;
-  if (!name?.trim()) blame(control, 'no name');
+  if (!name?.trim()) report(control, 'no name');
 }
 for (const state of visible('.state, .status')) {
-  if (!state.querySelector('.mark') || !state.innerText.trim()) blame(state, 'told by its colour alone');
+  if (!state.querySelector('.mark') || !state.innerText.trim()) report(state, 'conveyed by colour only');
 }
 
 const leak = document.body.innerText.match(/.*(\bundefined\b|\bNaN\b|\bInfinity\b|\[object ).*/);
-if (leak) faults.push(`a value of the script is shown: ${leak[0]}`);
+if (leak) faults.push(`a raw JavaScript value is shown: ${leak[0]}`);
 for (const element of document.querySelectorAll('main img:not([src="icon.svg"]), dialog img, body script, a[href^="javascript"]')) {
-  blame(element, 'a name has become markup');
+  report(element, 'a name was interpreted as markup');
 }
 
-// WCAG 2.2, 1.4.3. A canvas turns any notation of a colour into its three numbers.
+// WCAG 2.2, 1.4.3. A canvas converts any colour notation to RGB.
 const canvas = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
 const luminances = new Map();
 function luminance(colour) {
@@ -36,13 +36,13 @@ function luminance(colour) {
   }
   return luminances.get(colour);
 }
-function ground(element) {
+function background(element) {
   const colour = getComputedStyle(element).backgroundColor;
-  return colour === 'rgba(0, 0, 0, 0)' ? ground(element.parentElement) : colour;
+  return colour === 'rgba(0, 0, 0, 0)' ? background(element.parentElement) : colour;
 }
 for (const element of visible('body *')) {
   if (![...element.childNodes].some((node) => node instanceof Text && node.data.trim())) continue;
-  const [a, b] = [getComputedStyle(element).color, ground(element)].map((colour) => luminance(colour) + 0.05);
-  if (Math.max(a / b, b / a) < 4.5) blame(element, 'too little contrast');
+  const [a, b] = [getComputedStyle(element).color, background(element)].map((colour) => luminance(colour) + 0.05);
+  if (Math.max(a / b, b / a) < 4.5) report(element, 'too little contrast');
 }
 return faults.slice(0, 10);

@@ -35,7 +35,7 @@ pub struct Browser {
 
 impl Browser {
     pub fn start(namespace: &str, scratch: &Path, pictures: &Path) -> Result<Self> {
-        std::fs::create_dir_all(pictures).with_context(|| format!("cannot make {}", pictures.display()))?;
+        std::fs::create_dir_all(pictures).with_context(|| format!("cannot create {}", pictures.display()))?;
         Ok(Self { session: WebDriverSession::start(namespace, scratch)?, pictures: pictures.to_owned() })
     }
 
@@ -82,19 +82,19 @@ impl Browser {
             std::thread::sleep(POLL_INTERVAL);
             Ok(None)
         });
-        seen.with_context(|| format!("the page has {last:#?}")).map(|()| last)
+        seen.with_context(|| format!("the page shows {last:#?}")).map(|()| last)
     }
 
     /// Waits until one element contains all of `parts`, and returns its text.
     pub fn sees(&self, selector: &str, parts: &[&str]) -> Result<String> {
         let has = |text: &String| parts.iter().all(|part| text.contains(part));
         let texts = self.wait(selector, &format!("has {parts:?}"), |texts| texts.iter().any(has))?;
-        texts.into_iter().find(has).context("it was there")
+        texts.into_iter().find(has).context("the matching text is missing")
     }
 
     /// Waits until exactly `number` elements match.
     pub fn counts(&self, selector: &str, number: usize) -> Result<()> {
-        self.wait(selector, &format!("{number} of them"), |texts| texts.len() == number).map(drop)
+        self.wait(selector, &format!("{number} elements"), |texts| texts.len() == number).map(drop)
     }
 
     /// Presses keys one after the other.
@@ -112,7 +112,7 @@ impl Browser {
 
     /// Focuses the first matching element with Tab or Shift+Tab.
     pub fn tab_to(&self, selector: &str) -> Result<()> {
-        let way = "const goal = document.querySelector(arguments[0]), here = document.activeElement;
+        let count_tabs = "const goal = document.querySelector(arguments[0]), here = document.activeElement;
             if (!goal || goal === here) return goal && 0;
             const before = (a, b) => a.compareDocumentPosition(b) & Node.DOCUMENT_POSITION_FOLLOWING;
             const stops = [...document.querySelectorAll('a, button, input, select, [tabindex=\"0\"]')].filter((e) => e.checkVisibility());
@@ -120,8 +120,10 @@ impl Browser {
             return before(here, goal) ? steps(here, goal) : -steps(goal, here)";
         self.sees(selector, &[])?;
         for _ in 0..FOCUS_ATTEMPTS_MAX {
-            let steps =
-                self.script(way, &[selector])?.as_i64().with_context(|| format!("{selector} went away"))?;
+            let steps = self
+                .script(count_tabs, &[selector])?
+                .as_i64()
+                .with_context(|| format!("{selector} disappeared"))?;
             if steps == 0 {
                 return Ok(());
             }
@@ -144,13 +146,13 @@ impl Browser {
 
     /// Saves a screenshot of the window or of the whole page as NAME.png.
     pub fn picture(&self, name: &str, whole: bool) -> Result<()> {
-        let mut wishes = json!({"optimizeForSpeed": true});
+        let mut options = json!({"optimizeForSpeed": true});
         if whole {
             let all = "scrollTo(0, 0); return {x: 0, y: 0, width: document.body.clientWidth, height: document.body.clientHeight, scale: 1}";
-            wishes["clip"] = self.script(all, &[])?;
-            wishes["captureBeyondViewport"] = true.into();
+            options["clip"] = self.script(all, &[])?;
+            options["captureBeyondViewport"] = true.into();
         }
-        let taken = self.session.devtools("Page.captureScreenshot", &wishes)?;
+        let taken = self.session.devtools("Page.captureScreenshot", &options)?;
         let mut data = taken["data"].as_str().context("no picture")?.as_bytes().to_vec();
         let png = Base64::decode_in_place(&mut data).map_err(|error| anyhow!("the picture: {error}"))?;
         Ok(std::fs::write(self.pictures.join(format!("{name}.png")), png)?)
@@ -170,8 +172,8 @@ impl Browser {
     /// Returns the console's warnings and errors since the previous call.
     pub fn complaints(&self) -> Result<Vec<String>> {
         let lines = self.log("browser")?;
-        let grave = lines.iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
-        Ok(grave.map(|line| line["message"].as_str().unwrap_or_default().to_owned()).collect())
+        let severe = lines.iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
+        Ok(severe.map(|line| line["message"].as_str().unwrap_or_default().to_owned()).collect())
     }
 
     /// Returns the URLs that web pages have requested since the previous call.
@@ -180,11 +182,11 @@ impl Browser {
         for line in self.log("performance")? {
             let event: Value =
                 serde_json::from_str(line["message"].as_str().context("a line without a message")?)?;
-            let (method, said) = (&event["message"]["method"], &event["message"]["params"]);
+            let (method, params) = (&event["message"]["method"], &event["message"]["params"]);
             if method == "Network.requestWillBeSent"
-                && said["documentURL"].as_str().is_some_and(|url| url.starts_with("http"))
+                && params["documentURL"].as_str().is_some_and(|url| url.starts_with("http"))
             {
-                urls.extend(said["request"]["url"].as_str().map(str::to_owned));
+                urls.extend(params["request"]["url"].as_str().map(str::to_owned));
             }
         }
         Ok(urls)

@@ -72,14 +72,14 @@ impl WebUiFixture {
     }
 
     pub fn is_well(&self) -> Result<()> {
-        self.browser.sees("#verdict", &["All is well"]).map(drop)
+        self.browser.sees("#verdict", &["No problems"]).map(drop)
     }
 
     /// Takes a screenshot and audits the page.
     pub fn show(&self, name: &str) -> Result<()> {
         let whole = self.browser.texts("dialog")?.is_empty();
         self.browser.picture(name, whole)?;
-        self.browser.audit().with_context(|| format!("as in {name}.png"))
+        self.browser.audit().with_context(|| format!("see {name}.png"))
     }
 
     /// Asserts that the console shows only refused or unanswered API requests, and that all requests went to the hosts' web UIs.
@@ -87,13 +87,13 @@ impl WebUiFixture {
         let is_api = |line: &str| {
             line.contains("/api/v1/") && (line.contains("status of 401") || line.contains("net::ERR_"))
         };
-        let mut complaints = self.browser.complaints()?;
-        complaints.retain(|line| !is_api(line));
-        ensure!(complaints.is_empty(), "the console has {complaints:#?}");
+        let mut console_errors = self.browser.complaints()?;
+        console_errors.retain(|line| !is_api(line));
+        ensure!(console_errors.is_empty(), "the console has {console_errors:#?}");
         let mut requests = self.browser.requests()?;
-        ensure!(!requests.is_empty(), "no request was noted");
+        ensure!(!requests.is_empty(), "no request was recorded");
         requests.retain(|url| !self.status.machines.iter().any(|machine| url.starts_with(&machine.page)));
-        ensure!(requests.is_empty(), "the page has asked for {requests:#?}");
+        ensure!(requests.is_empty(), "the page requested foreign URLs: {requests:#?}");
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl WebUiFixture {
         let console = self.browser.complaints().unwrap_or_default();
         match self.browser.picture(&name, true) {
             Ok(()) => format!("see {name}.png; the console has {console:#?}"),
-            Err(error) => format!("there is no picture ({error:#})"),
+            Err(error) => format!("no screenshot ({error:#})"),
         }
     }
 }

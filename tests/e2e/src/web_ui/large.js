@@ -1,9 +1,9 @@
-// Makes a large SAN in trouble of what the daemon answers, for this load of the page: the body of a function.
+// A function body that rewrites the daemon's responses into those of a large, unhealthy SAN, until the page is reloaded.
 // Every name and text ends in arguments[0].
 
 const [tail] = arguments;
-/** Fields whose content no user chooses. */
-const WORDS = ['level', 'kind', 'role', 'what', 'columns', 'explain', 'state', 'connection', 'layout', 'version', 'addresses'];
+/** Fields whose values are not user-controlled. */
+const FIXED_FIELDS = ['level', 'kind', 'role', 'what', 'columns', 'explain', 'state', 'connection', 'layout', 'version', 'addresses'];
 
 const many = (number, model, change) => Array.from({ length: number }, (_, at) => ({ ...model, ...change(at + 1) }));
 
@@ -11,7 +11,7 @@ function marked(value) {
   if (typeof value === 'string') return value + tail;
   if (Array.isArray(value)) return value.map(marked);
   if (!value || typeof value !== 'object') return value;
-  return Object.fromEntries(Object.entries(value).map(([key, inner]) => [key, WORDS.includes(key) ? inner : marked(inner)]));
+  return Object.fromEntries(Object.entries(value).map(([key, inner]) => [key, FIXED_FIELDS.includes(key) ? inner : marked(inner)]));
 }
 
 function enlarge(overview) {
@@ -27,8 +27,8 @@ function enlarge(overview) {
   return overview;
 }
 
-const ask = window.fetch;
+const realFetch = window.fetch;
 window.fetch = async (url, options) => {
-  const answer = await (await ask(url, options)).json();
-  return Response.json(marked(url.endsWith('overview') ? enlarge(answer) : answer));
+  const reply = await (await realFetch(url, options)).json();
+  return Response.json(marked(url.endsWith('overview') ? enlarge(reply) : reply));
 };

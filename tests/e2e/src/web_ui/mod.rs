@@ -44,9 +44,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 }
 
 fn run(scratch: &Path, steps: &[UiStep]) -> Result<()> {
-    let stage = WebUiFixture::start(scratch, &testkit::suite::logs()?)?;
+    let fixture = WebUiFixture::start(scratch, &testkit::suite::logs()?)?;
     steps.iter().try_for_each(|(name, step)| {
-        let result = step(&stage).and_then(|()| stage.was_quiet());
-        result.with_context(|| format!("{name}: {}", stage.picture_of_failure(name)))
+        let result = step(&fixture).and_then(|()| fixture.was_quiet());
+        result.with_context(|| format!("{name}: {}", fixture.picture_of_failure(name)))
     })
 }

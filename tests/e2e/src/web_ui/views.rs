@@ -8,75 +8,75 @@ use super::fixture::{HOST_ROWS, NODES, PROBLEMS, WebUiFixture, state_of};
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const LOGOUT_SELECTOR: &str = "#bar button:last-child";
 
-pub fn login(stage: &WebUiFixture) -> Result<()> {
-    let (browser, status) = (&stage.browser, &stage.status);
-    stage.open("web3")?;
+pub fn login(fixture: &WebUiFixture) -> Result<()> {
+    let (browser, status) = (&fixture.browser, &fixture.status);
+    fixture.open("web3")?;
     browser.has_focus("#user")?;
-    stage.log_in(&status.user, "not the password")?;
-    browser.sees("#refusal", &["The name or the password is wrong"])?;
+    fixture.log_in(&status.user, "not the password")?;
+    browser.sees("#refusal", &["Incorrect user name or password"])?;
     browser.has_focus("#password")?;
-    stage.show("login")?;
+    fixture.show("login")?;
     browser.keys(status.password.chars())?;
     browser.press("#login button")?;
     browser.sees("#bar", &["demo on web3", &status.user])?;
-    ensure!(!stage.open("web3")?, "a reload has ended the session");
-    stage.is_well()?;
+    ensure!(!fixture.open("web3")?, "a reload has ended the session");
+    fixture.is_well()?;
 
     browser.press(LOGOUT_SELECTOR)?;
     browser.has_focus("#user")?;
     let left = browser.script("return document.body.textContent", &[])?;
     ensure!(!left.to_string().contains("web3"), "after the logout the page has {left}");
-    ensure!(stage.open("web3")?, "the session has outlived its logout");
+    ensure!(fixture.open("web3")?, "the session has outlived its logout");
     Ok(())
 }
 
-pub fn sections(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    stage.enter("web1")?;
-    let cman = stage.says("web1", "cman_tool status")?;
-    let told = |name: &str| {
+pub fn sections(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.enter("web1")?;
+    let cman = fixture.says("web1", "cman_tool status")?;
+    let field = |name: &str| {
         cman.lines().find_map(|line| line.strip_prefix(name)).map(str::trim).context(cman.clone())
     };
     let votes = format!(
         "{} of {} votes, {} needed",
-        told("Total votes:")?,
-        told("Expected votes:")?,
-        told("Quorum:")?
+        field("Total votes:")?,
+        field("Expected votes:")?,
+        field("Quorum:")?
     );
     browser.sees(".tiles > div", &["Quorum quorate", &votes])?;
-    browser.sees(".tiles > div", &["May still lose 1 node"])?;
-    for machine in &stage.status.machines {
-        let word = if machine.name == "san1" { " up " } else { " member " };
-        browser.sees(HOST_ROWS, &[&machine.name, word, env!("CARGO_PKG_VERSION")])?;
+    browser.sees(".tiles > div", &["Can still lose 1 node"])?;
+    for machine in &fixture.status.machines {
+        let state = if machine.name == "san1" { " up " } else { " member " };
+        browser.sees(HOST_ROWS, &[&machine.name, state, env!("CARGO_PKG_VERSION")])?;
     }
 
-    let director = stage.director()?;
-    browser.sees("#services .item", &[&format!("web started on {director} "), "May go to web"])?;
-    browser.sees("#services .item", &["r0-clone", "web1, web2", "May go to no other node"])?;
-    browser.sees("#balancers .item", &[&format!("{}:80", stage.status.address), "3 of 3 servers up"])?;
+    let director = fixture.director()?;
+    browser.sees("#services .item", &[&format!("web started on {director} "), "Can move to web"])?;
+    browser.sees("#services .item", &["r0-clone", "web1, web2", "Cannot move to another node"])?;
+    browser.sees("#balancers .item", &[&format!("{}:80", fixture.status.address), "3 of 3 servers up"])?;
     browser.counts("#replicas tbody tr", 2)?;
     browser.sees("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate /dev/drbd0"])?;
-    browser.sees("#volumes .head", &["data complete clustered, on 3 machines 2 disks"])?;
+    browser.sees("#volumes .head", &["data complete clustered, on 3 hosts 2 disks"])?;
     browser.sees("#volumes tr", &["www linear 512 MiB web1, web2, web3"])?;
     browser.sees("#file-systems .item", &["demo:www", "3 journals 3 mounts", "web3 mounted /srv/www"])?;
     browser.sees("#file-systems .item", &["demo:mirror", "2 journals 2 mounts"])?;
-    browser.sees("#locks", &["nobody waits"])?;
-    browser.sees("#disks .item", &["LUN 2 1 GiB", "Reached by 3 of 3 machines"])?;
+    browser.sees("#locks", &["no waiters"])?;
+    browser.sees("#disks .item", &["LUN 2 1 GiB", "Reachable from 3 of 3 hosts"])?;
     browser.sees("#targets tr", &["LUN 2 online 1 GiB /srv/luns/1-data.img"])?;
     for node in 1..=NODES {
-        let line = stage
+        let line = fixture
             .says(&format!("web{node}"), "sed -n 's/^InitiatorName=//p' /etc/iscsi/initiatorname.iscsi")?;
         browser.sees(
             "#targets tr",
-            &[line.trim(), &format!("{} web{node}", stage.status.machines[usize::from(node)].address)],
+            &[line.trim(), &format!("{} web{node}", fixture.status.machines[usize::from(node)].address)],
         )?;
     }
-    explanations(stage)
+    explanations(fixture)
 }
 
 /// Opens the explanation of the first state in each section.
-fn explanations(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
+fn explanations(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
     browser.press("#disks .toggle")?;
     for (section, command) in [
         ("disks", "plinth explain"),
@@ -99,120 +99,125 @@ fn explanations(stage: &WebUiFixture) -> Result<()> {
     }
     // The clock in the top bar advances with each update.
     let before = browser.texts("#bar .moment")?;
-    browser.wait("#bar .moment", "a later moment", |now| now != before)?;
+    browser.wait("#bar .moment", "a later update", |now| now != before)?;
     browser.has_focus(&state_of("Quorum"))
 }
 
-pub fn graphs(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    stage.enter("web1")?;
+pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.enter("web1")?;
     browser.counts("#targets .chart", 3)?;
     let write = "while [ -e /run/writes ]; do dd if=/dev/zero of=/srv/www/zeros bs=1M count=1 conv=fsync,notrunc; sleep 0.2; done";
-    stage.says("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
+    fixture.says("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
     // The quorum disk alone causes a few KiB per second.
-    let exceeds_flush_threshold = |text: &str| {
+    let exceeds_idle_rate = |text: &str| {
         text.ends_with("MiB/s")
             || text.split(' ').nth(1).is_some_and(|n| n.parse::<u32>().is_ok_and(|n| n >= 100))
     };
-    browser.wait("#targets .legend li", "what is written", |lines| {
+    browser.wait("#targets .legend li", "write throughput", |lines| {
         lines
             .iter()
-            .any(|line| line.starts_with("write") && line.ends_with("iB/s") && exceeds_flush_threshold(line))
+            .any(|line| line.starts_with("write") && line.ends_with("iB/s") && exceeds_idle_rate(line))
     })?;
-    stage.says("web2", "rm /run/writes")?;
+    fixture.says("web2", "rm /run/writes")?;
     browser.sees("#targets .chart", &["Throughput", "iB/s"])?;
-    browser.wait("#targets .chart:last-child .scale", "a time", |axis| axis.concat().contains("s "))?;
+    browser
+        .wait("#targets .chart:last-child .scale", "a latency scale", |axis| axis.concat().contains("s "))?;
 
     let moment = "#targets .chart:last-child figcaption";
     browser.tab_to("#targets .plot")?;
     let newest = browser.texts(moment)?;
     browser.keys([HOME])?;
     browser.counts("#targets .cursor", 3)?;
-    ensure!(browser.texts(moment)? != newest, "the keys do not move through the time");
+    ensure!(browser.texts(moment)? != newest, "the Home key did not move the cursor");
     browser.keys([END])?;
     browser.counts("#targets .cursor", 0)?;
     for section in ["replicas", "file-systems", "balancers"] {
         browser.press(&format!("#{section} .graphs .toggle"))?;
         browser.sees(&format!("#{section} .chart"), &["/s"])?;
     }
-    stage.show("graphs")
+    fixture.show("graphs")
 }
 
-pub fn themes(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    let ground = || browser.script("return getComputedStyle(document.body).backgroundColor", &[]);
-    stage.enter("web1")?;
-    let light = ground()?;
-    stage.show("desktop-light")?;
+pub fn themes(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    let background = || browser.script("return getComputedStyle(document.body).backgroundColor", &[]);
+    fixture.enter("web1")?;
+    let light = background()?;
+    fixture.show("desktop-light")?;
     browser.prefer("dark")?;
-    let dark = ground()?;
-    ensure!(light != dark, "dark is as light: {dark}");
-    stage.show("desktop-dark")?;
+    let dark = background()?;
+    ensure!(light != dark, "both themes have the same background: {dark}");
+    fixture.show("desktop-dark")?;
     browser.window(PHONE)?;
-    stage.show("phone-dark")?;
+    fixture.show("phone-dark")?;
     browser.prefer("light")?;
     browser.press(&state_of("web2"))?;
     browser.counts("dialog pre", 1)?;
-    stage.show("phone-explain")?;
+    fixture.show("phone-explain")?;
     browser.keys([ESCAPE])?;
 
     browser.press("[aria-label='Dark theme']")?;
-    stage.enter("web1")?;
-    ensure!(ground()? == dark, "the chosen theme is forgotten");
+    fixture.enter("web1")?;
+    ensure!(background()? == dark, "the chosen theme did not survive a reload");
     browser.press("[aria-label='Light theme']")?;
-    ensure!(ground()? == light, "there is no way back");
+    ensure!(background()? == light, "the light theme was not restored");
     Ok(())
 }
 
-pub fn lock(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    stage.enter("web1")?;
+pub fn lock(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.enter("web1")?;
     let hold = "sh -c 'touch /run/held; while [ -e /run/held ]; do sleep 0.2; done'";
-    let behind = ">/dev/null 2>&1 &";
-    stage.says(
+    let in_background = ">/dev/null 2>&1 &";
+    fixture.says(
         "web2",
-        &format!("plinth lock '{MARKUP}' -- {hold} {behind} until [ -e /run/held ]; do sleep 0.1; done"),
+        &format!(
+            "plinth lock '{MARKUP}' -- {hold} {in_background} until [ -e /run/held ]; do sleep 0.1; done"
+        ),
     )?;
-    stage.says("web3", &format!("plinth lock --shared '{MARKUP}' -- true {behind}"))?;
+    fixture.says("web3", &format!("plinth lock --shared '{MARKUP}' -- true {in_background}"))?;
     browser.sees("#locks tr", &[MARKUP, "1 waiting"])?;
-    browser.sees("#locks [data-title='Wanted by']", &["web3", "PR"])?;
+    browser.sees("#locks [data-title='Requested by']", &["web3", "PR"])?;
     browser.sees("#locks [data-title='Held by']", &["web2", "EX"])?;
     browser.sees(PROBLEMS, &[MARKUP])?;
-    stage.show("lock")?;
+    fixture.show("lock")?;
     browser.press("#locks .state")?;
     browser.sees("dialog pre", &[MARKUP, "is held as EX"])?;
     browser.audit()?;
-    stage.says("web2", "rm /run/held")?;
-    browser.sees("#locks", &["nobody waits"])?;
+    fixture.says("web2", "rm /run/held")?;
+    browser.sees("#locks", &["no waiters"])?;
     // The button that opened the dialog has disappeared.
     browser.keys([ESCAPE])?;
     browser.has_focus("#locks")
 }
 
-pub fn storage(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    stage.enter("san1")?;
-    browser.wait("#contents a", "what a target has", |links| links == ["Machines", "Targets", "Timeline"])?;
+pub fn storage(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.enter("san1")?;
+    browser.wait("#contents a", "the sections of a storage host", |links| {
+        links == ["Hosts", "Targets", "Timeline"]
+    })?;
     browser.counts(HOST_ROWS, 1)?;
     browser.counts("#targets .chart", 3)?;
-    stage.show("storage")?;
+    fixture.show("storage")?;
 
-    stage.says("web3", "echo only-looking | plinth web passwd guest --view-only --stdin")?;
-    stage.open("web3")?;
-    stage.log_in("guest", "only-looking")?;
-    browser.sees("#bar", &["guest (may only look)"])?;
-    browser.sees("#services .item", &["May go to web"])?;
+    fixture.says("web3", "echo only-looking | plinth web passwd guest --view-only --stdin")?;
+    fixture.open("web3")?;
+    fixture.log_in("guest", "only-looking")?;
+    browser.sees("#bar", &["guest (view-only)"])?;
+    browser.sees("#services .item", &["Can move to web"])?;
     browser.counts(".action", 0)?;
     browser.press(&state_of("web1"))?;
     browser.counts("dialog pre", 1)?;
-    stage.says("web3", "plinth web remove guest")?;
-    browser.sees("#refusal", &["Your session is over"])?;
+    fixture.says("web3", "plinth web remove guest")?;
+    browser.sees("#refusal", &["Your session has ended"])?;
     browser.counts("dialog, .card", 0)
 }
 
-pub fn large(stage: &WebUiFixture) -> Result<()> {
-    let browser = &stage.browser;
-    stage.enter("web1")?;
+pub fn large(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.enter("web1")?;
     let tail = format!("{MARKUP}{}", "W".repeat(40));
     browser.script(include_str!("large.js"), &[&tail])?;
     browser.sees("#headline", &["2 faults, 38 warnings"])?;
@@ -228,7 +233,7 @@ pub fn large(stage: &WebUiFixture) -> Result<()> {
     browser.keys("HOST-99".chars())?;
     browser.sees("#targets .pager", &["1–11 of 11"])?;
     let before = browser.texts("#bar .moment")?;
-    browser.wait("#bar .moment", "a later moment", |now| now != before)?;
+    browser.wait("#bar .moment", "a later update", |now| now != before)?;
     browser.keys("7".chars())?;
     browser.sees("#targets .pager", &["1–1 of 1"])?;
     browser.sees("#targets tr", &["host-997.", MARKUP, "2001:db8::997"])?;

@@ -44,8 +44,8 @@ impl WebDriverSession {
         let run = TestCommand::new("chromedriver").arg("--port=0").env("HOME", &home);
         let driver = inside(namespace, || run.background(&log))?;
         let port = until(COMMAND_TIMEOUT, "chromedriver listens", || {
-            let said = std::fs::read_to_string(&log)?;
-            Ok(said
+            let output = std::fs::read_to_string(&log)?;
+            Ok(output
                 .split_once("successfully on port ")
                 .and_then(|(_, rest)| rest.split_once('.')?.0.parse().ok()))
         })?;
@@ -56,13 +56,14 @@ impl WebDriverSession {
         if rustix::process::geteuid().is_root() {
             flags.push("--no-sandbox".to_owned());
         }
-        let wishes = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "acceptInsecureCerts": true,
             "goog:chromeOptions": {"binary": find_program("chromium").context("no chromium")?, "args": flags},
             "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
         }}});
-        let made = request(namespace, port, "POST", "/session", &wishes)?;
-        let id = made["sessionId"].as_str().with_context(|| format!("no session in {made}"))?.to_owned();
+        let session = request(namespace, port, "POST", "/session", &capabilities)?;
+        let id =
+            session["sessionId"].as_str().with_context(|| format!("no session in {session}"))?.to_owned();
         Ok(Self { namespace: namespace.to_owned(), port, id, _driver: driver })
     }
 
@@ -88,10 +89,10 @@ impl Drop for WebDriverSession {
 }
 
 fn request(namespace: &str, port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
-    let (status, mut answer) = inside(namespace, || exchange(port, method, path, &body.to_string()))
+    let (status, mut response) = inside(namespace, || exchange(port, method, path, &body.to_string()))
         .with_context(|| format!("{method} {path}"))?;
-    ensure!(status.contains(" 200 "), "{method} {path}: {}", answer["value"]["message"]);
-    Ok(answer["value"].take())
+    ensure!(status.contains(" 200 "), "{method} {path}: {}", response["value"]["message"]);
+    Ok(response["value"].take())
 }
 
 fn exchange(port: u16, method: &str, path: &str, body: &str) -> Result<(String, Value)> {
@@ -105,7 +106,8 @@ fn exchange(port: u16, method: &str, path: &str, body: &str) -> Result<(String, 
     let head = head.collect::<Result<Vec<String>, _>>()?;
     let length =
         head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length:")?.trim().parse().ok());
-    let answer =
-        serde_json::from_reader(BufReader::new(reader.take(length.context("an answer without a length")?)))?;
-    Ok((head.concat(), answer))
+    let response = serde_json::from_reader(BufReader::new(
+        reader.take(length.context("a response without Content-Length")?),
+    ))?;
+    Ok((head.concat(), response))
 }
